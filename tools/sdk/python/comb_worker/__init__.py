@@ -16,19 +16,26 @@
 
     asyncio.run(worker.run())
 
-The manual is docs/WORKERS.md in Comb's repository.
+Plain `def` functions work too, and run on threads. `BlockingClient` pushes without an event loop.
+The manual is docs/WORKERS.md and docs/PYTHON.md in Comb's repository.
 """
 
+from ._blocking import BlockingClaim, BlockingClient
 from ._calls import Call
+from ._claim import Claim
 from ._client import Client
-from ._effect import Effect
-from ._errors import CombError, ConfigurationError, DeadLetter, NoEffect, Rejected, Retry, Unavailable
+from ._effect import BlockingEffect, Effect
+from ._errors import CombError, ConfigurationError, DeadLetter, NoEffect, Rejected, Retry, Unavailable, WindowLost
 from ._messages import AckResult, Message, Push, PushResult
 from ._worker import Worker
 
 __all__ = [
     "AckResult",
+    "BlockingClaim",
+    "BlockingClient",
+    "BlockingEffect",
     "Call",
+    "Claim",
     "Client",
     "CombError",
     "ConfigurationError",
@@ -41,5 +48,6 @@ __all__ = [
     "Rejected",
     "Retry",
     "Unavailable",
+    "WindowLost",
     "Worker",
 ]

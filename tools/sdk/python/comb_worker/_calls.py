@@ -1,32 +1,68 @@
 """Calls user code under a deadline."""
 
 import asyncio
+import inspect
+import time
 import types
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
-from uuid import UUID
 
+from ._errors import ConfigurationError
 from ._late import finish_later, is_at_last_await, work_behind
+from ._messages import Message, ResultId
+from ._threads import Job, Threads
 from ._transport import log
 
 T = TypeVar("T")
-ResultId = str | int | UUID
+
+
+class Overdue(TimeoutError):
+    """A function has exceeded its timeout, and its thread is still running."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__("the function did not finish within its timeout, and its thread is still running")
+        self.job = job
 
 
 class Call:
-    """The running call of an effect's handler. Its methods may be used from any thread."""
+    """The running call of a handler, a lookup or a confirmed step. It may be used from any thread."""
 
     def __init__(self) -> None:
+        self.message: Message | None = None
+        """The message as it was delivered. A lookup has none."""
+        self.attempt = 1
+        """The number of the effect's attempt, or of the delivery if no attempts are recorded."""
+        self._deadline: float | None = None
         self._progress: Callable[[], None] = lambda: None
-        self._record: Callable[[ResultId], None] = lambda result: log.error(
-            "the result %r is not recorded; use Call.current() in the handler of a running worker", result
-        )
+        self._record: Callable[[ResultId], None] | None = None
+
+    @staticmethod
+    def _of(message: Message | None, timeout: float | None) -> "Call":
+        handle = Call()
+        handle.message, handle.attempt = message, message.delivery_attempt if message else 1
+        handle._deadline = None if timeout is None else time.monotonic() + timeout
+        return handle
 
     @staticmethod
     def current() -> "Call":
         """The call of the handler that this code runs in. Outside a worker, as in a unit test, it records nothing."""
         return CURRENT.get(None) or Call()
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers of the message."""
+        return self.message.headers if self.message else {}
+
+    @property
+    def remaining(self) -> float | None:
+        """Seconds until the timeout, or None without one."""
+        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+
+    def check(self) -> None:
+        """Raises TimeoutError after the timeout. On a thread, call it before each step that has an effect."""
+        if self.remaining == 0:
+            raise TimeoutError("the call has exceeded its timeout")
 
     def progress(self) -> None:
         """Reports that the work is advancing, which `lease.requireProgress` needs for each lease extension."""
@@ -34,14 +70,34 @@ class Call:
 
     def record(self, result_id: ResultId) -> None:
         """Records a result in the background, even if the handler has been cancelled."""
-        self._record(result_id)
+        if self._record:
+            self._record(result_id)
+        else:
+            log.error("the result %r is not recorded; use Call.current() in the handler of a running effect", result_id)
 
 
 CURRENT: ContextVar[Call] = ContextVar("comb_worker.call")
 
 
+def is_async(function: Callable[..., object]) -> bool:
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+
+
+def require_function(function: Callable[..., object], *parameters: str) -> None:
+    """Rejects a function whose every call would fail or do nothing."""
+    expected = f"define {getattr(function, '__name__', 'it')} as a function of ({', '.join(parameters)})"
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigurationError(f"the function is a generator; {expected} without `yield`")
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*parameters)
+    except TypeError as error:
+        raise ConfigurationError(f"{error}; {expected}") from None
+    except ValueError:
+        pass  # some built-in functions have no signature
+
+
 @types.coroutine
-def _deadline_first(scope: asyncio.Timeout, work: Awaitable[T], handle: Call | None) -> Generator[Any, None, T]:
+def _deadline_first(scope: asyncio.Timeout, work: Awaitable[T], handle: Call) -> Generator[Any, None, T]:
     """Awaits `work`, but after the deadline resumes it only with the cancellation.
 
     After the event loop was blocked, asyncio runs ready tasks before overdue timers. A handler that waited for a
@@ -54,7 +110,7 @@ def _deadline_first(scope: asyncio.Timeout, work: Awaitable[T], handle: Call | N
             awaited = steps.send(None) if error is None else steps.throw(error)
         except StopIteration as end:
             return cast(T, end.value)
-        error, background = None, work_behind(awaited) if handle else None
+        error, background = None, work_behind(awaited) if handle._record else None
         while True:
             try:
                 yield awaited
@@ -64,22 +120,48 @@ def _deadline_first(scope: asyncio.Timeout, work: Awaitable[T], handle: Call | N
                 break
             awaited = None
         timed_out = isinstance(error, asyncio.CancelledError) and scope.expired()
-        if timed_out and handle and background and not background.cancelled() and is_at_last_await(work):
+        if timed_out and background and not background.cancelled() and is_at_last_await(work):
             finish_later(steps, background, handle.record)
             raise asyncio.CancelledError
 
 
 async def call(
-    stopping: asyncio.Event,
-    timeout: float | None,
-    function: Callable[..., Awaitable[T]],
-    *arguments: object,
-    handle: Call | None = None,
-) -> T:
-    """Calls user code. A cancellation that comes from inside it is an ordinary failure.
+    stopping: asyncio.Event, threads: Threads, handle: Call, function: Callable[..., Any], *arguments: object
+) -> Any:
+    """Calls user code, on a thread unless it is asynchronous. Raises `Overdue` if that thread exceeds the timeout."""
+
+    def start() -> Any:
+        handle.check()  # the thread may have been scheduled late
+        return function(*arguments)
+
+    token = CURRENT.set(handle)
+    try:
+        if is_async(function):
+            return await _await(stopping, handle, function(*arguments))
+        job = threads.start(start)
+        if not await job.ends_within(handle.remaining):
+            raise Overdue(job)
+        if inspect.isawaitable(result := job.result()):  # for example from a lambda
+            handle.check()
+            return await _await(stopping, handle, result)
+        return result
+    finally:
+        CURRENT.reset(token)
+
+
+def late_result(job: Job) -> Any:
+    """The outcome of an overdue thread that has ended."""
+    if inspect.isawaitable(result := job.result()):
+        raise TimeoutError("the function returned an awaitable after its timeout")
+    return result
+
+
+async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T:
+    """Awaits user code. A cancellation that comes from inside it is an ordinary failure.
 
     Code that catches its own cancellation has not heard from the provider, so its None or `NoEffect` is discarded.
     """
+    timeout = handle.remaining
     task, scope = cast(asyncio.Task[Any], asyncio.current_task()), asyncio.timeout(timeout)
 
     def raise_if_interrupted() -> None:
@@ -88,10 +170,9 @@ async def call(
         if scope.expired():
             raise TimeoutError(f"the function did not finish within {timeout:.3g} s")
 
-    token = CURRENT.set(handle) if handle else None
     try:
         async with scope:
-            result = await _deadline_first(scope, function(*arguments), handle)
+            result = await _deadline_first(scope, work, handle)
     except asyncio.CancelledError as error:
         raise_if_interrupted()
         raise RuntimeError("the function awaited a cancelled task") from error
@@ -99,8 +180,6 @@ async def call(
         raise_if_interrupted()
         raise
     finally:
-        if token:
-            CURRENT.reset(token)
         # Before Python 3.13, a failed TaskGroup leaves its parent task marked as being cancelled.
         while task.cancelling() and not stopping.is_set():
             task.uncancel()

@@ -2,15 +2,17 @@
 
 import os
 import ssl
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import Any, ClassVar, Self, cast
 from urllib.parse import urlencode
 
-from ._errors import ConfigurationError, check_seconds
+from ._claim import Claim
+from ._errors import ConfigurationError, Rejected, check_seconds
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item
-from ._transport import Token, Transport, segment
+from ._tracing import sending, with_context
+from ._transport import AsyncTransport, Token, Transport, segment
 
 File = str | os.PathLike[str]
 
@@ -42,13 +44,19 @@ def _token_from_environment() -> Token | None:
     return read
 
 
-class Client:
-    """A connection pool for one daemon. Use it with `async with`, or call `close`.
+def _may_concern_headers(error: Rejected) -> bool:
+    return error.code == "cluster_upgrade_pending" or (error.status in (400, 413) and "header" in error.message)
 
-    `url` (default: COMB_URL, or the local daemon) is one address or several, tried in turn. `token` (default:
+
+class Client:
+    """A connection pool for one daemon or cluster. Use it with `async with`, or call `close`.
+
+    `url` (default: COMB_URL, or the local daemon) is one address, or those of a cluster. `token` (default:
     COMB_TOKEN) is a string, or a function that is called for each request. `ca_file` (default: COMB_CA_CERT) replaces
     the system's certificate authorities. A request that fails temporarily is resent for `retry_for` seconds.
     """
+
+    _transport_type: ClassVar[type[Transport]] = AsyncTransport
 
     def __init__(
         self,
@@ -61,10 +69,8 @@ class Client:
         retry_for: float = 30,
     ) -> None:
         check_seconds("retry_for", retry_for, 0)
-        if url is None:
-            url = os.environ.get("COMB_URL") or "http://127.0.0.1:6632"
-        self._transport = Transport(
-            url.split(",") if isinstance(url, str) else url,
+        self._transport = self._transport_type(
+            url,
             token or _token_from_environment(),
             _tls_context(
                 ca_file or os.environ.get("COMB_CA_CERT") or None,
@@ -80,6 +86,11 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    @property
+    def url(self) -> str:
+        """The URL in use. In a cluster it follows the leader."""
+        return self._transport.nodes.current
+
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""
         await self._transport.close()
@@ -91,20 +102,33 @@ class Client:
         return await self._transport.request(method, path, body, retry_for=self._retry_for)
 
     async def push(
-        self, queue: str, data: Any, *, partition: str = "Default", transaction_id: str | None = None
+        self,
+        queue: str,
+        data: Any,
+        *,
+        partition: str = "Default",
+        transaction_id: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> PushResult:
         """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation."""
         named = {} if transaction_id is None else {"transaction_id": transaction_id}
-        return (await self.push_many([Push(queue, data, partition=partition, **named)]))[0]
+        return (await self.push_many([Push(queue, data, partition=partition, headers=headers or {}, **named)]))[0]
 
     async def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
         """Stores messages with one request. Those for the same partition are stored atomically and in order."""
-        items = [
-            {"queue": m.queue, "partition": m.partition, "transactionId": m.transaction_id, "payload": m.data}
-            for m in messages
-        ]
-        if not all(item["transactionId"] for item in items):
+        if not (pushes := list(messages)):
+            return []
+        if not all(push.transaction_id for push in pushes):
             raise ConfigurationError("a transaction id is empty; omit it to have one generated")
+        stored: list[Json] = []
+        with sending(pushes, self.url, stored) as context:
+            try:
+                stored += await self._store(pushes, context)
+            except Rejected as error:
+                if not (context and _may_concern_headers(error)):
+                    raise
+                # Tracing must not fail a push that is valid without it.
+                stored += await self._store(pushes, {})
         return [
             PushResult(
                 message_id=result["message_id"],
@@ -113,15 +137,24 @@ class Client:
                 duplicate=result["status"] == "duplicate",
                 payload_differs=result.get("payloadDiffers", False),
             )
-            for result in (await self.request("POST", "/api/v1/push", {"items": items}) if items else [])
+            for result in stored
         ]
+
+    async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Any:
+        items = [
+            {"queue": m.queue, "partition": m.partition, "transactionId": m.transaction_id, "payload": m.data}
+            | ({"headers": headers} if (headers := with_context(m, context)) else {})
+            for m in pushes
+        ]
+        return await self.request("POST", "/api/v1/push", {"items": items})
 
     async def pop(
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False
     ) -> list[Message]:
         """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
         path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, wait, lease, reserve)}"
-        return Message.parse_all(await self._transport.request("GET", path, None, retry_for=self._retry_for, wait=wait))
+        response = await self._transport.request("GET", path, None, retry_for=self._retry_for, wait=wait)
+        return Message.parse_all(response, queue)
 
     async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
         """Acknowledges a message from `pop`. Check the result's `success`."""
@@ -132,6 +165,10 @@ class Client:
     async def step(self, key: str, step: str, **fields: object) -> Json:
         """Applies a step such as `reconcile` to the operation with this provider key, and returns the operation."""
         return cast(Json, await self.request("POST", f"/api/v1/operations/{segment(key)}/{segment(step)}", fields))
+
+    async def claim(self, key: str, seconds: int = 60) -> Claim:
+        """Takes over the handed-off operation with this provider key for `seconds`."""
+        return Claim(await self.step(key, "claim", seconds=seconds), self.step)
 
     async def operation(self, key: str) -> Json:
         """The record of the operation with this provider key."""

@@ -1,23 +1,26 @@
 """At-least-once consumption without a contract."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
-from ._calls import call
+from ._calls import Call, require_function
 from ._errors import ConfigurationError, Failure, check_seconds
 from ._messages import Message
-from ._subscription import Batch, Options, Session, Subscription, require_async
+from ._subscription import Batch, Options, Session, Subscription
 from ._transport import log, segment
 
-Handler = Callable[[Message], Awaitable[object]]
+Handler = Callable[[Message], object]
 
 
 class Consumer(Subscription):
     def __init__(self, options: Options, handler: Handler, timeout: float | None) -> None:
         super().__init__(options)
-        require_async(handler, "message")
+        require_function(handler, "message")
         if timeout is not None:
             check_seconds("timeout", timeout, 0.001)
         self._handler, self._timeout = handler, timeout
+
+    def for_test(self, call_timeout: float) -> "Consumer":
+        return Consumer(self.options.for_test(), self._handler, self._timeout)
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         if message.operation:
@@ -25,7 +28,7 @@ class Consumer(Subscription):
             await session.request("POST", path, {"releaseLease": message.lease_id, "pop": False})
             raise ConfigurationError(f"the group {message.group!r} has a contract; use worker.effect for it")
         try:
-            await call(session.stopping, self._timeout, self._handler, message)
+            await session.deliver(Call._of(message, self._timeout), self._handler, message)
             return True
         except Failure as failure:
             batch.acks.append(self.nack(message, failure))

@@ -86,6 +86,7 @@ class Requirements:
     fields: Mapping[str, Any]
     update: bool
     start: str | None
+    handoff: bool
 
     def __post_init__(self) -> None:
         check_seconds("timeout", self.timeout, 0.001)
@@ -96,7 +97,9 @@ class Requirements:
         if "start" in self.fields:
             raise ConfigurationError("start is not stored in the contract; pass it as the effect's start option")
         if problems := list(differences(self._explicit(), self._implied())):
-            raise ConfigurationError(f"contract contradicts ordered or repeatable: {'; '.join(problems)}; remove one")
+            raise ConfigurationError(
+                f"contract contradicts ordered, repeatable or handoff: {'; '.join(problems)}; remove one"
+            )
 
     def _implied(self) -> Json:
         fields: Json = {}
@@ -104,6 +107,8 @@ class Requirements:
             fields["indeterminate"] = {"order": "block"}
         if self.repeatable:
             fields["attempt"] = "optional"
+        if self.handoff:
+            fields["commitBoundary"] = "pending_effect"
         return fields
 
     def _explicit(self) -> Json:
@@ -131,6 +136,8 @@ class Requirements:
     async def establish(self, session: Session, options: Options, ledger: Ledger, name: str) -> Terms:
         path = f"/api/v1/contracts/{segment(options.queue)}/{segment(options.group)}"
         label = f"the contract of the group {options.group!r} in {options.queue!r}"
+        if self.handoff and ledger.commits:
+            raise ConfigurationError(f"{name} ends with a handoff, so its confirmed step would never run; remove it")
         if not ledger.is_current:
             if ledger.commits:
                 raise ConfigurationError(f"the confirmed step {UPGRADE}")

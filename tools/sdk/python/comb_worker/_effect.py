@@ -5,19 +5,21 @@ import dataclasses
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from ._breaker import Breaker
-from ._calls import Call, ResultId, call
+from ._calls import Call, Overdue, is_async, late_result, require_function
 from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect
-from ._ledger import Ledger, attempt_id, owner_step
-from ._messages import Json, Message, ack_item, seconds_between
+from ._ledger import Ledger, owner_step
+from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._reconciler import INVALID_RESULT, Lookup, Reconciler
-from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded, require_async
+from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
+from ._threads import Job
 from ._transport import log, segment
+from ._window import Window
 
-Confirmed = Callable[[Message, str], Awaitable[object]]
+Confirmed = Callable[[Message, str], object]
 
 T = TypeVar("T")
 L = TypeVar("L", bound=Lookup)
@@ -30,15 +32,15 @@ CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 class Effect(Generic[T]):
     """A function registered with `Worker.effect`. Calling it directly, as in a unit test, records nothing."""
 
-    def __init__(self, handler: Callable[[T, str], Awaitable[ResultId]]) -> None:
-        require_async(handler, "data", "key")
+    def __init__(self, handler: Callable[[T, str], Awaitable[ResultId] | ResultId]) -> None:
+        require_function(handler, "data", "key")
         self._handler = handler
         self._lookup: Lookup | None = None
         self._confirmed: Confirmed | None = None
         self.__name__: str = getattr(handler, "__name__", type(handler).__name__)
 
     async def __call__(self, data: T, key: str) -> ResultId:
-        return await self._handler(data, key)
+        return await cast(Awaitable[ResultId], self._handler(data, key))
 
     def lookup(self, function: L) -> L:
         """Registers the function that resolves unknown outcomes.
@@ -46,7 +48,7 @@ class Effect(Generic[T]):
         It receives the key and returns the result id, returns None if the effect did not happen, or raises if it
         cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
         """
-        require_async(function, "key")
+        require_function(function, "key")
         if self._lookup:
             raise ConfigurationError(f"{self.__name__} already has a lookup; register only one")
         self._lookup = function
@@ -58,11 +60,18 @@ class Effect(Generic[T]):
         It receives the message and the result id, whether the handler, a lookup or an operator confirmed the effect.
         It is retried until it succeeds, so it must be idempotent. The effect is never repeated for it.
         """
-        require_async(function, "message", "result_id")
+        require_function(function, "message", "result_id")
         if self._confirmed:
             raise ConfigurationError(f"{self.__name__} already has a confirmed step; register only one")
         self._confirmed = function
         return function
+
+
+class BlockingEffect(Effect[T]):
+    """An effect whose handler is a plain function, and is called like one."""
+
+    def __call__(self, data: T, key: str) -> ResultId:  # type: ignore[override]
+        return cast(ResultId, self._handler(data, key))
 
 
 async def _flush(session: Session, batch: Batch) -> list[Json]:
@@ -94,12 +103,27 @@ class EffectRunner(Subscription):
         self._effect, self._requirements, self._decode = effect, requirements, decode or (lambda data: data)
         self._breaker = Breaker(options.queue, pause_after)
         self._reconciler: Reconciler | None = None
+        self._may_extend = False
+
+    def for_test(self, call_timeout: float) -> "EffectRunner":
+        timeout = min(self._requirements.timeout, call_timeout)
+        start = self._requirements.start or "all"
+        requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, start=start)
+        return EffectRunner(self.options.for_test(), self._effect, requirements, self._decode, 0)
+
+    def can_resolve(self, operation: Json) -> bool:
+        """Whether this unknown outcome will be resolved without an operator."""
+        return self._reconciler is not None and not self._reconciler.needs_operator(operation, self._ledger.is_current)
 
     async def prepare(self, session: Session) -> None:
         options, effect = self.options, self._effect
         self._ledger, self._late = Ledger(session, options, effect._confirmed is not None), asyncio.Queue()
         await self._ledger.detect()
         self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
+        contract = self._terms.contract
+        self._ledger.lookup_id = self._ledger.lookup_id[: contract["privacy"]["maxValueBytes"]]
+        if not is_async(effect._handler):
+            self._may_extend = await self._ledger.may_reconcile(contract["indeterminate"]["owner"])
         if effect._lookup:
             self._requirements.advise_on_grace(self._terms, options)
             self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup)
@@ -118,7 +142,7 @@ class EffectRunner(Subscription):
         await self._breaker.wait()
 
     def reported(self, batch: Batch) -> None:
-        if self._reconciler and any(step["step"] == "unknown" for step in batch.steps):
+        if self._reconciler and (batch.crashed or any(step["step"] == "unknown" for step in batch.steps)):
             self._reconciler.wake.set()
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
@@ -131,6 +155,8 @@ class EffectRunner(Subscription):
             log.warning("operation %s is not attempted, because its state is %s", operation["id"], state)
             batch.acks.append(ack_item(message, "failed", operation.get("reason", state)))
             return False
+        if self._requirements.handoff and "handoff" in operation and state in ("pending_effect", "reserved"):
+            return True
         if "ownerToken" not in operation:
             # In these two states the daemon withholds the message itself, and accepts no ack.
             if state not in ("attempt_open", "effect_indeterminate"):
@@ -191,7 +217,8 @@ class EffectRunner(Subscription):
                     raise ConfigurationError("the operation requires a local commit; register a confirmed step")
                 decoded = dataclasses.replace(message, data=self._decode(message.data))
                 result_id = record.get("evidence", {}).get("resultId", "")
-                await call(session.stopping, self._terms.timeout, function, decoded, result_id)
+                handle = Call._of(message, self._terms.timeout)
+                await session.deliver(handle, function, decoded, result_id, span="confirm")
             except Exception as error:
                 log.exception("operation %s: the confirmed step failed and will be repeated", record["id"])
                 if record.get("localCommitRequired"):
@@ -210,14 +237,14 @@ class EffectRunner(Subscription):
         with self._breaker.admission() as admitted:
             if not admitted:
                 return False
-            timeout = await self._open_attempt(session, batch, message)
-            if timeout is None:
+            window = await self._open_attempt(session, batch, message)
+            if window is None:
                 batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
                 return False
-            return await self._call(session, batch, message, data, timeout)
+            return await self._call(session, batch, message, data, window)
 
-    async def _open_attempt(self, session: Session, batch: Batch, message: Message) -> float | None:
-        """Records the attempt together with the previous result. Returns the timeout if the call may be made."""
+    async def _open_attempt(self, session: Session, batch: Batch, message: Message) -> Window | None:
+        """Records the attempt together with the previous result. Returns the window if the call may be made."""
         operation = message.operation
         if self._requirements.repeatable:
             # If this message keeps killing its worker, the failures must not count against an earlier one.
@@ -225,7 +252,7 @@ class EffectRunner(Subscription):
                 await _flush(session, batch)
             # Starting a message is progress, as its attempt would be.
             batch.heartbeat = owner_step(operation, "heartbeat")
-            return self._terms.timeout
+            return Window(self._terms.timeout)
         window = {"attemptSeconds": self._terms.attempt_seconds} if self._ledger.is_current else {}
         attempt = owner_step(operation, "attempt", attemptId=attempt_id(operation), **window)
         batch.steps.append(self._ledger.marked(attempt))
@@ -237,7 +264,7 @@ class EffectRunner(Subscription):
         if timeout is None:
             log.warning("operation %s: not called, because callBefore is too close", operation["id"])
         elif all(result["success"] for result in results):
-            return timeout
+            return Window(timeout, results[-1]["operation"], sent)
         self._deny(batch, operation, "the provider was not called", attempted=True)
         return None
 
@@ -248,13 +275,19 @@ class EffectRunner(Subscription):
 
     def _confirmation(self, operation: Json, result: object) -> Json | None:
         try:
-            return self._ledger.marked(owner_step(operation, "confirm", **self._terms.evidence(result)))
+            evidence = self._terms.evidence(result)
         except ValueError as error:
             log.error("operation %s: %s", operation["id"], error)
             return None
+        if self._requirements.handoff:
+            return owner_step(operation, "handoff", reference=evidence["resultId"])
+        return self._ledger.marked(owner_step(operation, "confirm", **evidence))
 
-    def _handle_for(self, session: Session, batch: Batch, operation: Json) -> Call:
-        handle, loop, late = Call(), asyncio.get_running_loop(), self._late
+    def _handle_for(self, session: Session, batch: Batch, message: Message, window: Window) -> Call:
+        handle, loop, late = Call._of(message, window.timeout), asyncio.get_running_loop(), self._late
+        operation = message.operation
+        if window.record:
+            handle.attempt = window.record["attempts"]
 
         def progress() -> None:
             batch.heartbeat = owner_step(operation, "heartbeat")
@@ -266,7 +299,7 @@ class EffectRunner(Subscription):
                 else:
                     loop.call_soon_threadsafe(late.put_nowait, step)
 
-        handle._progress, handle._record = progress, record
+        handle._progress, handle._record = progress, None if self._requirements.handoff else record
         return handle
 
     async def _send_late_results(self, session: Session) -> None:
@@ -278,11 +311,42 @@ class EffectRunner(Subscription):
         finally:
             log_unrecorded(batch.steps + [self._late.get_nowait() for _ in range(self._late.qsize())])
 
-    async def _call(self, session: Session, batch: Batch, message: Message, data: object, timeout: float) -> bool:
-        operation, key = message.operation, message.operation["providerKey"]
-        handle = self._handle_for(session, batch, operation)
+    async def _follow(self, session: Session, operation: Json, window: Window, job: Job) -> None:
+        """Prevents another attempt while an overdue thread runs, and records its result."""
+        await asyncio.gather(
+            window.keep_open(session, self._ledger, job, self._terms.grace),
+            job.wait_overdue(f"the handler of operation {operation['id']}"),
+        )
+        if job.error:
+            log.warning("operation %s: the handler failed after its timeout", operation["id"], exc_info=job.error)
+        elif step := self._confirmation(operation, job.result()):
+            late = Batch([], [step])
+            try:
+                await _flush(session, late)
+            finally:
+                log_unrecorded(late.steps)
+
+    async def _run(self, session: Session, batch: Batch, handle: Call, data: object, window: Window) -> object:
+        assert handle.message
+        operation, handler = handle.message.operation, self._effect._handler
         try:
-            result = await call(session.stopping, timeout, self._effect, data, key, handle=handle)
+            return await session.deliver(handle, handler, data, operation["providerKey"], wait=not window.record)
+        except Overdue as overdue:
+            job = overdue.job
+            if self._may_extend and self._ledger.is_current:
+                batch.overdue = asyncio.create_task(self._follow(session, operation, window, job))
+                raise
+        # An attempt that stays open under its lease cannot be repeated either.
+        await job.wait_overdue(f"the handler of operation {operation['id']}")
+        if job.error and not isinstance(job.error, NoEffect) and not window.leaves(self._terms.grace):
+            await asyncio.sleep(self._terms.grace)
+        return late_result(job)
+
+    async def _call(self, session: Session, batch: Batch, message: Message, data: object, window: Window) -> bool:
+        operation, key = message.operation, message.operation["providerKey"]
+        handle = self._handle_for(session, batch, message, window)
+        try:
+            result = await self._run(session, batch, handle, data, window)
         except NoEffect as failure:
             self._breaker.known()
             attempted = not self._requirements.repeatable
@@ -296,7 +360,8 @@ class EffectRunner(Subscription):
         except Exception as error:
             log.warning("operation %s: the outcome of %r is unknown", key, message.transaction_id, exc_info=True)
             # The text of an exception may contain payload data, so only its type is recorded.
-            self._record_unknown(batch, message, f"the handler raised {type(error).__name__}")
+            kind = TimeoutError if isinstance(error, Overdue) else type(error)
+            self._record_unknown(batch, message, f"the handler raised {kind.__name__}")
             return False
         finally:
             handle._progress = lambda: None

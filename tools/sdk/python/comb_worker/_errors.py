@@ -18,6 +18,10 @@ class Unavailable(CombError):
     """The daemon did not respond in time. The request may have been committed."""
 
 
+class WindowLost(CombError):
+    """A handler's thread is about to outlive its attempt's time window. Only the end of the process can stop it."""
+
+
 class Rejected(CombError):
     """The daemon responded with an error. `code` is stable; the text is not."""
 

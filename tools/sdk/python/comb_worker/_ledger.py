@@ -1,6 +1,7 @@
 """Builds operation steps in the form that the daemon supports."""
 
 import asyncio
+import uuid
 from urllib.parse import urlencode
 
 from ._errors import Rejected
@@ -15,11 +16,6 @@ def owner_step(operation: Json, name: str, **fields: object) -> Json:
     return {"step": name, **step, **fields}
 
 
-def attempt_id(operation: Json) -> str:
-    """An owner makes one attempt, and every owner has a new fence."""
-    return f"fence-{operation['fence']}"
-
-
 class Ledger:
     """The operations of one consumer group."""
 
@@ -29,6 +25,7 @@ class Ledger:
         """The effect has a `confirmed` step."""
         self.is_current = False
         """The daemon has the steps that were added in 0.3.0."""
+        self.lookup_id = uuid.uuid4().hex
 
     async def page(self, **query: str) -> Json:
         return dict(await self._session.request("GET", f"/api/v1/operations?{urlencode(self._names | query)}"))
@@ -46,6 +43,17 @@ class Ledger:
             await asyncio.sleep(10)
             if not self.is_current:
                 await self.detect()
+
+    async def may_reconcile(self, owner: str) -> bool:
+        if not self._session.transport.has_token:
+            return True
+        me = await self._session.request("GET", "/auth/me")
+        return bool(me["reconcile"] and (me["standalone"] or owner in ("", me["subject"], *me["owners"])))
+
+    def lookup_step(self, operation: Json, seconds: int, attempt_seconds: int) -> Json:
+        """Claims the lookup for `seconds`, and extends the latest attempt's window to `attempt_seconds`."""
+        step = {"operationId": operation["id"], "step": "lookup", "lookupId": self.lookup_id, "seconds": seconds}
+        return self.marked(step | {"attemptSeconds": attempt_seconds})
 
     def marked(self, step: Json) -> Json:
         """Makes the operation wait for the `confirmed` step, whatever its contract says."""

@@ -1,11 +1,15 @@
 """Messages and the results of requests."""
 
 import uuid
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from typing import Any, Literal, Self
 
+from ._errors import ConfigurationError
+
 Json = dict[str, Any]
+ResultId = str | int | uuid.UUID
 AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
 
@@ -18,6 +22,14 @@ class Push:
     _: KW_ONLY
     partition: str = "Default"
     transaction_id: str = field(default_factory=lambda: str(uuid.uuid4()))
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.headers, Mapping):
+            raise ConfigurationError(f"headers has the type {type(self.headers).__name__}; pass a dict of strings")
+        for name, value in self.headers.items():
+            if not (isinstance(name, str) and isinstance(value, str)):
+                raise ConfigurationError(f"the name or value of the header {name!r} is not a string; convert it")
 
 
 @dataclass(frozen=True)
@@ -51,9 +63,11 @@ class Message:
     lease_id: str
     delivery_attempt: int
     operation: Json = field(repr=False)
+    queue: str = field(default="", kw_only=True)
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False, kw_only=True)
 
     @classmethod
-    def parse_all(cls, pop: Json | None) -> list[Self]:
+    def parse_all(cls, pop: Json | None, queue: str = "") -> list[Self]:
         """The messages in the response to a pop."""
         return [
             cls(
@@ -67,6 +81,8 @@ class Message:
                 lease_id=item["leaseId"],
                 delivery_attempt=item["deliveryAttempt"],
                 operation=item.get("operation", {}),
+                queue=queue,
+                headers=item.get("headers", {}),
             )
             for item in (pop["messages"] if pop else [])
         ]
@@ -75,6 +91,11 @@ class Message:
 def seconds_between(start: str, end: str) -> float:
     """The difference between two of the daemon's timestamps."""
     return (datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds()
+
+
+def attempt_id(operation: Json) -> str:
+    """An owner makes one attempt, and every owner has a new fence."""
+    return f"fence-{operation['fence']}"
 
 
 def ack_item(message: Message, status: AckStatus, error: str | None = None, delay: float | None = None) -> Json:

@@ -4,20 +4,21 @@ import asyncio
 import contextlib
 import math
 import time
-import uuid
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from ._calls import ResultId, call
+from ._calls import Call, Overdue
 from ._contract import Terms
 from ._errors import ConfigurationError
 from ._ledger import Ledger
-from ._messages import Json, seconds_between
+from ._messages import Json, ResultId, seconds_between
 from ._subscription import MAX_BACKOFF_SECONDS, Options, Session, log_rejected_steps
+from ._threads import Job
 from ._transport import log
 
-Lookup = Callable[[str], Awaitable[ResultId | Sequence[ResultId] | None]]
+Found = ResultId | Sequence[ResultId] | None
+Lookup = Callable[[str], Awaitable[Found] | Found]
 
 INVALID_RESULT = "invalid_result"
 # With these reasons the effect may exist although the provider does not know the key.
@@ -36,6 +37,7 @@ LOST_RACE = (
 BUSY_SECONDS, IDLE_SECONDS = 1, 5
 RECHECK_SECONDS = 900
 MAX_RESULTS = 32
+MAX_OVERDUE_THREADS = 32
 
 
 def _may_be_running(operation: Json) -> bool:
@@ -55,15 +57,11 @@ class Reconciler:
     def __init__(self, session: Session, options: Options, terms: Terms, ledger: Ledger, lookup: Lookup) -> None:
         self._session, self._options, self._terms, self._ledger, self._lookup = session, options, terms, ledger, lookup
         self._owner: str = terms.contract["indeterminate"]["owner"]
-        self._id = uuid.uuid4().hex[: terms.contract["privacy"]["maxValueBytes"]]
+        self._overdue: list[Job] = []
         self.wake = asyncio.Event()
 
     async def check_permission(self) -> None:
-        if not self._session.transport.has_token:
-            return
-        me = await self._session.request("GET", "/auth/me")
-        is_owner = me["standalone"] or self._owner in ("", me["subject"], *me["owners"])
-        if not (me["reconcile"] and is_owner):
+        if not await self._ledger.may_reconcile(self._owner):
             flags = f"--reconcile --owner {self._owner!r}" if self._owner else "--reconcile"
             raise ConfigurationError(f"a lookup needs a token that may reconcile; use `combctl token {flags}`")
 
@@ -108,9 +106,8 @@ class Reconciler:
 
     async def _claim(self, operation: Json, seconds: int, **fields: object) -> Json | None:
         """Keeps other workers from looking up the operation. Returns its record, or None if another worker has it."""
-        step = {"operationId": operation["id"], "step": "lookup", "lookupId": self._id, "seconds": seconds}
-        step |= {"attemptSeconds": self._terms.attempt_seconds, **fields}
-        (result,) = await self._session.steps([self._ledger.marked(step)])
+        step = self._ledger.lookup_step(operation, seconds, self._terms.attempt_seconds) | fields
+        (result,) = await self._session.steps([step])
         if not result["success"] and result["code"] not in LOST_RACE:
             log_rejected_steps([step], [result])
         return result["operation"] if result["success"] else None
@@ -141,13 +138,19 @@ class Reconciler:
 
     async def look(self, operation: Json) -> list[Json] | None:
         """The evidence that the lookup finds, or None if it fails."""
+        self._overdue = [job for job in self._overdue if not job.ended.is_set()]
         try:
-            found = await call(self._session.stopping, self._terms.timeout, self._lookup, operation["providerKey"])
+            if len(self._overdue) >= MAX_OVERDUE_THREADS:
+                raise TimeoutError("too many earlier lookups still occupy threads; give their requests a timeout")
+            handle = Call._of(None, self._terms.timeout)
+            found = await self._session.call(handle, self._lookup, operation["providerKey"])
             results = [] if found is None else found if isinstance(found, list | tuple) else [found]
             if 0 in results:
                 raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")
             return [self._terms.evidence(result) for result in results[:MAX_RESULTS]]
-        except Exception:
+        except Exception as error:
+            if isinstance(error, Overdue):
+                self._overdue.append(error.job)
             log.warning("operation %s: the lookup failed and will be repeated", operation["id"], exc_info=True)
             return None
 
@@ -174,7 +177,7 @@ class Reconciler:
         return operation
 
     async def _conclude_absent(self, operation: Json, claims: bool) -> bool:
-        if not self._needs_operator(operation, claims):
+        if not self.needs_operator(operation, claims):
             step = {
                 "operationId": operation["id"],
                 "step": "reconcile",
@@ -184,7 +187,7 @@ class Reconciler:
                 "attemptId": operation["attempt"]["id"],
                 "fence": operation["fence"],
             }
-            (result,) = await self._session.steps([step | {"lookupId": self._id} if claims else step])
+            (result,) = await self._session.steps([step | {"lookupId": self._ledger.lookup_id} if claims else step])
             if result["success"]:
                 log.info("operation %s: reconciled as did_not_happen", operation["id"])
                 return True
@@ -194,7 +197,7 @@ class Reconciler:
         log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
         return False
 
-    def _needs_operator(self, operation: Json, claims: bool) -> bool:
+    def needs_operator(self, operation: Json, claims: bool) -> bool:
         if "attempt" not in operation or operation["anomalies"]:
             return True
         # A daemon with claims checks the provider's window itself.

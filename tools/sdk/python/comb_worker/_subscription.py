@@ -2,22 +2,31 @@
 
 import asyncio
 import contextlib
-import inspect
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from ._calls import Call, Overdue, call, late_result
 from ._client import pop_query
-from ._errors import ConfigurationError, Failure, Rejected, check_seconds
+from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
 from ._messages import Json, Message, ack_item
+from ._threads import Threads
+from ._tracing import handling
 from ._transport import Transport, is_transient, log, segment
 
 T = TypeVar("T")
 
 POLL_SECONDS = 20
 MAX_BACKOFF_SECONDS = 60
+
+Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+"""Receives the queue and the call of a handler, so that a test can inject a fault."""
+
+
+class SimulatedCrash(BaseException):
+    """Ends a batch's lease without reporting anything."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +35,38 @@ class Session:
 
     transport: Transport
     stopping: asyncio.Event
+    intercept: Intercept | None = None
+    threads: Threads = field(default_factory=Threads)
+    aborted: asyncio.Future[CombError] = field(default_factory=asyncio.Future)
+
+    def abort(self, error: CombError) -> None:
+        """Makes the worker raise this error without waiting for its handlers."""
+        self.stopping.set()
+        if not self.aborted.done():
+            self.aborted.set_result(error)
+
+    async def call(self, handle: Call, function: Callable[..., Any], *arguments: object) -> Any:
+        return await call(self.stopping, self.threads, handle, function, *arguments)
+
+    async def deliver(
+        self, handle: Call, function: Callable[..., Any], *arguments: object, span: str = "process", wait: bool = True
+    ) -> Any:
+        """Calls a function for a message. With `wait`, an overdue thread keeps the partition until it ends."""
+        message = handle.message
+        assert message
+
+        async def run() -> Any:
+            try:
+                return await self.call(handle, function, *arguments)
+            except Overdue as overdue:
+                if not wait:
+                    raise
+                job = overdue.job
+            await job.wait_overdue(f"the call for {message.transaction_id!r} in {message.queue!r}")
+            return late_result(job)
+
+        with handling(span, message, handle.attempt):
+            return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
 
     async def request(self, method: str, path: str, body: object = None, wait: float = 0) -> Any:
         return await self.transport.request(method, path, body, retry_for=math.inf, wait=wait)
@@ -62,6 +103,9 @@ class Options:
         if self.backoff is not None:
             check_seconds("backoff", self.backoff, 0)
 
+    def for_test(self) -> "Options":
+        return replace(self, backoff=0)
+
 
 @dataclass
 class Batch:
@@ -74,17 +118,9 @@ class Batch:
     heartbeat: Json | None = None
     """Progress to report with the next lease renewal."""
     lease_ending: bool = False
-
-
-def require_async(function: Callable[..., object], *parameters: str) -> None:
-    """Rejects a function whose every call would fail, or that a timeout could not cancel."""
-    expected = f"define {getattr(function, '__name__', 'it')} with `async def` and ({', '.join(parameters)})"
-    if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))):
-        raise ConfigurationError(f"the function is not asynchronous; {expected}")
-    try:
-        inspect.signature(function, follow_wrapped=False).bind(*parameters)
-    except TypeError as error:
-        raise ConfigurationError(f"{error}; {expected}") from None
+    crashed: bool = False
+    overdue: asyncio.Task[None] | None = None
+    """Follows a thread that outlives the batch. It counts towards `concurrency` until it ends."""
 
 
 def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
@@ -106,6 +142,11 @@ class Subscription(ABC):
 
     def __init__(self, options: Options) -> None:
         self.options = options
+        self.batches_started = self.batches_ended = 0
+
+    @abstractmethod
+    def for_test(self, call_timeout: float) -> "Subscription":
+        """A copy without the delays that production needs."""
 
     @abstractmethod
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
@@ -148,8 +189,17 @@ class Subscription(ABC):
 
         while not session.stopping.is_set():
             response = await session.until_stopped(poll())
-            while response and (messages := Message.parse_all(response["pop"])):
-                response = await self._process(session, path, Batch(messages))
+            while response and (messages := Message.parse_all(response["pop"], options.queue)):
+                batch = Batch(messages)
+                self.batches_started += 1
+                try:
+                    response = await self._process(session, path, batch)
+                    if batch.overdue:
+                        await batch.overdue
+                finally:
+                    self.batches_ended += 1
+                    if batch.overdue:
+                        batch.overdue.cancel()
             if response and (error := response.get("popError")):
                 rejection = Rejected(error["status"], error["code"], error["error"])
                 if not is_transient(rejection.status):
@@ -157,8 +207,7 @@ class Subscription(ABC):
                 log.warning("cannot pop from %r: %s", options.queue, rejection)
                 await session.until_stopped(asyncio.sleep(1))
 
-    async def _process(self, session: Session, path: str, batch: Batch) -> Any:
-        renewal = asyncio.create_task(self._renew(session, batch))
+    async def _handle_all(self, session: Session, batch: Batch) -> None:
         try:
             for message in batch.messages:
                 if session.stopping.is_set() or batch.lease_ending:
@@ -169,7 +218,16 @@ class Subscription(ABC):
                     break
                 batch.acks.append(ack_item(message, "completed"))
                 await asyncio.sleep(0)  # lets the renewal run between handlers that never wait
-            pop = not (session.stopping.is_set() or self.is_paused())
+        except SimulatedCrash:
+            # Without a contract, only an ack can end the lease.
+            batch.acks = [] if self.reserves else [ack_item(batch.messages[0], "retry")]
+            batch.steps, batch.crashed = [], True
+
+    async def _process(self, session: Session, path: str, batch: Batch) -> Any:
+        renewal = asyncio.create_task(self._renew(session, batch))
+        try:
+            await self._handle_all(session, batch)
+            pop = not (session.stopping.is_set() or self.is_paused() or batch.overdue)
             body: Json = {"steps": batch.steps, "acknowledgments": batch.acks, "pop": pop}
             if self.reserves:
                 body["releaseLease"] = batch.messages[0].lease_id

@@ -1,21 +1,25 @@
 """HTTP requests with tokens, TLS, failover and resends."""
 
 import asyncio
+import contextlib
 import inspect
 import json
 import logging
+import os
 import random
 import ssl
 import time
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from decimal import Decimal
-from typing import Any
+from typing import Any, ClassVar
 from urllib.parse import quote
 
 import aiohttp
 from yarl import URL
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
+from ._nodes import Nodes
 
 log = logging.getLogger("comb_worker")
 
@@ -31,16 +35,6 @@ def segment(name: str) -> str:
     if not isinstance(name, str) or name in ("", ".", ".."):
         raise ConfigurationError(f"{name!r} is not a usable name; pass a string other than '', '.' and '..'")
     return quote(name, safe="")
-
-
-def _base_url(text: str) -> str:
-    try:
-        url = URL(text.strip())
-        if url.scheme in ("http", "https") and url.host and not (url.user or url.password or url.query or url.fragment):
-            return str(url).rstrip("/")
-    except ValueError:
-        pass
-    raise ConfigurationError("invalid URL; use http://HOST:PORT or https://HOST:PORT, without credentials or a query")
 
 
 def _parse(body: bytes) -> Any:
@@ -66,23 +60,110 @@ def is_transient(status: int) -> bool:
     return status in (408, 429) or status >= 500
 
 
-class Transport:
-    def __init__(self, urls: Sequence[str], token: Token | None, tls: ssl.SSLContext | None) -> None:
-        if not urls:
-            raise ConfigurationError("the list of URLs is empty; pass at least one")
-        self._urls = [_base_url(url) for url in urls]
-        self._current = 0
+class Transport(ABC):
+    default_redirect: ClassVar[Nodes | None] = None
+    """A test's daemon, for all transports without URLs of their own."""
+
+    def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
+        self._is_default = urls is None
+        if urls is None:
+            urls = os.environ.get("COMB_URL") or "http://127.0.0.1:6632"
+        self._nodes = Nodes(urls.split(",") if isinstance(urls, str) else urls, tls)
+        self.redirect: Nodes | None = None
+        """A test's daemon, for this transport."""
         self._token = token
-        self._tls = tls
-        # Connections belong to the event loop that opened them.
-        self._pools: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[object, None]]] = {}
         self._next_warning = 0.0
+
+    @property
+    def nodes(self) -> Nodes:
+        return self.redirect or (self.default_redirect if self._is_default else None) or self._nodes
 
     @property
     def has_token(self) -> bool:
         return self._token is not None
 
     async def close(self) -> None:
+        self._nodes.close()
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def _exchange(
+        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+    ) -> tuple[int, bytes]:
+        """Sends a request once, and returns the status and the body."""
+
+    async def request(self, method: str, path: str, body: object, *, retry_for: float, wait: float = 0) -> Any:
+        """Sends a request, and resends it for `retry_for` seconds. Each URL is tried at least once."""
+        data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
+        nodes, deadline, rounds, tried = self.nodes, time.monotonic() + retry_for, 0, set[str]()
+        while not nodes.is_chosen:
+            nodes.watch()
+            await self._sleep(0.002)
+        while True:
+            base = nodes.pick(tried)
+            try:
+                return await self._send(method, base, path, data, wait)
+            except (Rejected, Unavailable) as error:
+                if isinstance(error, Unavailable) or error.status >= 500:
+                    nodes.failed(base)
+                tried.add(base)
+                if len(tried) == len(nodes.urls):
+                    rounds, tried = rounds + 1, set()
+                if not self._may_resend(error) or (rounds and time.monotonic() >= deadline):
+                    raise
+                if time.monotonic() >= self._next_warning:
+                    self._next_warning = time.monotonic() + 5
+                    log.warning("%s; retrying", error)
+            if not tried:
+                await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
+
+    def _may_resend(self, error: CombError) -> bool:
+        if not isinstance(error, Rejected):
+            return True
+        return is_transient(error.status) or (error.status == 401 and callable(self._token))
+
+    async def _headers(self) -> dict[str, str]:
+        headers = {"Content-Type": "application/json"}
+        if self._token is not None:
+            try:
+                supplied = self._token() if callable(self._token) else self._token
+                token = (await supplied if inspect.isawaitable(supplied) else supplied).lstrip("\ufeff").strip()
+            except Exception as error:
+                raise Unavailable(f"the token function raised {type(error).__name__}") from error
+            if not (token.isascii() and token.isprintable()):
+                raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
+            headers["Authorization"] = f"Bearer {token}"
+        return headers
+
+    async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float) -> Any:
+        status, body = await self._exchange(method, base, path, data, await self._headers(), wait + RESPONSE_SECONDS)
+        if status >= 300:
+            raise _rejection(status, body)
+        try:
+            return None if status == 204 else _parse(body)
+        except ValueError:
+            raise _rejection(status, body) from None
+
+    def _failure(self, base: str, error: Exception) -> CombError:
+        if isinstance(error, ssl.SSLCertVerificationError) and len(self.nodes.urls) == 1:
+            return ConfigurationError(
+                f"cannot verify the certificate of {base}: {getattr(error, 'certificate_error', error)}; "
+                "check the host name, and pass ca_file or set COMB_CA_CERT"
+            )
+        return Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
+
+
+class AsyncTransport(Transport):
+    def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
+        super().__init__(urls, token, tls)
+        self._tls = tls
+        # Connections belong to the event loop that opened them.
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[object, None]]] = {}
+
+    async def close(self) -> None:
+        await super().close()
         if pool := self._pools.get(asyncio.get_running_loop()):
             await pool[1].aclose()
 
@@ -109,66 +190,26 @@ class Transport:
             self._pools.pop(loop, None)
             await session.close()
 
-    async def request(self, method: str, path: str, body: object, *, retry_for: float, wait: float = 0) -> Any:
-        """Sends a request, and resends it for `retry_for` seconds. Each URL is tried at least once."""
-        data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
-        deadline, failures = time.monotonic() + retry_for, 0
-        while True:
-            index = self._current
-            try:
-                return await self._send(method, self._urls[index], path, data, wait)
-            except (Rejected, Unavailable) as error:
-                failures += 1
-                if not self._may_resend(error) or (failures >= len(self._urls) and time.monotonic() >= deadline):
-                    raise
-                if time.monotonic() >= self._next_warning:
-                    self._next_warning = time.monotonic() + 5
-                    log.warning("%s; retrying", error)
-            if self._current == index:
-                self._current = (index + 1) % len(self._urls)
-            rounds, untried = divmod(failures, len(self._urls))
-            if not untried:
-                await asyncio.sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
-    def _may_resend(self, error: CombError) -> bool:
-        if not isinstance(error, Rejected):
-            return True
-        return is_transient(error.status) or (error.status == 401 and callable(self._token))
+    async def _exchange(
+        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+    ) -> tuple[int, bytes]:
+        session, loop, url = await self._session(), asyncio.get_running_loop(), URL(base + path, encoded=True)
+        limits = aiohttp.ClientTimeout(total=timeout, connect=CONNECT_SECONDS)
 
-    async def _headers(self) -> dict[str, str]:
-        headers = {"Content-Type": "application/json"}
-        if self._token is not None:
-            try:
-                supplied = self._token() if callable(self._token) else self._token
-                token = (await supplied if inspect.isawaitable(supplied) else supplied).lstrip("\ufeff").strip()
-            except Exception as error:
-                raise Unavailable(f"the token function raised {type(error).__name__}") from error
-            if not (token.isascii() and token.isprintable()):
-                raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
-            headers["Authorization"] = f"Bearer {token}"
-        return headers
+        def abandon() -> None:
+            with contextlib.suppress(RuntimeError):  # the request has ended meanwhile
+                scope.reschedule(0)
 
-    async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float) -> Any:
-        headers = await self._headers()
-        session = await self._session()
-        timeout = aiohttp.ClientTimeout(total=wait + RESPONSE_SECONDS, connect=CONNECT_SECONDS)
-        url = URL(base + path, encoded=True)
         try:
-            async with session.request(
-                method, url, data=data, headers=headers, timeout=timeout, allow_redirects=False
-            ) as response:
-                status, body = response.status, await response.read()
+            async with asyncio.timeout(None) as scope:
+                with self.nodes.request_to(base, lambda: loop.call_soon_threadsafe(abandon)):
+                    async with session.request(
+                        method, url, data=data, headers=headers, timeout=limits, allow_redirects=False
+                    ) as response:
+                        return response.status, await response.read()
         except (aiohttp.ClientError, OSError) as error:
-            if isinstance(error, aiohttp.ClientConnectorCertificateError) and len(self._urls) == 1:
-                raise ConfigurationError(
-                    f"cannot verify the certificate of {base}: {error.certificate_error}; "
-                    "check the host name, and pass ca_file or set COMB_CA_CERT"
-                ) from None
             # Not chained: aiohttp's errors hold the request headers, including the token.
-            raise Unavailable(f"no response from {base}: {str(error) or type(error).__name__}") from None
-        if status >= 300:
-            raise _rejection(status, body)
-        try:
-            return None if status == 204 else _parse(body)
-        except ValueError:
-            raise _rejection(status, body) from None
+            raise self._failure(base, error) from None

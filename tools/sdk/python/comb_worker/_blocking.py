@@ -1,0 +1,168 @@
+"""The client for programs without an event loop.
+
+It runs the coroutines of `Client` over a transport that blocks instead of suspending, so each ends in its first step.
+"""
+
+import inspect
+import ssl
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
+from http.client import HTTPException, InvalidURL
+from typing import Any, Self, TypeVar, cast
+from urllib.parse import urlsplit
+
+from ._claim import Claim
+from ._client import Client, File
+from ._connections import Connections, exchange, interrupt
+from ._errors import ConfigurationError
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
+from ._transport import CONNECT_SECONDS, Token, Transport
+
+T = TypeVar("T")
+
+
+def _complete(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return cast(T, end.value)
+    work.close()
+    raise ConfigurationError("the token function is asynchronous; give BlockingClient a plain function")
+
+
+class _BlockingTransport(Transport):
+    def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
+        super().__init__(urls, token, tls)
+        self._connections = Connections(tls)
+
+    async def close(self) -> None:
+        await super().close()
+        self._connections.close()
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    async def _exchange(
+        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+    ) -> tuple[int, bytes]:
+        try:
+            with (
+                self._connections.to(base, CONNECT_SECONDS) as connection,
+                self.nodes.request_to(base, partial(interrupt, connection)),
+            ):
+                return exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)
+        except (InvalidURL, UnicodeError):
+            raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
+        except (OSError, HTTPException) as error:
+            raise self._failure(base, error) from None
+
+
+class _Client(Client):
+    _transport_type = _BlockingTransport
+
+
+class BlockingClaim:
+    """`Claim` without `await`."""
+
+    def __init__(self, claim: Claim) -> None:
+        self._claim = claim
+        self.operation, self.reference = claim.operation, claim.reference
+
+    def attempt(self) -> Json:
+        """Announces this claim's one call. Make it only after this has returned."""
+        return _complete(self._claim.attempt())
+
+    def confirm(self, result_id: ResultId, source: str | None = None) -> Json:
+        """Records that the effect happened."""
+        return _complete(self._claim.confirm(result_id, source))
+
+    def deny(self, reason: str) -> Json:
+        """Records that the attempt certainly had no effect."""
+        return _complete(self._claim.deny(reason))
+
+    def unknown(self, reason: str) -> Json:
+        """Records that the attempt may have had an effect."""
+        return _complete(self._claim.unknown(reason))
+
+
+class BlockingClient:
+    """`Client` without `await`. One instance serves all threads, and stays usable on both sides of a fork."""
+
+    def __init__(
+        self,
+        url: str | Sequence[str] | None = None,
+        *,
+        token: str | Callable[[], str] | None = None,
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
+        retry_for: float = 30,
+    ) -> None:
+        if inspect.iscoroutinefunction(token):
+            raise ConfigurationError("the token function is asynchronous; give BlockingClient a plain function")
+        options: Json = dict(token=token, ca_file=ca_file, cert_file=cert_file, key_file=key_file, retry_for=retry_for)
+        self._client = _Client(url, **options)
+        self._asynchronous = partial(Client, url, **options)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def url(self) -> str:
+        """The URL in use. In a cluster it follows the leader."""
+        return self._client.url
+
+    def close(self) -> None:
+        """Closes the idle connections, as garbage collection does. A later request opens new ones."""
+        _complete(self._client.close())
+
+    def request(self, method: str, path: str, body: object = None) -> Any:
+        """Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend."""
+        return _complete(self._client.request(method, path, body))
+
+    def push(
+        self,
+        queue: str,
+        data: Any,
+        *,
+        partition: str = "Default",
+        transaction_id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> PushResult:
+        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation."""
+        push = self._client.push(queue, data, partition=partition, transaction_id=transaction_id, headers=headers)
+        return _complete(push)
+
+    def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
+        """Stores messages with one request. Those for the same partition are stored atomically and in order."""
+        return _complete(self._client.push_many(messages))
+
+    def pop(
+        self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False
+    ) -> list[Message]:
+        """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
+        return _complete(self._client.pop(queue, group=group, batch=batch, wait=wait, lease=lease, reserve=reserve))
+
+    def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
+        """Acknowledges a message from `pop`. Check the result's `success`."""
+        return _complete(self._client.ack(message, status, error=error))
+
+    def step(self, key: str, step: str, **fields: object) -> Json:
+        """Applies a step such as `reconcile` to the operation with this provider key, and returns the operation."""
+        return _complete(self._client.step(key, step, **fields))
+
+    def claim(self, key: str, seconds: int = 60) -> BlockingClaim:
+        """Takes over the handed-off operation with this provider key for `seconds`."""
+        return BlockingClaim(_complete(self._client.claim(key, seconds)))
+
+    def operation(self, key: str) -> Json:
+        """The record of the operation with this provider key."""
+        return _complete(self._client.operation(key))
+
+    def statement(self, key: str) -> Json:
+        """The proof that an operation is complete, or what is missing."""
+        return _complete(self._client.statement(key))

@@ -1,0 +1,91 @@
+"""Runs a worker until it has nothing left to do."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from urllib.parse import urlencode
+
+from .._client import Client
+from .._effect import EffectRunner
+from .._errors import CombError, Rejected, check_seconds
+from .._messages import Json
+from .._nodes import Nodes
+from .._subscription import Subscription
+from .._transport import segment
+from .._worker import Worker
+from ._faults import Fault, Injector
+
+
+async def list_operations(client: Client, **query: str) -> list[Json]:
+    operations: list[Json] = []
+    while True:
+        page = await client.request("GET", f"/api/v1/operations?{urlencode(query)}")
+        operations += page["operations"]
+        if not page["next"]:
+            return operations
+        query["after"] = page["next"]
+
+
+async def _work_left(client: Client, subscription: Subscription) -> str | None:
+    queue, group = subscription.options.queue, subscription.options.group
+    label = f"the group {group!r} of {queue!r}"
+    if subscription.batches_started != subscription.batches_ended:
+        return f"{label} is running a handler"
+    try:
+        query = urlencode({"group": group or "__QUEUE_MODE__"})
+        depth = await client.request("GET", f"/api/v1/resources/queues/{segment(queue)}/depth?{query}")
+    except Rejected as error:
+        if error.status == 404:
+            return None
+        raise
+    pending = depth["pending"]
+    if isinstance(subscription, EffectRunner):
+        unknown = await list_operations(client, queue=queue, group=group, state="effect_indeterminate")
+        if resolvable := [each["id"] for each in unknown if subscription.can_resolve(each)]:
+            return f"the lookup of {label} has not resolved {', '.join(resolvable[:5])}"
+        terminated = await list_operations(client, queue=queue, group=group, state="terminal_failure")
+        # These wait for an operator: a parked message alone, and any other with the rest of its partition.
+        pending -= sum(bool(each.get("parked")) for each in unknown + terminated)
+        blocked = {each.get("partition") for each in unknown if not each.get("parked")}
+        pending -= sum(each["pending"] for each in depth["partitions"] if each["partition"] in blocked)
+    return f"{label} has {pending} pending messages" if pending > 0 else None
+
+
+async def _wait_until_idle(worker: Worker, timeout: float) -> list[str]:
+    """Returns what is left after `timeout`."""
+    deadline, idle_at = time.monotonic() + timeout, None
+    while True:
+        left = [text for each in worker._subscriptions if (text := await _work_left(worker.client, each))]
+        # A handler may have pushed to a queue that was already checked.
+        batches = sum(each.batches_started for each in worker._subscriptions)
+        if not left and idle_at == batches:
+            return []
+        if time.monotonic() > deadline and (left or idle_at is not None):
+            return left or ["messages keep arriving"]
+        idle_at = None if left else batches
+        await asyncio.sleep(0.03)
+
+
+async def run_until_idle(
+    url: str, original: Worker, faults: Sequence[Fault], timeout: float, call_timeout: float
+) -> None:
+    check_seconds("timeout", timeout, 0)
+    check_seconds("call_timeout", call_timeout, 0.001)
+    worker, injector = Worker(original.client, shutdown_timeout=call_timeout), Injector(faults)
+    worker._subscriptions = [each.for_test(call_timeout) for each in original._subscriptions]
+    worker._intercept, worker._owns_client = injector, original._owns_client
+    transport, left = original.client._transport, list[str]()
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(setattr, transport, "redirect", transport.redirect)
+        transport.redirect = Nodes([url], None)
+        try:
+            async with worker.running():
+                left = await _wait_until_idle(worker, timeout)
+        except CombError:
+            if not left:
+                raise
+    if left:
+        raise TimeoutError(f"the worker is not idle after {timeout:g} s: {'; '.join(left)}")
+    if injector.unused:
+        raise AssertionError(f"{injector.unused[0]} never fired; push a message before the run")
