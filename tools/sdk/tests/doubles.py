@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
@@ -125,6 +125,8 @@ def _needs_0_3(step: dict[str, Any]) -> bool:
 class Proxy:
     def __init__(self, target: str, http: aiohttp.ClientSession) -> None:
         self._target, self._http = target, http
+        self.url = ""
+        self.steps = Counter[str]()
         self.writes = 0
         """Completed requests other than GET."""
         self.faults: dict[str, float | None] = {}
@@ -137,16 +139,32 @@ class Proxy:
         fields: dict[str, Any] = json.loads(body or "{}")
         if self.outdated and (any(map(_needs_0_3, fields.get("steps", []))) or "start" in fields):
             return web.json_response({"code": "bad_request", "error": "not supported"}, status=400)
-        if self.outdated == "cluster" and "awaiting=" in path:
+        has_headers = any("headers" in item for item in fields.get("items", []))
+        if self.outdated == "cluster" and ("awaiting=" in path or has_headers):
             return web.json_response({"code": "cluster_upgrade_pending", "error": "not upgraded"}, status=409)
         if self.outdated:
             path = path.replace("awaiting=", "unknown=")
-        async with self._http.request(request.method, self._target + path, data=body) as response:
-            content = await response.read()
+        steps = [step["step"] for step in fields.get("steps", [])]
+        self.steps.update(steps)
+        if self._http.closed:
+            return disconnect(request)
+        try:
+            async with self._http.request(request.method, self._target + path, data=body) as response:
+                content = await response.read()
+        except aiohttp.ClientError:
+            return disconnect(request)
         self.writes += request.method != "GET"
-        for name in [*fields, *(step["step"] for step in fields.get("steps", []))]:
+        for name in [*fields, *steps]:
             if name in self.faults:
                 if (delay := self.faults.pop(name)) is None:
                     return disconnect(request)
                 await asyncio.sleep(delay)
         return web.Response(status=response.status, body=content)
+
+
+@contextlib.asynccontextmanager
+async def proxy_to(target: str) -> AsyncIterator[Proxy]:
+    proxy = Proxy(target, http := aiohttp.ClientSession())
+    # The session closes first, which ends the long polls that the server would wait for.
+    async with serve(proxy.handle) as proxy.url, http:
+        yield proxy

@@ -19,6 +19,22 @@ Process = subprocess.Popen[bytes]
 # Both names need escaping in paths and queries.
 QUEUE, GROUP = "orders/é #1", "bill&ing+?"
 CONTRACT = "/api/v1/contracts/orders%2F%C3%A9%20%231/bill%26ing%2B%3F"
+LANGUAGES = ["python", "python-sync", "rust", "typescript"]
+SMALL_FILES = [
+    "--log-segment-bytes=4MiB",
+    "--log-cursor-file-bytes=1MiB",
+    "--log-checkpoint-cursor-bytes=1MiB",
+    "--log-group-bytes=256KiB",
+]
+
+
+def order_worker(language: str) -> list[str]:
+    here = Path(__file__).parent
+    if language == "rust":
+        return [os.environ["RUST_WORKER"]]
+    if language == "typescript":
+        return ["node", os.environ.get("TYPESCRIPT_WORKER", str(here.parent / "typescript/build/test/order_worker.js"))]
+    return [sys.executable, str(here / {"python": "order_worker.py", "python-sync": "order_worker_sync.py"}[language])]
 
 
 async def until(condition: Callable[[], Any], seconds: float = 60) -> Any:
@@ -66,19 +82,16 @@ class Shop:
         return self._processes[-1]
 
     def start_daemon(self, *flags: str) -> None:
-        small = ["--log-segment-bytes=4MiB", "--log-cursor-file-bytes=1MiB", "--log-checkpoint-cursor-bytes=1MiB"]
         command = [os.environ["COMBD"], f"--data={self.directory / 'data'}", f"--port={self.port}"]
-        self.daemon = self.spawn("daemon.log", [*command, *small, "--log-group-bytes=256KiB", *flags])
+        self.daemon = self.spawn("daemon.log", [*command, *SMALL_FILES, *flags])
 
     def worker(self, env: dict[str, str] | None = None, **options: Any) -> Process:
         """The default lease outlasts every test, so that no test can pass by waiting for it to end."""
         settings = dict(provider=self.provider.url, queue=QUEUE, group=GROUP, consume=False, lookup=True, push=[])
         settings |= dict(confirmed=False, style="plain")
         limits = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120)
-        python = [sys.executable, str(Path(__file__).with_name("order_worker.py"))]
-        program = python if self.language == "python" else [os.environ["RUST_WORKER"]]
-        argument = json.dumps(settings | limits | options)
-        return self.spawn("workers.log", [*program, argument], {"COMB_URL": self.url} | (env or {}))
+        command = [*order_worker(self.language), json.dumps(settings | limits | options)]
+        return self.spawn("workers.log", command, {"COMB_URL": self.url} | (env or {}))
 
     async def fails_with(self, text: str, worker: Process) -> None:
         assert await exit_status(worker) == 1

@@ -1,4 +1,4 @@
-"""The local commit after a confirmed effect, for both libraries."""
+"""The local commit after a confirmed effect, for every library."""
 
 import pytest
 from doubles import DECLINED, LOST_RESPONSE
@@ -47,20 +47,3 @@ async def test_a_crash_during_the_step_needs_no_lookup(shop: Shop) -> None:
     await shop.drained()
     assert (shop.provider.calls, database.writes) == (["a"], ["a", "a"])
     assert (await shop.client.statement(shop.provider.keys["a"]))["complete"]
-
-
-async def test_the_step_also_runs_under_a_contract_that_does_not_require_it(shop: Shop) -> None:
-    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "indeterminate": {"order": "park"}})
-    shop.provider.script["a"] = [LOST_RESPONSE]
-    await shop.push("ab")
-    shop.worker(confirmed=True)
-    await shop.drained()
-    assert shop.provider.database.paid == {"a": "ch_1", "b": "ch_2"}
-    assert "skip the confirmed step" in shop.log()
-
-
-async def test_a_worker_without_the_step_does_not_start_if_it_is_required(shop: Shop) -> None:
-    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "localCommit": "required"})
-    await shop.push("a")
-    await shop.fails_with("requires a local commit", shop.worker(update_contract=True))
-    assert not shop.provider.calls

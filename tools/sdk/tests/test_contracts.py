@@ -1,4 +1,4 @@
-"""Contract options and older daemons, for both libraries."""
+"""Contract options and older daemons, for every library."""
 
 from typing import Any
 

@@ -1,12 +1,12 @@
-"""Outcomes, reconciliation and contracts, for both libraries."""
+"""Outcomes, reconciliation and contracts, for every library."""
 
 import asyncio
 import string
 import time
 
 import pytest
-from doubles import DECLINED, LOST_REQUEST, LOST_RESPONSE, Behaviour, Proxy, busy
-from shop import CONTRACT, GROUP, QUEUE, Shop, exit_status, kill, until
+from doubles import DECLINED, LOST_RESPONSE, Behaviour, Proxy, busy
+from shop import CONTRACT, GROUP, QUEUE, Shop, exit_status, until
 
 
 @pytest.mark.parametrize(
@@ -39,28 +39,6 @@ async def test_unknown_outcomes_do_not_hold_the_batch_and_are_not_repeated(shop:
     assert (await shop.reaches("a"))["evidence"]["source"] == "payments"
 
 
-@pytest.mark.parametrize("batch", [1, 10])
-async def test_an_ordered_effect_blocks_only_its_partition_until_the_lookup_succeeds(shop: Shop, batch: int) -> None:
-    shop.provider.script["b"] = [LOST_RESPONSE]
-    shop.provider.lookup_fails = lambda: True
-    await shop.push("abc")
-    shop.worker(ordered=True, batch=batch)
-    await until(lambda: shop.provider.lookups)
-    await shop.push("x", "other")
-    await shop.reaches("x")
-    shop.provider.lookup_fails = lambda: False
-    await shop.drained()
-    assert shop.provider.calls == list("abxc")
-
-
-async def test_a_lost_request_is_repeated_but_a_slow_one_is_not(shop: Shop) -> None:
-    shop.provider.script |= {"a": [LOST_REQUEST], "b": [Behaviour(charge_after=2, respond_when=asyncio.Event())]}
-    await shop.push("ab")
-    shop.worker(timeout=1, grace=2)
-    await shop.drained()
-    assert (shop.provider.calls, shop.provider.charged) == (list("aba"), list("ba"))
-
-
 async def test_a_lookup_that_started_before_the_deadline_does_not_prove_absence(shop: Shop) -> None:
     await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 4})
     shop.provider.script["a"] = [Behaviour(0, charge_after=3, respond_when=(fail := asyncio.Event()))]
@@ -88,16 +66,6 @@ async def test_absence_does_not_overrule_a_sign_that_the_effect_happened(shop: S
     keys = [message.operation["id"], *shop.provider.keys.values()]
     await until(lambda: all(any(k in s and "manually" in s for s in shop.log().splitlines()) for k in keys))
     assert shop.provider.calls == list("abc")
-
-
-async def test_a_missing_value_converted_to_text_is_not_evidence(shop: Shop) -> None:
-    for order, result in zip("abcd", ["null", "None", " \n", '""'], strict=True):
-        shop.provider.script[order] = [Behaviour(text=result, charge_after=None)]
-    await shop.push("abcde")
-    shop.worker(lookup=False)
-    await shop.reaches("e")
-    for order in "abcd":
-        assert (await shop.client.operation(shop.provider.keys[order]))["state"] == "effect_indeterminate"
 
 
 async def test_no_effect_is_retried_in_order_until_it_is_permanent_or_the_budget_ends(shop: Shop) -> None:
@@ -153,26 +121,6 @@ async def test_a_handler_that_hangs_loses_a_lease_that_requires_progress(shop: S
     await shop.push("a")
     shop.worker(lease=2, lookup=False, contract={"lease": {"requireProgress": True}})
     assert "heartbeat" not in await shop.reaches("a", "effect_indeterminate")
-
-
-async def test_a_worker_that_lost_its_lease_records_its_result_and_starts_no_other_call(shop: Shop) -> None:
-    shop.provider.script["a"] = [Behaviour(respond_when=(done := asyncio.Event()))]
-    await shop.push("ab")
-    shop.worker(lease=2, lookup=False, concurrency=2, contract={"lease": {"maxExtensions": 0}})
-    await shop.reaches("b")
-    done.set()
-    await shop.reaches("a")
-    assert shop.provider.calls == list("ab")
-
-
-async def test_a_crash_in_a_repeatable_batch_does_not_keep_repeating_earlier_messages(shop: Shop) -> None:
-    shop.provider.script["b"] = [Behaviour(respond_when=asyncio.Event())] * 2
-    await shop.push("ab")
-    worker = shop.worker(repeatable=True, lease=2)
-    await until(lambda: "b" in shop.provider.calls)
-    kill(worker)
-    shop.worker(repeatable=True)
-    assert (await shop.reaches("a", "effect_confirmed"))["failures"] == 1
 
 
 async def test_an_existing_contract_changes_only_on_request(shop: Shop) -> None:

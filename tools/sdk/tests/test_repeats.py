@@ -1,4 +1,4 @@
-"""An effect is not repeated too early, and a double effect is reported, for both libraries."""
+"""An effect is not repeated too early, and a double effect is reported, for every library."""
 
 import asyncio
 import math
@@ -6,7 +6,7 @@ import string
 import time
 
 import pytest
-from doubles import LOST_REQUEST, LOST_RESPONSE, Behaviour, Proxy, busy
+from doubles import LOST_RESPONSE, Behaviour, Proxy, busy
 from shop import CONTRACT, Shop, exit_status, kill, result_ids, until
 
 INVISIBLE = LOST_RESPONSE._replace(lag=math.inf)
@@ -135,32 +135,6 @@ async def test_one_worker_at_a_time_looks_up_an_operation(shop: Shop) -> None:
     await shop.reaches("a")
     await asyncio.sleep(1)
     assert shop.provider.lookups == 1 and all(worker.poll() is None for worker in workers)
-
-
-async def test_a_repeatable_effect_that_kept_raising_may_have_happened(shop: Shop) -> None:
-    shop.provider.script |= {"a": [Behaviour(500)] * 2, "b": [busy(0)] * 2}
-    await shop.push("ab")
-    shop.worker(repeatable=True, lookup=False, contract={"terminal": {"afterAttempts": 2}})
-    verdicts = [(await shop.reaches(order, "terminal_failure"))["verdict"] for order in "ab"]
-    assert verdicts == ["indeterminate", "failed"]
-
-
-async def test_an_unknown_outcome_is_retried_within_the_provider_window(shop: Shop) -> None:
-    shop.provider.script["a"] = [LOST_REQUEST]
-    await shop.push("a")
-    shop.worker(lookup=False, contract={"providerDedupSeconds": "1d", "retryWithinProviderWindow": True})
-    await shop.reaches("a")
-    assert shop.provider.calls == list("aa")
-
-
-@pytest.mark.parametrize("retry", [False, True])
-async def test_a_call_is_never_repeated_after_the_provider_window(shop: Shop, retry: bool) -> None:
-    shop.provider.script["a"] = [Behaviour(charge_after=None, respond_when=asyncio.Event())]
-    await shop.push("a")
-    shop.worker(timeout=2.5, grace=0, contract={"providerDedupSeconds": 2, "retryWithinProviderWindow": retry})
-    await until(lambda: "manually" in shop.log())
-    await shop.reaches("a", "effect_indeterminate")
-    assert shop.provider.calls == ["a"]
 
 
 @pytest.mark.parametrize("repeatable", [False, True])

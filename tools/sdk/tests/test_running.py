@@ -1,54 +1,13 @@
-"""Consumers, concurrency, shutdown and connections, for both libraries."""
+"""Resends, tokens and TLS, for every library."""
 
-import asyncio
 import socket
 import time
 
 import jwt
-import pytest
 import trustme
 from comb_worker import Client
-from doubles import DECLINED, Behaviour, Proxy, busy
+from doubles import Behaviour, Proxy
 from shop import QUEUE, Shop, exit_status, kill, until
-
-
-@pytest.mark.parametrize("group", ["", "mail"])
-async def test_a_consumer_retries_in_order_and_dead_letters(shop: Shop, group: str) -> None:
-    shop.provider.script |= {"b": [Behaviour(500), busy(0)], "c": [DECLINED]}
-    await shop.push("abcd")
-    shop.worker(consume=True, group=group)
-    await shop.drained()
-    assert (shop.provider.calls, await shop.dead_letters()) == (list("abbbcd"), ["declined"])
-
-
-@pytest.mark.parametrize("consume", [False, True])
-async def test_shutdown_finishes_concurrent_calls_and_releases_the_rest(shop: Shop, consume: bool) -> None:
-    done = asyncio.Event()
-    shop.provider.default = lambda: Behaviour(respond_when=done)
-    for orders in ("ab", "cd", "ef"):
-        await shop.push(orders, orders)
-    worker = shop.worker(consume=consume, concurrency=3)
-    await until(lambda: len(shop.provider.calls) == 3)
-    worker.terminate()
-    await until(lambda: "stopping" in shop.log())
-    done.set()
-    assert await exit_status(worker) == 0
-    assert sorted(shop.provider.calls) == list("ace")
-    shop.worker(consume=consume, lookup=False)
-    await shop.drained()
-    assert sorted(shop.provider.calls) == list("abcdef")
-
-
-async def test_shutdown_without_a_daemon_ends_and_logs_the_unrecorded_result(shop: Shop) -> None:
-    shop.provider.script["a"] = [Behaviour(respond_when=(done := asyncio.Event()))]
-    await shop.push("a")
-    worker = shop.worker(shutdown_timeout=0.2, lookup=False)
-    await until(lambda: shop.provider.calls)
-    kill(shop.daemon)
-    done.set()
-    await until(lambda: "retrying" in shop.log())
-    worker.terminate()
-    await shop.fails_with("ch_1", worker)
 
 
 async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> None:

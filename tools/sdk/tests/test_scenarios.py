@@ -1,0 +1,222 @@
+"""Runs the scenarios in scenarios/*.toml against every library.
+
+A scenario is a table with a list of `steps`. Each key of a step names a method of `Steps`, and they run in the order
+written. With `variants`, it runs once per entry, whose settings apply to all its workers. An order is one character.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import json
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from doubles import DECLINED, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
+from shop import CONTRACT, GROUP, QUEUE, Shop, exit_status, kill, until
+
+Table = dict[str, Any]
+SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal"}
+
+
+def select(actual: Any, expected: Any) -> Any:
+    """The fields of `actual` that `expected` names. An empty table selects all."""
+    if expected and isinstance(expected, dict) and isinstance(actual, dict):
+        return {name: select(actual.get(name), value) for name, value in expected.items()}
+    return actual
+
+
+def check_conventions(span: Table, operation: str) -> None:
+    assert (span["name"], span["span_kind"]) == (f"{operation} {QUEUE}", SPAN_KINDS[operation])
+    expected = {"system": "comb", "operation.name": operation, "destination.name": QUEUE}
+    if operation != "confirm":
+        expected["operation.type"] = operation
+    if operation == "process":
+        expected |= {"consumer.group.name": GROUP, "destination.partition.id": "Default"}
+        assert span["links"] == ([span["parent"]] if span["parent"] else [])
+    attributes = span["attributes"]
+    assert {name: attributes.get(f"messaging.{name}") for name in expected} == expected
+    assert attributes["messaging.message.id"] and ("error.type" in attributes) == span["error"]
+    assert "secret" not in str(attributes)
+
+
+class Steps:
+    def __init__(self, shop: Shop, variant: Table, cleanup: contextlib.AsyncExitStack) -> None:
+        self._shop, self._provider, self._variant, self._cleanup = shop, shop.provider, variant, cleanup
+        self._cluster, self._respond = Cluster(shop, cleanup), asyncio.Event()
+
+    def _reports(self, kind: str) -> list[Table]:
+        lines = (line.partition("REPORT ")[2] for line in self._shop.log().split("\n")[:-1])
+        return [report for report in map(json.loads, filter(None, lines)) if report["kind"] == kind]
+
+    # Actions
+
+    def script(self, orders: dict[str, list[str | Table]]) -> None:
+        """Sets what the provider does with the next calls for each order: a name, or the fields of a `Behaviour`."""
+        named = {
+            "success": Behaviour(),
+            "error": Behaviour(500),
+            "busy": busy(0),
+            "declined": DECLINED,
+            "lost_request": LOST_REQUEST,
+            "lost_response": LOST_RESPONSE,
+            "held": Behaviour(respond_when=self._respond),
+            "ignored": Behaviour(charge_after=None, respond_when=asyncio.Event()),
+        }
+
+        def custom(held: bool = False, **fields: Any) -> Behaviour:
+            return named["held" if held else "success"]._replace(**fields)
+
+        for order, calls in orders.items():
+            self._provider.script[order] = [named[each] if isinstance(each, str) else custom(**each) for each in calls]
+
+    def respond(self, _: bool) -> None:
+        """Lets the provider respond to held calls."""
+        self._respond.set()
+
+    def lookups_fail(self, fail: bool) -> None:
+        self._provider.lookup_fails = lambda: fail
+
+    async def put_contract(self, contract: Table) -> None:
+        await self._shop.client.request("PUT", CONTRACT, contract)
+
+    async def push(self, orders: str | dict[str, str]) -> None:
+        """Pushes orders, or a table of them by partition."""
+        for partition, each in ({"Default": orders} if isinstance(orders, str) else orders).items():
+            await self._shop.push(each, partition)
+
+    def worker(self, settings: Table) -> None:
+        """Starts the library's order worker. Later steps refer to the newest one."""
+        self._worker = self._shop.worker(**self._variant | settings)
+
+    def relay(self, orders: str) -> None:
+        self.worker({"relay": [self._provider.keys[order] for order in orders]})
+
+    def terminate(self, _: bool) -> None:
+        self._worker.terminate()
+
+    def kill(self, victim: str) -> None:
+        kill({"worker": self._worker, "daemon": self._shop.daemon}[victim])
+
+    async def outdated(self, kind: str) -> None:
+        proxy = await self._cleanup.enter_async_context(proxy_to(self._shop.url))
+        proxy.outdated, self._shop.url = kind, proxy.url
+
+    async def cluster(self, action: str) -> None:
+        """Calls a method of `Cluster`."""
+        await getattr(self._cluster, action)()
+
+    # Expectations that wait
+
+    async def called(self, orders: str) -> None:
+        await until(lambda: set(orders) <= set(self._provider.calls))
+
+    async def looked_up(self, times: int) -> None:
+        await until(lambda: self._provider.lookups >= times)
+
+    async def logged(self, text: str) -> None:
+        await until(lambda: text in self._shop.log())
+
+    async def drained(self, _: bool) -> None:
+        await self._shop.drained()
+
+    async def reaches(self, expected: dict[str, str | Table]) -> None:
+        """Waits for the state of each order's operation. A table gives the `state` and further fields."""
+        for orders, value in expected.items():
+            fields = {"state": value} if isinstance(value, str) else value
+            for order in orders:
+                assert select(await self._shop.reaches(order, fields["state"]), fields) == fields
+
+    async def exits(self, status: int) -> None:
+        assert await exit_status(self._worker) == status
+
+    async def fails(self, text: str) -> None:
+        await self._shop.fails_with(text, self._worker)
+
+    async def idle(self, expected: Table) -> None:
+        await self.exits(0)
+        assert [select(report, expected) for report in self._reports("idle")] == [expected]
+
+    async def uses_leader(self, _: bool) -> None:
+        """Pushes orders until one is attempted directly at the leader, before a request of the worker can time out."""
+        async with asyncio.timeout(25):
+            while True:
+                proxy, order = (await self._cluster.leader()).proxy, f"probe-{len(self._provider.keys)}"
+                before = proxy.steps["attempt"]
+                await self._shop.client.push(QUEUE, {"id": order})
+                await self._shop.reaches(order)
+                if proxy.steps["attempt"] > before:
+                    return
+                await asyncio.sleep(0.3)
+
+    async def trace(self, expected: list[str]) -> None:
+        """The path of each exported span from its root. A parent that was not exported appears as its id."""
+        await until(lambda: len(self._reports("span")) >= len(expected))
+        spans = {span["id"]: span for span in self._reports("span")}
+
+        def path(span: Table) -> str:
+            name = str(span["name"].split()[0])
+            if name in SPAN_KINDS:
+                check_conventions(span, name)
+            name += " (failed)" if span["error"] else ""
+            if parent := spans.get(span["parent"]):
+                assert parent["trace"] == span["trace"]
+                return f"{path(parent)} > {name}"
+            return f"{span['parent']} > {name}" if span["parent"] else name
+
+        assert sorted(map(path, spans.values())) == sorted(expected)
+
+    # Expectations about the present
+
+    def calls(self, orders: str) -> None:
+        assert self._provider.calls == list(orders)
+
+    def sorted_calls(self, orders: str) -> None:
+        assert sorted(self._provider.calls) == list(orders)
+
+    def charged(self, orders: str) -> None:
+        assert self._provider.charged == list(orders)
+
+    def paid(self, charges: dict[str, str]) -> None:
+        assert self._provider.database.paid == charges
+
+    def books_agree(self, _: bool) -> None:
+        """Each order was charged once, and is marked as paid with that charge."""
+        provider = self._provider
+        assert provider.books == {key: [provider.database.paid.get(order)] for order, key in provider.keys.items()}
+
+    async def operation(self, expected: dict[str, Table]) -> None:
+        for order, fields in expected.items():
+            assert select(await self._shop.client.operation(self._provider.keys[order]), fields) == fields
+
+    async def dead_letters(self, reasons: list[str]) -> None:
+        assert await self._shop.dead_letters() == reasons
+
+    def contexts(self, expected: list[Table]) -> None:
+        """What each call of a handler, lookup or confirmed step saw."""
+        for report, fields in zip(self._reports("context"), expected, strict=True):
+            assert select(report, fields) == fields
+            assert 0 < report["remaining"] <= 120
+            assert (report["data"] is None) == (report["stage"] == "lookup")
+
+
+def scenarios() -> Iterator[Any]:
+    for path in sorted(Path(__file__).with_name("scenarios").iterdir()):
+        for name, scenario in tomllib.loads(path.read_text("utf-8")).items():
+            assert scenario.keys() <= {"steps", "variants"}, name
+            for number, variant in enumerate(scenario.get("variants", [{}]), 1):
+                yield pytest.param(scenario["steps"], variant, id=f"{path.stem}.{name}.{number}")
+
+
+@pytest.mark.parametrize(("steps", "variant"), list(scenarios()))
+async def test_scenario(shop: Shop, steps: list[Table], variant: Table) -> None:
+    async with contextlib.AsyncExitStack() as cleanup:
+        interpreter = Steps(shop, variant, cleanup)
+        for step in steps:
+            for name, argument in step.items():
+                print(name, argument)  # shown after a failure
+                if inspect.isawaitable(result := getattr(interpreter, name)(argument)):
+                    await result
