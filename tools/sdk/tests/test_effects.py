@@ -127,7 +127,8 @@ async def test_an_existing_contract_changes_only_on_request(shop: Shop) -> None:
     before = await shop.client.request("PUT", CONTRACT, {"requiredEffect": "kept", "evidence": {"source": "bank"}})
     await shop.push("a")
     await shop.fails_with("attemptMaxSeconds is 60", shop.worker(source="shop", contract={"operationKey": "/id"}))
-    assert all(text in shop.log() for text in ("evidence.source is", "operationKey is", "update_contract"))
+    option = "updateContract" if shop.language == "typescript" else "update_contract"
+    assert all(text in shop.log() for text in ("evidence.source is", "operationKey is", option))
     await shop.fails_with("has a contract", shop.worker(consume=True))
     assert (await shop.client.request("GET", CONTRACT))["version"] == 1 and not shop.provider.calls
     shop.worker(update_contract=True)
