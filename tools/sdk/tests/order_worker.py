@@ -1,41 +1,23 @@
 """Charges orders through an HTTP provider, like ../rust/examples/order_worker.rs. The argument is its settings."""
 
 import asyncio
-import json
-import logging
-import sys
 import urllib.request
-from typing import Any
 
 import aiohttp
-from comb_worker import Call, DeadLetter, Message, NoEffect, Retry, Worker
+from comb_worker import Call, Message
+from order_settings import Settings, checked, conclude, found
 
 
-async def main(
-    provider: str,
-    consume: bool,
-    lookup: bool,
-    confirmed: bool,
-    style: str,
-    push: list[Any],
-    shutdown_timeout: float,
-    **options: Any,
-) -> None:
-    worker = Worker(shutdown_timeout=shutdown_timeout)
+async def main(settings: Settings) -> None:
+    worker, provider = settings.worker, settings.provider
 
     async def post(path: str) -> tuple[int, str]:
         async with http.post(f"{provider}/{path}") as response:
             return response.status, await response.text()
 
     async def charge(order_id: str, key: str) -> str:
-        status, text = await post(f"charge/{order_id}/{key}")
-        if status == 200:
-            return text
-        if status == 429:
-            raise (Retry if consume else NoEffect)("busy", retry_after=float(text))
-        if status == 402:
-            raise DeadLetter("declined") if consume else NoEffect("declined", permanent=True)
-        raise asyncio.CancelledError if status == 418 else OSError(text)
+        settings.enter("handler")
+        return settings.outcome(*await post(f"charge/{order_id}/{key}"))
 
     async def charge_in_background(order_id: str, key: str) -> str:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -50,34 +32,40 @@ async def main(
         return task.result()
 
     async def find(key: str) -> list[str] | None:
-        status, text = await post(f"find/{key}")
-        if status not in (200, 404):
-            raise OSError(text)
-        return text.split(",") if status == 200 else None
+        settings.enter("lookup")
+        return found(*await post(f"find/{key}"))
 
     async def mark_paid(message: Message, charge_id: str) -> None:
-        status, text = await post(f"paid/{message.data}/{charge_id}")
-        if status != 200:
-            raise OSError(text)
+        settings.enter("confirmed")
+        checked(*await post(f"paid/{message.data}/{charge_id}"))
 
     async def handle(message: Message) -> None:
         await charge(message.data["id"], message.id)
 
-    if consume:
-        worker.consume(**options)(handle)
-    else:
-        handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[style]
-        effect = worker.effect(decode=lambda order: order["id"], **options)(handler)
-        if confirmed:
-            effect.confirmed(mark_paid)
-        if lookup:
-            effect.lookup(find)
+    async def relay(key: str) -> None:
+        claim = await worker.client.claim(key)
+        await claim.attempt()
+        try:
+            response = await post(f"charge/{claim.reference}/{key}")
+        except aiohttp.ClientError:
+            response = 0, ""
+        await conclude(claim, *response)
+
+    handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
+    settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
     async with aiohttp.ClientSession() as http:
-        for order in push:
-            await worker.client.push(options["queue"], order)
-        await worker.run()
+        if settings.relay is not None:
+            for key in settings.relay:
+                await relay(key)
+        elif settings.faults is not None:
+            with settings.own_daemon() as (daemon, faults):
+                await daemon.arun_until_idle(worker, *faults)
+        else:
+            for order in settings.push:
+                with settings.span("checkout"):
+                    await worker.client.push(settings.queue, order, headers=settings.headers)
+            await worker.run()
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.INFO)
-    asyncio.run(main(**json.loads(sys.argv[1])))
+    asyncio.run(main(Settings()))

@@ -58,7 +58,7 @@ def test_mistakes_are_reported_before_any_message_is_taken() -> None:
     async def without_key(order: object) -> None: ...
 
     cases: list[tuple[Any, dict[str, Any], str]] = [
-        (lambda order, key: key, {}, "async def"),
+        (lambda order, key: (yield key), {}, "generator"),
         (without_key, {}, "data, key"),
         (charge, {"timeout": "10s"}, "timeout"),
         (charge, {"grace": float("nan")}, "grace"),

@@ -112,8 +112,8 @@ class EffectRunner(Subscription):
         return EffectRunner(self.options.for_test(), self._effect, requirements, self._decode, 0)
 
     def can_resolve(self, operation: Json) -> bool:
-        """Whether this unknown outcome will be resolved without an operator."""
-        return self._reconciler is not None and not self._reconciler.needs_operator(operation, self._ledger.is_current)
+        """Whether this unknown outcome may still be resolved without an operator."""
+        return self._reconciler is not None and self._reconciler.can_resolve(operation)
 
     async def prepare(self, session: Session) -> None:
         options, effect = self.options, self._effect

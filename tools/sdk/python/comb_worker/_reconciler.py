@@ -58,6 +58,7 @@ class Reconciler:
         self._session, self._options, self._terms, self._ledger, self._lookup = session, options, terms, ledger, lookup
         self._owner: str = terms.contract["indeterminate"]["owner"]
         self._overdue: list[Job] = []
+        self._resolving = 0
         self.wake = asyncio.Event()
 
     async def check_permission(self) -> None:
@@ -102,7 +103,9 @@ class Reconciler:
 
     async def _resolve_all(self, due: Iterator[tuple[Json, _Schedule]]) -> None:
         for operation, schedule in due:
+            self._resolving += 1
             await self._resolve(operation, schedule)
+            self._resolving -= 1
 
     async def _claim(self, operation: Json, seconds: int, **fields: object) -> Json | None:
         """Keeps other workers from looking up the operation. Returns its record, or None if another worker has it."""
@@ -177,7 +180,7 @@ class Reconciler:
         return operation
 
     async def _conclude_absent(self, operation: Json, claims: bool) -> bool:
-        if not self.needs_operator(operation, claims):
+        if not self._needs_operator(operation, claims):
             step = {
                 "operationId": operation["id"],
                 "step": "reconcile",
@@ -197,7 +200,13 @@ class Reconciler:
         log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
         return False
 
-    def needs_operator(self, operation: Json, claims: bool) -> bool:
+    def can_resolve(self, operation: Json) -> bool:
+        """An outcome that needs an operator can still be confirmed, so it waits for one lookup."""
+        claims = self._ledger.is_current
+        awaits_lookup = self._resolving > 0 or (claims and "lookupUntil" not in operation)
+        return awaits_lookup or not self._needs_operator(operation, claims)
+
+    def _needs_operator(self, operation: Json, claims: bool) -> bool:
         if "attempt" not in operation or operation["anomalies"]:
             return True
         # A daemon with claims checks the provider's window itself.

@@ -46,8 +46,9 @@ async def _work_left(client: Client, subscription: Subscription) -> str | None:
             return f"the lookup of {label} has not resolved {', '.join(resolvable[:5])}"
         terminated = await list_operations(client, queue=queue, group=group, state="terminal_failure")
         # These wait for an operator: a parked message alone, and any other with the rest of its partition.
-        pending -= sum(bool(each.get("parked")) for each in unknown + terminated)
-        blocked = {each.get("partition") for each in unknown if not each.get("parked")}
+        pending -= sum(each["inLane"] for each in unknown + terminated)
+        records = [await client.operation(each["id"]) for each in unknown if not each["inLane"]]
+        blocked = {message["partition"] for record in records for message in record.get("messages", [])}
         pending -= sum(each["pending"] for each in depth["partitions"] if each["partition"] in blocked)
     return f"{label} has {pending} pending messages" if pending > 0 else None
 

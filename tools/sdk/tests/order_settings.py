@@ -1,0 +1,116 @@
+"""What the asynchronous and the synchronous order worker share: their settings and their reports."""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from comb_worker import Call, DeadLetter, NoEffect, Retry, Worker
+
+
+def report(kind: str, **fields: object) -> None:
+    os.write(1, f"REPORT {json.dumps({'kind': kind, **fields})}\n".encode())
+
+
+def report_spans() -> Any:
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
+
+    class Exporter(SpanExporter):
+        def export(self, spans: Any) -> SpanExportResult:
+            for span in spans:
+                report(
+                    "span",
+                    name=span.name,
+                    span_kind=span.kind.name.lower(),
+                    trace=f"{span.context.trace_id:032x}",
+                    id=f"{span.context.span_id:016x}",
+                    parent=f"{span.parent.span_id:016x}" if span.parent else None,
+                    links=[f"{link.context.span_id:016x}" for link in span.links],
+                    error=not span.status.is_ok,
+                    attributes=dict(span.attributes),
+                )
+            return SpanExportResult.SUCCESS
+
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(Exporter()))
+    trace.set_tracer_provider(provider)
+    return trace.get_tracer("shop")
+
+
+def checked(status: int, text: str) -> str:
+    if status != 200:
+        raise OSError(text)
+    return text
+
+
+def found(status: int, text: str) -> list[str] | None:
+    return None if status == 404 else checked(status, text).split(",")
+
+
+class Settings:
+    def __init__(self) -> None:
+        logging.basicConfig(level=logging.INFO)
+        self._options = json.loads(sys.argv[1])
+        take = self._options.pop
+        self.queue, self.provider, self.style = self._options["queue"], take("provider"), take("style")
+        self.push, self.headers = take("push"), take("headers", None)
+        self.relay, self.faults = take("relay", None), take("faults", None)
+        self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
+        self._context, self._tracer = take("context", False), take("trace", False) and report_spans()
+        self.worker = Worker(shutdown_timeout=take("shutdown_timeout"))
+
+    def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any) -> None:
+        if self._consume:
+            self.worker.consume(**self._options)(consumer)
+            return
+        effect = self.worker.effect(decode=lambda order: order["id"], **self._options)(handler)
+        if self._confirmed:
+            effect.confirmed(confirmed)
+        if self._lookup:
+            effect.lookup(lookup)
+
+    def span(self, name: str) -> contextlib.AbstractContextManager[object]:
+        return self._tracer.start_as_current_span(name) if self._tracer else contextlib.nullcontext()
+
+    def enter(self, stage: str) -> None:
+        if self._context:
+            call = Call.current()
+            fields = {name: getattr(call.message, name, None) for name in ("queue", "partition", "data")}
+            fields |= {name: getattr(call, name) for name in ("headers", "attempt", "remaining")}
+            report("context", stage=stage, **fields)
+        if stage == "handler":
+            with self.span("charge"):
+                pass
+
+    def outcome(self, status: int, text: str) -> str:
+        if status == 429:
+            raise (Retry if self._consume else NoEffect)("busy", retry_after=float(text))
+        if status == 402:
+            raise DeadLetter("declined") if self._consume else NoEffect("declined", permanent=True)
+        if status == 418:
+            raise asyncio.CancelledError
+        return checked(status, text)
+
+    @contextlib.contextmanager
+    def own_daemon(self) -> Iterator[tuple[Any, list[Any]]]:
+        """Yields a daemon with the orders, and the faults. Afterwards it reports the daemon's state."""
+        from comb_worker import testing
+
+        with testing.Daemon() as daemon:
+            for order in self.push:
+                daemon.client.push(self.queue, order, headers=self.headers)
+            yield daemon, [getattr(testing, name)() for name in self.faults]
+            states = sorted(operation["state"] for operation in daemon.operations(self.queue))
+            report("idle", states=states, dead_letters=len(daemon.dead_letters(self.queue)))
+
+
+def conclude(claim: Any, status: int, text: str) -> Any:
+    if status == 200:
+        return claim.confirm(text)
+    return claim.deny("declined") if status in (402, 429) else claim.unknown("lost")

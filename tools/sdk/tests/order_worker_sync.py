@@ -1,0 +1,75 @@
+"""order_worker.py with plain functions and the blocking client."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor, wait
+from http.client import HTTPConnection
+
+from comb_worker import BlockingClient, Call, Message
+from order_settings import Settings, checked, conclude, found
+
+settings, client, background = Settings(), BlockingClient(), ThreadPoolExecutor()
+
+
+def post(path: str) -> tuple[int, str]:
+    address = settings.provider.removeprefix("http://")
+    with contextlib.closing(HTTPConnection(address, timeout=Call.current().remaining)) as connection:
+        connection.request("POST", f"/{path}")
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def charge(order_id: str, key: str) -> str:
+    settings.enter("handler")
+    return settings.outcome(*post(f"charge/{order_id}/{key}"))
+
+
+def charge_in_background(order_id: str, key: str) -> str:
+    call, future = Call.current(), background.submit(charge, order_id, key)
+    future.add_done_callback(lambda _: call.record(future.result()))
+    return future.result(call.remaining)
+
+
+def charge_with_progress(order_id: str, key: str) -> str:
+    future = background.submit(charge, order_id, key)
+    while not wait([future], 0.1).done:
+        Call.current().progress()
+    return future.result()
+
+
+def find(key: str) -> list[str] | None:
+    settings.enter("lookup")
+    return found(*post(f"find/{key}"))
+
+
+def mark_paid(message: Message, charge_id: str) -> None:
+    settings.enter("confirmed")
+    checked(*post(f"paid/{message.data}/{charge_id}"))
+
+
+def handle(message: Message) -> None:
+    charge(message.data["id"], message.id)
+
+
+def relay(key: str) -> None:
+    claim = client.claim(key)
+    claim.attempt()
+    try:
+        response = post(f"charge/{claim.reference}/{key}")
+    except OSError:
+        response = 0, ""
+    conclude(claim, *response)
+
+
+handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
+settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
+if settings.relay is not None:
+    for key in settings.relay:
+        relay(key)
+elif settings.faults is not None:
+    with settings.own_daemon() as (daemon, faults):
+        daemon.run_until_idle(settings.worker, *faults)
+else:
+    for order in settings.push:
+        with settings.span("checkout"):
+            client.push(settings.queue, order, headers=settings.headers)
+    settings.worker.run_blocking()
