@@ -1,0 +1,209 @@
+/** Individual requests to the daemon. */
+
+import { randomUUID } from "node:crypto";
+import * as is from "./checks.js";
+import { checkOptions, segment } from "./checks.js";
+import { Claim } from "./claim.js";
+import { ConfigurationError, Rejected } from "./errors.js";
+import { type Json, parse, stringify } from "./json.js";
+import { type Logger, show } from "./log.js";
+import { ackItem, parseMessages, query } from "./messages.js";
+import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Pop, Push, PushResult } from "./messages.js";
+import { hasContext, sending } from "./tracing.js";
+import { Transport } from "./transport.js";
+
+export interface ClientOptions {
+  /** One daemon, or the nodes of a cluster. Default: COMB_URL, or the local daemon. */
+  url?: string | readonly string[];
+  /** A bearer token, or a function that is called for each request. Default: COMB_TOKEN or COMB_TOKEN_FILE. */
+  token?: string | (() => string | Promise<string>);
+  /** PEM certificates to trust instead of Node's. Default: COMB_CA_CERT. */
+  caFile?: string;
+  /** A client certificate. Default: COMB_CLIENT_CERT. */
+  certFile?: string;
+  /** Its private key. Default: COMB_CLIENT_KEY, or `certFile`. */
+  keyFile?: string;
+  /** How long a request that fails temporarily is resent. Default: 30. A worker resends indefinitely. */
+  retryForSeconds?: number;
+  /** Default: standard error. */
+  logger?: Logger;
+}
+
+export interface Abortable {
+  /** Ends the request and its resends with the signal's reason. The request may still be committed. */
+  signal?: AbortSignal;
+}
+
+export type PushOptions = Omit<Push, "queue" | "data"> & Abortable;
+
+export interface PopOptions extends Abortable {
+  group?: string;
+  /** Maximum number of messages. Default: 1. */
+  batch?: number;
+  /** How long to wait for a message. Default: 0. */
+  waitSeconds?: number;
+  /** Default: the queue's lease time. */
+  leaseSeconds?: number;
+  /** Take ownership of the messages' operations. */
+  reserve?: boolean;
+}
+
+export function popQuery(
+  { group = "", batch = 1, waitSeconds, leaseSeconds = 0, reserve = false }: PopOptions,
+  start = "all",
+): string {
+  const wait = waitSeconds ? { wait: true, timeout: Math.ceil(waitSeconds * 1000) } : {};
+  return query({ consumerGroup: group, batch, leaseSeconds, reserve, subscriptionMode: start, ...wait });
+}
+
+const PUSH = {
+  queue: is.required(is.name),
+  data: (value: unknown) =>
+    ["undefined", "function", "symbol"].includes(typeof value) ? "a JSON value, such as null" : undefined,
+  partition: is.text,
+  transactionId: is.name,
+  headers: is.rule(
+    "a plain object of strings",
+    (value) => is.isObject(value) && Object.values(value).every((each) => typeof each === "string"),
+  ),
+};
+
+function rejectsHeaders(error: unknown): boolean {
+  if (!(error instanceof Rejected)) return false;
+  return (
+    error.code === "cluster_upgrade_pending" || ([400, 413].includes(error.status) && error.message.includes("header"))
+  );
+}
+
+/** A connection pool for one daemon or cluster. Idle connections do not keep the process alive. */
+export class Client {
+  /** @internal */
+  readonly transport: Transport;
+  readonly #retryFor: number;
+
+  constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
+    const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
+    checkOptions(options, {
+      url: is.rule("a string or an array of strings", (value) => typeof value === "string" || Array.isArray(value)),
+      token: is.rule("a string or a function", (value) => ["string", "function"].includes(typeof value)),
+      caFile: is.text,
+      certFile: is.text,
+      keyFile: is.text,
+      retryForSeconds: is.seconds(0),
+      logger: is.rule("an object with the methods info, warn and error", (value) =>
+        ["info", "warn", "error"].every((level) => typeof (value as Json | null)?.[level] === "function"),
+      ),
+    });
+    this.transport = new Transport(options);
+    this.#retryFor = options.retryForSeconds ?? 30;
+  }
+
+  /** The URL in use: the leader's, if one is known. */
+  get url(): string {
+    return this.transport.nodes.current;
+  }
+
+  /** Closes the connections. A later request opens new ones. */
+  close(): void {
+    this.transport.connections.close();
+  }
+
+  /** Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend. */
+  async request<T = unknown>(method: string, path: string, body?: unknown, options: Abortable = {}): Promise<T> {
+    checkOptions(options, { signal: is.signal });
+    if (!/^\/[!-~]*$/.test(path))
+      throw new ConfigurationError(`the path ${show(path)} must start with a slash and be URL-encoded`);
+    return this.transport.request(method, path, body, { retryFor: this.#retryFor, ...options });
+  }
+
+  /** Stores a message durably. */
+  async push(queue: string, data: unknown, { signal, ...options }: PushOptions = {}): Promise<PushResult> {
+    return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
+  }
+
+  /** Stores messages with one request. Those for the same partition are stored atomically and in order. */
+  async pushMany(messages: Iterable<Push>, options?: Abortable): Promise<PushResult[]> {
+    const pushes = Array.from(messages, (push) => {
+      checkOptions(push, PUSH);
+      // A copy, because the caller may change its objects as soon as this function returns its promise.
+      const copy = parse(stringify(push)) as Push;
+      return { partition: "Default", transactionId: randomUUID(), ...copy };
+    });
+    if (!pushes.length) return [];
+    return sending(
+      pushes,
+      () => this.url,
+      async (context) => {
+        try {
+          return await this.#store(pushes, context, options);
+        } catch (error) {
+          // Tracing must not fail a push.
+          if (context && rejectsHeaders(error)) return this.#store(pushes, undefined, options);
+          throw error;
+        }
+      },
+    );
+  }
+
+  async #store(pushes: Push[], context?: MessageHeaders, options?: Abortable): Promise<PushResult[]> {
+    type Stored = { message_id: string; transaction_id: string; offset: number; status: string; payloadDiffers?: true };
+    const items = pushes.map((push) => {
+      const { queue, partition, transactionId, data } = push;
+      const headers = { ...push.headers, ...(hasContext(push) ? {} : context) };
+      return { queue, partition, transactionId, payload: data, ...(Object.keys(headers).length ? { headers } : {}) };
+    });
+    return (await this.request<Stored[]>("POST", "/api/v1/push", { items }, options)).map((result) => ({
+      messageId: result.message_id,
+      transactionId: result.transaction_id,
+      offset: result.offset,
+      duplicate: result.status === "duplicate",
+      payloadDiffers: result.payloadDiffers ?? false,
+    }));
+  }
+
+  /** Leases messages. Unlike a worker, it does not renew the lease. */
+  async pop<T = unknown>(queue: string, options: PopOptions = {}): Promise<Message<T>[]> {
+    checkOptions(options, {
+      group: is.text,
+      batch: is.count(1),
+      waitSeconds: is.seconds(0),
+      leaseSeconds: is.count(0),
+      reserve: is.flag,
+      signal: is.signal,
+    });
+    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}`;
+    const limits = { retryFor: this.#retryFor, wait: options.waitSeconds, signal: options.signal };
+    return parseMessages(await this.transport.request<Pop>("GET", path, null, limits), queue) as Message<T>[];
+  }
+
+  /** Acknowledges a message from `pop`. Check the result's `success`. */
+  async ack(
+    message: Message,
+    status: AckStatus = "completed",
+    { error, ...options }: Abortable & { error?: string } = {},
+  ): Promise<AckResult> {
+    const body = { consumerGroup: message.group, ...ackItem(message, status, error) };
+    const [result] = await this.request<[AckResult]>("POST", "/api/v1/ack", body, options);
+    return { success: result.success, error: result.error };
+  }
+
+  /** Applies a step such as `reconcile` to the operation with this provider key, and returns the operation. */
+  async step(key: string, step: string, fields: Json = {}, options?: Abortable): Promise<Operation> {
+    return this.request("POST", `/api/v1/operations/${segment(key)}/${segment(step)}`, fields, options);
+  }
+
+  /** Takes over an operation that a worker has handed off, for 60 seconds by default. */
+  async claim(key: string, { seconds = 60, ...options }: Abortable & { seconds?: number } = {}): Promise<Claim> {
+    return new Claim(this, await this.step(key, "claim", { seconds }, options));
+  }
+
+  /** The record of the operation with this provider key. */
+  async operation(key: string, options?: Abortable): Promise<Operation> {
+    return this.request("GET", `/api/v1/operations/${segment(key)}`, null, options);
+  }
+
+  /** The proof that an operation is complete, or what is missing. */
+  async statement(key: string, options?: Abortable): Promise<Json & { complete: boolean }> {
+    return this.request("GET", `/api/v1/operations/${segment(key)}/statement`, null, options);
+  }
+}

@@ -1,0 +1,41 @@
+/** At-least-once consumption without a contract. */
+
+import { RunningCall } from "./calls.js";
+import { ConfigurationError, Failure } from "./errors.js";
+import { show, stackOf, textOf, typeOf } from "./log.js";
+import { type Message } from "./messages.js";
+import { type ConsumerOptions } from "./options.js";
+import { rethrowInterruption, type Run } from "./session.js";
+import { type Batch, Subscription } from "./subscription.js";
+
+export class Consumer extends Subscription<ConsumerOptions> {
+  constructor(run: Run, queue: string, options: ConsumerOptions) {
+    super(run, queue, options, false);
+  }
+
+  protected async handle(batch: Batch, message: Message): Promise<boolean> {
+    const { session, options } = this;
+    if (message.operation) {
+      await session.request("POST", this.path, { releaseLease: message.leaseId, pop: false });
+      throw new ConfigurationError(`the group ${show(message.group)} has a contract; use worker.effect for it`);
+    }
+    const decoded = this.decodeOrDeadLetter(batch, message);
+    if (!decoded) return false;
+    const call = new RunningCall(session, message, options.timeoutSeconds);
+    try {
+      await call.deliver("process", () => options.handler(decoded, call));
+      return true;
+    } catch (error) {
+      rethrowInterruption(error, session);
+      if (error instanceof Failure) {
+        batch.acks.push(this.nack(message, error));
+      } else {
+        session.log.error(
+          `the handler of ${show(this.queue)} failed for ${show(message.transactionId)}: ${stackOf(error)}`,
+        );
+        batch.acks.push(this.nack(message, new Failure(`${typeOf(error)}: ${textOf(error)}`)));
+      }
+      return false;
+    }
+  }
+}

@@ -1,0 +1,151 @@
+/** Creates the contract of an effect, or checks the existing one. */
+
+import { segment } from "./checks.js";
+import { ConfigurationError, Rejected } from "./errors.js";
+import { differences, merged, OMITTED } from "./fields.js";
+import { type Json, stringify } from "./json.js";
+import { type Ledger } from "./ledger.js";
+import { type Logger, show } from "./log.js";
+import { type EffectOptions } from "./options.js";
+import { type Session } from "./session.js";
+import { DEFAULT_LEASE_SECONDS } from "./subscription.js";
+import { type Contract, Terms, windowSeconds } from "./terms.js";
+
+export const DEFAULT_TIMEOUT_SECONDS = 30;
+const DEFAULT_GRACE_SECONDS = 30;
+const UPGRADE = "needs a daemon of version 0.3.0 or later, and in a cluster all members; upgrade, or do without it";
+
+interface Stored {
+  contract: Contract;
+  version: number;
+  warnings?: string[];
+}
+
+function implied({ ordered, repeatable, handoff }: EffectOptions): Json {
+  return {
+    ...(ordered && { indeterminate: { order: "block" } }),
+    ...(repeatable && { attempt: "optional" }),
+    ...(handoff && { commitBoundary: "pending_effect" }),
+  };
+}
+
+function explicit(options: EffectOptions): Json {
+  return merged(implied(options), options.contract ?? {});
+}
+
+function isOmitted(field: string, value: unknown): boolean {
+  return field in OMITTED && !differences(OMITTED[field], value).length;
+}
+
+/** Rejects options that no contract can satisfy. */
+export function checkRequirements(options: EffectOptions): void {
+  segment(options.group);
+  if (options.handoff && options.confirmed) {
+    throw new ConfigurationError("with handoff, no confirmed step would run; remove one of them");
+  }
+  if (options.contract?.start !== undefined) {
+    throw new ConfigurationError("start is not stored in the contract; pass it as the effect's start option");
+  }
+  const problems = differences(explicit(options), implied(options)).join("; ");
+  if (problems)
+    throw new ConfigurationError(`contract contradicts ordered, repeatable or handoff: ${problems}; remove one`);
+}
+
+function wantedContract(options: EffectOptions, ledger: Ledger, stored?: Contract): Json {
+  const {
+    timeoutSeconds = DEFAULT_TIMEOUT_SECONDS,
+    graceSeconds = DEFAULT_GRACE_SECONDS,
+    source,
+    start,
+    handler,
+  } = options;
+  const defaults = {
+    requiredEffect: ["", "handler", "bound handler"].includes(handler.name) ? options.group : handler.name,
+    evidence: { requireResultId: true },
+    indeterminate: { order: "park" },
+    terminal: { afterAttempts: 10 },
+  };
+  const derived = {
+    // Other workers of the group may rely on a longer window.
+    attemptMaxSeconds: Math.max(windowSeconds(timeoutSeconds, graceSeconds), stored?.attemptMaxSeconds ?? 0),
+    evidence: { source },
+    localCommit: ledger.commits ? "required" : undefined,
+    start: !stored && (start === "new" || ledger.isCurrent) ? start : undefined,
+  };
+  const fields = Object.entries(merged(stored ?? defaults, derived, explicit(options)));
+  return Object.fromEntries(fields.filter(([field, value]) => !isOmitted(field, value)));
+}
+
+function checkOlderDaemon(options: EffectOptions, log: Logger): void {
+  if (options.confirmed) throw new ConfigurationError(`the confirmed step ${UPGRADE}`);
+  for (const [field, value] of Object.entries(explicit(options))) {
+    if (field in OMITTED && field !== "schemaVersion" && !isOmitted(field, value)) {
+      throw new ConfigurationError(`the contract field ${field} ${UPGRADE}`);
+    }
+  }
+  log.warn(
+    "the daemon or its cluster is older than 0.3.0: retryAfterSeconds counts as a failure, lookups are not " +
+      "shared between workers, and a repeated attempt is checked only once",
+  );
+}
+
+function agree(options: EffectOptions, { contract, version }: Stored, label: string, log: Logger): Terms {
+  const { timeoutSeconds: timeout = DEFAULT_TIMEOUT_SECONDS, graceSeconds, source, repeatable, confirmed } = options;
+  const problems = differences(merged(OMITTED, contract), explicit(options));
+  if (source && !["", source].includes(contract.evidence.source)) {
+    problems.push(`evidence.source is ${show(contract.evidence.source)}, not ${show(source)}`);
+  }
+  const spare = contract.attemptMaxSeconds - timeout;
+  if (!repeatable && (spare <= 0 || spare < (graceSeconds ?? 0))) {
+    problems.push(`attemptMaxSeconds is ${contract.attemptMaxSeconds}, less than timeout plus grace`);
+  }
+  if (problems.length) {
+    throw new ConfigurationError(
+      `${label} does not match the effect: ${problems.join("; ")}. ` +
+        "Change the effect's options, or set updateContract",
+    );
+  }
+  if (contract.localCommit === "required" && !confirmed) {
+    throw new ConfigurationError(
+      `${label} requires a local commit; add a confirmed step, or update localCommit to 'none'`,
+    );
+  }
+  if (contract.localCommit !== "required" && confirmed) {
+    log.warn(`${label} lets other workers skip the confirmed step; set updateContract`);
+  }
+  if (contract.lease.requireProgress && timeout > (options.leaseSeconds ?? DEFAULT_LEASE_SECONDS)) {
+    log.warn(`${label} requires progress: a slow handler keeps its lease only with call.progress`);
+  }
+  const grace = graceSeconds ?? DEFAULT_GRACE_SECONDS;
+  if (!repeatable && spare < grace) {
+    log.warn(`${label} leaves a grace of only ${spare} s; raise attemptMaxSeconds, or set graceSeconds`);
+  }
+  if (options.lookup && graceSeconds === undefined && !repeatable && spare < 120) {
+    log.warn(
+      `the effect under ${label} does not set graceSeconds. A provider's search can lag by a minute, and a lag ` +
+        "beyond the grace repeats the effect; set it to 120, or to what your provider guarantees",
+    );
+  }
+  return new Terms(contract, version, timeout, Math.min(grace, spare), source);
+}
+
+export async function establish(session: Session, ledger: Ledger, options: EffectOptions): Promise<Terms> {
+  const path = `/api/v1/contracts/${segment(ledger.queue)}/${segment(ledger.group)}`;
+  const label = `the contract of the group ${show(ledger.group)} in ${show(ledger.queue)}`;
+  if (!ledger.isCurrent) checkOlderDaemon(options, session.log);
+  let stored = await session.request<Stored>("GET", path).catch((error: unknown) => {
+    if (error instanceof Rejected && error.status === 404) return undefined;
+    throw error;
+  });
+  if (!stored || options.updateContract) {
+    const wanted = wantedContract(options, ledger, stored?.contract);
+    stored = await session.request<Stored>("PUT", path, wanted).catch((cause: unknown) => {
+      if (!(cause instanceof Rejected)) throw cause;
+      let remedy = cause.status === 403 ? `; have an administrator PUT ${path} with ${stringify(wanted)}` : "";
+      if (cause.status === 400 && wanted.start && !ledger.isCurrent) remedy = `; start ${UPGRADE}`;
+      throw new ConfigurationError(`cannot store ${label}: ${cause.message}${remedy}`, { cause });
+    });
+  }
+  for (const warning of stored.warnings ?? []) session.log.warn(`WARNING about ${label}: ${warning}`);
+  return agree(options, stored, label, session.log);
+}

@@ -1,0 +1,296 @@
+/** Runs an effect: records the attempt, calls the handler, and records what is known of the outcome. */
+
+import { Breaker } from "./breaker.js";
+import { type Overdue, RunningCall } from "./calls.js";
+import { establish } from "./contract.js";
+import { ConfigurationError, Failure, NoEffect } from "./errors.js";
+import { Ledger } from "./ledger.js";
+import { show, stackOf, textOf, typeOf } from "./log.js";
+import { ackItem, attemptId, type Message, type Operation, ownerStep, type Step } from "./messages.js";
+import { type EffectOptions } from "./options.js";
+import { INVALID_RESULT, Reconciler } from "./reconciler.js";
+import { rethrowInterruption, type Run } from "./session.js";
+import { type Batch, Subscription } from "./subscription.js";
+import { type Terms } from "./terms.js";
+import { now } from "./time.js";
+import { Window } from "./window.js";
+
+const CONTENTION_SECONDS = 0.5;
+
+type Delivery = Message & { operation: Operation };
+
+function isConfirmed(operation: Operation): boolean {
+  return ["effect_confirmed", "ack_pending", "acknowledged"].includes(operation.state);
+}
+
+function retry(batch: Batch, message: Message, delay: number): false {
+  batch.acks.push(ackItem(message, "retry", undefined, delay));
+  return false;
+}
+
+export class Effect extends Subscription<EffectOptions> {
+  protected override readonly breaker: Breaker;
+  readonly reconciler: Reconciler | undefined;
+
+  static async prepare(run: Run, queue: string, options: EffectOptions): Promise<Effect> {
+    const ledger = new Ledger(run.background, queue, options.group, options.confirmed !== undefined);
+    await ledger.detect();
+    const terms = await establish(run.background, ledger, options);
+    const { owner } = terms.contract.indeterminate;
+    const mayReconcile = await ledger.mayReconcile(owner);
+    if (options.lookup && !mayReconcile) {
+      const flags = owner ? `--reconcile --owner ${show(owner)}` : "--reconcile";
+      throw new ConfigurationError(`a lookup needs a token that may reconcile; use \`combctl token ${flags}\``);
+    }
+    return new Effect(run, queue, options, ledger, terms, mayReconcile);
+  }
+
+  private constructor(
+    run: Run,
+    queue: string,
+    options: EffectOptions,
+    private readonly ledger: Ledger,
+    private readonly terms: Terms,
+    private readonly mayReconcile: boolean,
+  ) {
+    super(run, queue, options, true);
+    this.breaker = new Breaker(run.background, queue, options.pauseAfter ?? 5);
+    this.reconciler =
+      options.lookup && new Reconciler(run.background, ledger, terms, options.lookup.bind(options), this.concurrency);
+  }
+
+  override start(): void {
+    super.start();
+    this.run.spawn(this.ledger.waitForUpgrade().then(() => this.reconciler?.recheckRepeated()));
+    if (this.reconciler) this.run.spawn(this.reconciler.resolveUnknown());
+  }
+
+  protected override reported(batch: Batch): void {
+    if (batch.crashed || batch.steps.some(({ step }) => step === "unknown")) this.reconciler?.wake();
+  }
+
+  protected async handle(batch: Batch, message: Delivery): Promise<boolean> {
+    const { operation } = message;
+    if (!operation)
+      throw new ConfigurationError(`the group ${show(message.group)} has lost its contract; restart the worker`);
+    const { id, state } = operation;
+    if (batch.confirmed.has(id)) return true;
+    if (isConfirmed(operation)) return this.#commit(batch, message, operation);
+    if (state === "conflicting" || state === "terminal_failure") {
+      this.session.log.warn(`operation ${id} is not attempted, because its state is ${state}`);
+      batch.acks.push(ackItem(message, "failed", operation.reason ?? state));
+      return false;
+    }
+    if (this.options.handoff && operation.handoff && (state === "pending_effect" || state === "reserved")) return true;
+    if (!operation.ownerToken) {
+      // In these two states the daemon withholds the message itself, and accepts no ack.
+      if (state === "attempt_open" || state === "effect_indeterminate") return false;
+      return retry(batch, message, CONTENTION_SECONDS);
+    }
+    const decoded = this.decodeOrDeadLetter(batch, message);
+    if (decoded) return this.#perform(batch, message, decoded.data);
+    this.#deny(batch, operation, "invalid payload", false);
+    return false;
+  }
+
+  /** Attempts an owned operation. If a decision allowed this attempt, it looks for the earlier one before and after. */
+  async #perform(batch: Batch, message: Delivery, data: unknown): Promise<boolean> {
+    const { session } = this;
+    const { id, attempt } = message.operation;
+    let record = attempt && this.reconciler && (await session.request<Operation>("GET", `/api/v1/operations/${id}`));
+    const reconciler = record?.decidedBy === undefined ? undefined : this.reconciler;
+    if (record && reconciler) {
+      const delay = this.terms.remainingGrace(record);
+      const found = delay ? undefined : await reconciler.look(session, record);
+      if (found?.length) record = await reconciler.record(session, record, found);
+      if (found?.length && isConfirmed(record)) {
+        session.log.warn(`operation ${id}: the lookup found its result only after grace; raise graceSeconds`);
+        return this.#commit(batch, message, record);
+      }
+      if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
+    }
+
+    if (!(await this.breaker.admit(() => this.#attempt(batch, message, data)))) return false;
+    if (!reconciler && !this.ledger.commits) {
+      batch.confirmed.add(id);
+      return true;
+    }
+    // The result is durable before more application code runs.
+    record = (await batch.flush(session)).at(-1)?.operation;
+    if (!record) return false;
+    if (reconciler) await reconciler.record(session, record, (await reconciler.look(session, record)) ?? []);
+    return isConfirmed(record) && this.#commit(batch, message, record);
+  }
+
+  /** Runs the confirmed step of a confirmed operation if it is due. Returns whether the message is complete. */
+  async #commit(batch: Batch, message: Message, record: Operation): Promise<boolean> {
+    const { session, options } = this;
+    const isDue = record.localCommitRequired || (options.confirmed && record.state !== "acknowledged");
+    if (isDue && !record.localCommittedAt) {
+      try {
+        if (!options.confirmed)
+          throw new ConfigurationError("the operation requires a local commit; add a confirmed step");
+        const call = new RunningCall(session, message, this.terms.timeout);
+        await call.deliver("confirm", () =>
+          options.confirmed?.(this.decode(message), record.evidence?.resultId ?? "", call),
+        );
+      } catch (error) {
+        rethrowInterruption(error, session);
+        session.log.error(`operation ${record.id}: the confirmed step failed and will be repeated: ${stackOf(error)}`);
+        if (record.localCommitRequired) {
+          batch.acks.push(
+            ackItem(message, "failed", `the confirmed step raised ${typeOf(error)}`, this.backoff(message)),
+          );
+        } else {
+          // It was confirmed before the step was added, so the daemon accepts no failure. A shutdown ends the delay.
+          await this.run.background.sleep(this.backoff(message) || 1).catch(() => {});
+        }
+        return false;
+      }
+      batch.steps.push({ operationId: record.id, step: "commit" });
+    }
+    batch.confirmed.add(record.id);
+    return true;
+  }
+
+  /** Records the attempt with the previous result, and calls. Returns whether the last step confirms the effect. */
+  async #attempt(batch: Batch, message: Delivery, data: unknown): Promise<boolean> {
+    const { session, ledger, terms } = this;
+    const { operation } = message;
+    if (this.options.repeatable) {
+      // If this message keeps killing its worker, the failures must not count against an earlier one.
+      if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
+      // Starting a message is progress, as its attempt would be.
+      batch.heartbeat = ownerStep(operation, "heartbeat");
+      return this.#call(batch, message, data, terms.timeout);
+    }
+    const attemptSeconds = ledger.isCurrent ? terms.attemptSeconds : undefined;
+    batch.steps.push(
+      ledger.marked(ownerStep(operation, "attempt", { attemptId: attemptId(operation), attemptSeconds })),
+    );
+    const sent = now();
+    const results = await batch.flush(session);
+    const opened = results.at(-1);
+    if (opened?.success) {
+      const timeout = terms.callTimeout(opened.operation, now() - sent);
+      if (timeout === undefined) {
+        session.log.warn(`operation ${operation.id}: not called, because callBefore is too close`);
+      } else if (results.every(({ success }) => success)) {
+        return this.#call(batch, message, data, timeout, new Window(opened.operation, sent));
+      }
+      this.#deny(batch, operation, "the provider was not called", true);
+    }
+    return retry(batch, message, CONTENTION_SECONDS);
+  }
+
+  async #call(batch: Batch, message: Delivery, data: unknown, timeout: number, window?: Window): Promise<boolean> {
+    const { session, options } = this;
+    const { operation } = message;
+    const call = new RunningCall<Message>(session, message, timeout);
+    if (window) call.attempt = window.attempt;
+    if (!options.handoff) call.onRecord = (result) => this.run.spawn(this.#recordLate(operation, result));
+    call.onProgress = () => (batch.heartbeat = ownerStep(operation, "heartbeat"));
+    let result;
+    try {
+      const whenOverdue = window && ((overdue: Overdue) => this.#contain(batch, operation, call, window, overdue));
+      result = await call.deliver("process", () => options.handler(data, operation.providerKey, call), whenOverdue);
+    } catch (error) {
+      rethrowInterruption(error, session);
+      if (error instanceof NoEffect) return this.#recordNoEffect(batch, message, error);
+      session.log.warn(
+        `operation ${operation.id}: the outcome of ${show(message.transactionId)} is unknown: ${stackOf(error)}`,
+      );
+      // The text of an error may contain payload data, so only its type is recorded.
+      return this.#recordUnknown(batch, message, `the handler raised ${typeOf(error)}`);
+    } finally {
+      call.onProgress = undefined;
+    }
+    const step = this.#confirmation(operation, result);
+    if (!step)
+      return this.#recordUnknown(batch, message, `${INVALID_RESULT}: the handler returned no usable result id`);
+    this.breaker.known();
+    batch.steps.push(step);
+    return true;
+  }
+
+  /** Prevents another attempt while an overdue handler runs. */
+  async #contain(
+    batch: Batch,
+    operation: Operation,
+    call: RunningCall,
+    window: Window,
+    overdue: Overdue,
+  ): Promise<unknown> {
+    const { session, ledger, terms } = this;
+    const outcome = call.outlast(overdue.job);
+    if (!this.mayReconcile || !ledger.isCurrent) {
+      // The window cannot be extended, but an attempt that stays open under its lease cannot be repeated either.
+      return outcome.catch(async (error: unknown) => {
+        if (!(error instanceof NoEffect) && window.remaining < terms.grace) await session.sleep(terms.grace);
+        throw error;
+      });
+    }
+    batch.overdue = outcome.then(
+      (result) => this.#recordLate(operation, result),
+      (error: unknown) => {
+        rethrowInterruption(error, session);
+        session.log.warn(`operation ${operation.id}: the handler failed after its timeout: ${stackOf(error)}`);
+      },
+    );
+    this.run.spawn(batch.overdue);
+    this.run.spawn(window.keepOpen(session, ledger, terms, overdue.job));
+    throw overdue;
+  }
+
+  #confirmation(operation: Operation, result: unknown): Step | undefined {
+    try {
+      const evidence = this.terms.evidence(result);
+      if (this.options.handoff) return ownerStep(operation, "handoff", { reference: evidence.resultId });
+      return this.ledger.marked(ownerStep(operation, "confirm", evidence));
+    } catch (error) {
+      this.session.log.error(`operation ${operation.id}: ${textOf(error)}`);
+      return undefined;
+    }
+  }
+
+  async #recordLate(operation: Operation, result: unknown): Promise<void> {
+    const step = this.#confirmation(operation, result);
+    if (!step) return;
+    await this.session.step(step).catch((error: unknown) => {
+      this.session.logUnrecorded([step]);
+      throw error;
+    });
+  }
+
+  #deny(batch: Batch, operation: Operation, reason: string, attempted: boolean, step = "deny"): void {
+    const fields = { reason: this.terms.fit(reason), attemptId: attempted ? attemptId(operation) : undefined };
+    if (attempted || this.ledger.isCurrent) batch.steps.push(ownerStep(operation, step, fields));
+  }
+
+  #recordNoEffect(batch: Batch, message: Delivery, failure: NoEffect): false {
+    this.breaker.known();
+    const attempted = !this.options.repeatable;
+    if (failure.retryAfterSeconds && !failure.permanent && this.ledger.isCurrent) {
+      this.#deny(batch, message.operation, "postponed", attempted, "postpone");
+      return retry(batch, message, failure.retryAfterSeconds);
+    }
+    this.#deny(batch, message.operation, "no effect", attempted);
+    batch.acks.push(this.nack(message, failure));
+    return false;
+  }
+
+  #recordUnknown(batch: Batch, message: Delivery, reason: string): false {
+    const { operation } = message;
+    const { contract } = this.terms;
+    this.breaker.unknown(operation.id);
+    if (this.options.repeatable) {
+      batch.acks.push(this.nack(message, new Failure(reason)));
+      return false;
+    }
+    batch.steps.push(
+      ownerStep(operation, "unknown", { attemptId: attemptId(operation), reason: this.terms.fit(reason) }),
+    );
+    if (!contract.retryWithinProviderWindow) return false;
+    return retry(batch, message, Math.min(this.backoff(message) ?? 0, contract.providerDedupSeconds / 8));
+  }
+}

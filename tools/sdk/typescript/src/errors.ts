@@ -1,0 +1,88 @@
+/** Errors that the library throws, and errors with which a handler reports an outcome. */
+
+export const MAX_SECONDS = 7 * 24 * 3600;
+
+/** Base class of the errors that the library throws. */
+export class CombError extends Error {
+  override name = "CombError";
+}
+
+/** An option is invalid, or does not match the contract, the token or the daemon's certificate. */
+export class ConfigurationError extends CombError {
+  override name = "ConfigurationError";
+}
+
+/** The daemon did not respond in time. The request may have been committed. */
+export class Unavailable extends CombError {
+  override name = "Unavailable";
+}
+
+/** A handler that ignores its signal is about to outlive its attempt's time window. End the process to stop it. */
+export class WindowLost extends CombError {
+  override name = "WindowLost";
+}
+
+/** The daemon responded with an error. `code` is stable; the text is not. */
+export class Rejected extends CombError {
+  override name = "Rejected";
+
+  constructor(
+    readonly status: number,
+    readonly code: string,
+    message: string,
+  ) {
+    super(`${message} (HTTP ${status} ${code})`);
+  }
+}
+
+/** A failure that ends in a negative ack. */
+export class Failure extends Error {
+  readonly retryAfterSeconds: number | undefined;
+
+  constructor(
+    reason: string,
+    retryAfterSeconds?: number,
+    readonly permanent = false,
+  ) {
+    super(reason);
+    // A missing or unparsable Retry-After header falls back to the backoff.
+    const seconds = Number(retryAfterSeconds ?? NaN);
+    this.retryAfterSeconds = Number.isNaN(seconds) ? undefined : Math.min(Math.max(0, seconds), MAX_SECONDS);
+  }
+}
+
+/**
+ * Thrown by an effect when it is certain that the provider did nothing.
+ *
+ * The effect is attempted again, or dead-lettered if the failure is `permanent`. `retryAfterSeconds` above zero
+ * postpones the attempt, and does not count as a failure. `reason` is stored, so keep payload data out of it.
+ */
+export class NoEffect extends Failure {
+  override name = "NoEffect";
+
+  constructor(reason = "no effect", options: { retryAfterSeconds?: number; permanent?: boolean } = {}) {
+    super(reason, options.retryAfterSeconds, options.permanent);
+  }
+}
+
+/** Thrown by a consumer to fail its message and choose the delay before the next delivery. */
+export class Retry extends Failure {
+  override name = "Retry";
+
+  constructor(reason = "failed", options: { retryAfterSeconds?: number } = {}) {
+    super(reason, options.retryAfterSeconds);
+  }
+}
+
+/** Thrown by a consumer to dead-letter its message without a retry. */
+export class DeadLetter extends Failure {
+  override name = "DeadLetter";
+
+  constructor(reason: string) {
+    super(reason, undefined, true);
+  }
+}
+
+export function isTransient(status: number): boolean {
+  return status === 408 || status === 429 || status >= 500;
+}

@@ -1,0 +1,138 @@
+/** Messages, operations and the results of requests. */
+
+import { type Json } from "./json.js";
+import { show, truncate } from "./log.js";
+
+/** The group that the daemon reports for a consumer without one. */
+export const DEFAULT_GROUP = "__QUEUE_MODE__";
+
+export type MessageHeaders = Readonly<Record<string, string>>;
+export type AckStatus = "completed" | "failed" | "retry" | "dlq";
+/** The provider's id of an effect. A number must be a safe integer. */
+export type ResultId = string | number | bigint;
+
+/** A message to store. */
+export interface Push {
+  queue: string;
+  data: unknown;
+  /** Messages of one partition are handled in order, one at a time. */
+  partition?: string;
+  /** Identifies the message for deduplication and as an operation. Each call generates one by default. */
+  transactionId?: string;
+  headers?: MessageHeaders;
+}
+
+export interface PushResult {
+  messageId: string;
+  transactionId: string;
+  offset: number;
+  /** The partition already had this transaction id, so nothing was stored. */
+  duplicate: boolean;
+  /** The original has different data. Reported only for queues with a contract. */
+  payloadDiffers: boolean;
+}
+
+export interface AckResult {
+  success: boolean;
+  error: string | null;
+}
+
+/** The ledger's record of an effect. docs/PROTOCOL.md lists all fields; a delivered message has only some. */
+export interface Operation {
+  id: string;
+  providerKey: string;
+  state: string;
+  fence: number;
+  ownerToken?: string;
+  verdict?: string;
+  reason?: string;
+  handoff?: string;
+  attempts?: number;
+  attempt?: { id: string; openedAt: string; callBefore?: string };
+  evidence?: { resultId?: string; source?: string };
+  anomalies?: { resultId?: string }[];
+  history?: { event: string }[];
+  reservedAt?: string;
+  effectAt?: string;
+  lookupUntil?: string;
+  [field: string]: unknown;
+}
+
+/** A delivered message. */
+export interface Message<T = unknown> {
+  readonly data: T;
+  readonly headers: MessageHeaders;
+  readonly id: string;
+  readonly transactionId: string;
+  readonly queue: string;
+  readonly partition: string;
+  readonly partitionId: string;
+  readonly offset: number;
+  readonly group: string;
+  readonly leaseId: string;
+  readonly deliveryAttempt: number;
+  /** Set if the consumer group has a contract. */
+  readonly operation?: Operation;
+}
+
+export type Pop = {
+  messages: (Omit<Message, "headers"> & { headers?: MessageHeaders; consumerGroup: string })[];
+} | null;
+export type Page = { operations: Operation[]; next: string | null; warnings?: string[] };
+export type Step = Json & { operationId: string; step: string };
+export type StepResult =
+  { success: true; operation: Operation } | { success: false; code: string; error: string; operation?: Operation };
+
+export function parseMessages(pop: Pop | undefined, queue: string): Message[] {
+  return (pop?.messages ?? []).map(({ consumerGroup, headers, ...rest }) => ({
+    ...rest,
+    queue,
+    group: consumerGroup,
+    headers: headers ?? {},
+  }));
+}
+
+export function query(parameters: Record<string, string | number | boolean | undefined>): string {
+  return Object.entries(parameters)
+    .flatMap(([name, value]) => (value === undefined ? [] : `${name}=${encodeURIComponent(value)}`))
+    .join("&");
+}
+
+export function ackItem(message: Message, status: AckStatus, error?: string, delay?: number): Json {
+  const { transactionId, partitionId, leaseId } = message;
+  return {
+    transactionId,
+    partitionId,
+    leaseId,
+    status,
+    error: error && truncate(error, 4096),
+    retryAfterMs: delay && Math.round(delay * 1000),
+  };
+}
+
+/** An owner makes one attempt, and every owner has a new fence. */
+export function attemptId(operation: Operation): string {
+  return `fence-${operation.fence}`;
+}
+
+export function ownerStep(operation: Operation, step: string, fields: Json = {}): Step {
+  return { step, operationId: operation.id, ownerToken: operation.ownerToken, fence: operation.fence, ...fields };
+}
+
+/** Throws for a value that proves nothing, such as a missing field that was converted to text. */
+export function resultText(result: unknown): string {
+  if (typeof result !== "string" && typeof result !== "bigint" && !Number.isSafeInteger(result)) {
+    throw new TypeError(`the result has the type ${typeof result}; return the provider's id as a string`);
+  }
+  const text = String(result);
+  if (/^"*(|none|null|undefined|false|nan|\[object \w+\])"*$|\p{Cs}/iu.test(text.trim())) {
+    throw new TypeError(`the result ${show(text)} stands for a missing value; return the provider's id`);
+  }
+  if (!/^\s*[{[]/.test(text)) return text;
+  try {
+    JSON.parse(text);
+  } catch {
+    return text;
+  }
+  throw new TypeError("the result is a JSON document; return only the provider's id");
+}

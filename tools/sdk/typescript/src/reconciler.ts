@@ -1,0 +1,217 @@
+/** Resolves unknown outcomes with an effect's lookup, and looks for double effects after repeated attempts. */
+
+import { Overdue, RunningCall } from "./calls.js";
+import { type Ledger } from "./ledger.js";
+import { show, stackOf } from "./log.js";
+import { type Operation } from "./messages.js";
+import { type EffectOptions } from "./options.js";
+import { type Session } from "./session.js";
+import type { Evidence, Terms } from "./terms.js";
+import { type Job, Latch, nextDelay, now, secondsBetween } from "./time.js";
+
+export const INVALID_RESULT = "invalid_result";
+/** With these reasons the effect may exist although the provider does not know the key. */
+const OPERATOR_REASONS = [
+  INVALID_RESULT,
+  "ack_without_evidence",
+  "evidence_expired",
+  "restored",
+  "provider_window_expired",
+];
+/** Another worker or an operator decided first. */
+export const LOST_RACE = [
+  "not_unknown",
+  "stale_attempt",
+  "stale_fence",
+  "attempt_open",
+  "effect_exists",
+  "terminal",
+  "lookup_claimed",
+  "too_early",
+];
+const BUSY_SECONDS = 1;
+const IDLE_SECONDS = 5;
+const RECHECK_SECONDS = 900;
+const MAX_RESULTS = 32;
+const MAX_OVERDUE = 32;
+
+/** The lookups of one operation. */
+interface Schedule {
+  firstSeen: number;
+  due: number;
+  delay: number;
+}
+
+function mayBeRunning(operation: Operation): boolean {
+  return operation.attempt?.callBefore !== undefined;
+}
+
+export class Reconciler {
+  readonly #name: string;
+  #wake = new Latch();
+  #overdue: Job[] = [];
+
+  constructor(
+    private readonly session: Session,
+    private readonly ledger: Ledger,
+    private readonly terms: Terms,
+    private readonly lookup: NonNullable<EffectOptions["lookup"]>,
+    private readonly concurrency: number,
+  ) {
+    this.#name = terms.contract.indeterminate.owner || "lookup";
+  }
+
+  wake(): void {
+    this.#wake.set();
+  }
+
+  resolveUnknown(): Promise<never> {
+    return this.#watch({ state: "effect_indeterminate" }, () => (this.#wake = new Latch()));
+  }
+
+  recheckRepeated(): Promise<never> {
+    return this.#watch({ awaiting: "recheck" }, () => new Latch());
+  }
+
+  async #watch(filter: Record<string, string>, nextWake: () => Latch): Promise<never> {
+    for (let schedules = new Map<string, Schedule>(); ;) {
+      const wake = nextWake();
+      schedules = await this.#sweep(filter, schedules);
+      await wake.wait(schedules.size ? BUSY_SECONDS : IDLE_SECONDS, this.session.signal);
+    }
+  }
+
+  /** Looks up the operations that are due. Returns the schedules of those that are still listed. */
+  async #sweep(filter: Record<string, string>, previous: Map<string, Schedule>): Promise<Map<string, Schedule>> {
+    const schedules = new Map<string, Schedule>();
+    let after: string | undefined;
+    do {
+      const page = await this.ledger.page({ ...filter, after });
+      const shared = page.operations.values();
+      const resolveDue = async () => {
+        for (const operation of shared) {
+          // An operation's schedule restarts when callBefore passes.
+          const key = `${operation.id} ${operation.fence} ${mayBeRunning(operation)}`;
+          const schedule = previous.get(key) ?? { firstSeen: now(), due: 0, delay: 0 };
+          schedules.set(key, schedule);
+          if (schedule.due > now()) continue;
+          schedule.delay = nextDelay(schedule.delay);
+          schedule.due = now() + schedule.delay;
+          await this.#resolve(operation, schedule);
+        }
+      };
+      await Promise.all(page.operations.slice(0, this.concurrency).map(resolveDue));
+      if (page.operations.length) await this.session.sleep(0.1); // limits the load of a long list on the daemon
+      after = page.next ?? undefined;
+    } while (after);
+    return schedules;
+  }
+
+  /** Keeps other workers from looking up the operation. Returns its record, unless another worker has it. */
+  async #claim(operation: Operation, seconds: number, finished?: true): Promise<Operation | undefined> {
+    const step = this.ledger.marked({ ...this.terms.lookupStep(operation, seconds), finished });
+    const result = await this.session.step(step, LOST_RACE);
+    return result.success ? result.operation : undefined;
+  }
+
+  async #resolve(listed: Operation, schedule: Schedule): Promise<void> {
+    const { session, terms } = this;
+    const claims = this.ledger.isCurrent;
+    const seconds = Math.ceil(terms.timeout) + 2;
+    const operation = claims ? await this.#claim(listed, seconds) : listed;
+    if (!operation) return;
+    // Absence counts only if the lookup starts after callBefore.
+    let isEarly = mayBeRunning(operation);
+    // An older daemon cannot extend the window, and that of another contract version may be too short.
+    if (!claims && operation.contractVersion !== terms.version) isEarly ||= now() < schedule.firstSeen + terms.grace;
+    const found = await this.look(session, operation);
+    if (found?.length) await this.record(session, operation, found);
+    if (operation.state !== "effect_indeterminate") {
+      const age = secondsBetween(operation.effectAt!, operation.lookupUntil!) - seconds;
+      if (found && !isEarly && age >= RECHECK_SECONDS) {
+        await this.#claim(operation, 1, true);
+        return;
+      }
+    } else if (found?.length || (found && !isEarly && (await this.#concludeAbsent(operation, claims)))) {
+      return;
+    }
+    if (claims) await this.#claim(operation, schedule.delay); // all workers share the backoff
+  }
+
+  /** The evidence that the lookup finds, or undefined if it fails. */
+  async look(session: Session, operation: Operation): Promise<Evidence[] | undefined> {
+    this.#overdue = this.#overdue.filter((job) => !job.ended.isSet);
+    try {
+      if (this.#overdue.length >= MAX_OVERDUE)
+        throw new Error("too many earlier lookups are still running; pass call.signal to their requests");
+      const call = new RunningCall(session, undefined, this.terms.timeout);
+      const found = await call.run(() => this.lookup(operation.providerKey, call));
+      const results: unknown[] = found === null ? [] : Array.isArray(found) ? found : [found];
+      // A missing `return` or a misspelt property must not allow another attempt.
+      if (results.some((result) => !result)) {
+        throw new TypeError(`the lookup returned ${show(found)}; return null for no result, or the id as a string`);
+      }
+      return results.slice(0, MAX_RESULTS).map((result) => this.terms.evidence(result));
+    } catch (error) {
+      session.signal.throwIfAborted();
+      if (error instanceof Overdue) this.#overdue.push(error.job);
+      session.log.warn(`operation ${operation.id}: the lookup failed and will be repeated: ${stackOf(error)}`);
+      return undefined;
+    }
+  }
+
+  /** Records the results that the ledger lacks, and returns the operation. */
+  async record(session: Session, operation: Operation, found: Evidence[]): Promise<Operation> {
+    if (!["effect_indeterminate", "reserved", "pending_effect"].includes(operation.state)) {
+      const known = [operation.evidence, ...(operation.anomalies ?? [])].map((each) => each?.resultId);
+      found = found.filter(({ resultId }) => !known.includes(resultId));
+    }
+    if (!found.length) return operation;
+    const common = { operationId: operation.id, reconciler: this.#name };
+    // If an older daemon's record says that nothing happened, the first report only makes the outcome unknown.
+    const steps = this.ledger.isCurrent
+      ? found.map((evidence) => this.ledger.marked({ ...common, step: "found", ...evidence }))
+      : [found[0], ...found].map((evidence) => ({ ...common, step: "reconcile", outcome: "happened", ...evidence }));
+    const result = (await session.steps(steps)).at(-1)!;
+    if (result.operation?.verdict === "double_effect") {
+      session.log.error(`operation ${operation.id}: double effect; compensate it, and raise graceSeconds`);
+    } else if (result.success) {
+      session.log.info(`operation ${operation.id}: reconciled as happened`);
+    }
+    return result.operation ?? operation;
+  }
+
+  async #concludeAbsent(operation: Operation, claims: boolean): Promise<boolean> {
+    const { session, terms } = this;
+    if (!this.#needsOperator(operation, claims)) {
+      const step = {
+        operationId: operation.id,
+        step: "reconcile",
+        outcome: "did_not_happen",
+        reconciler: this.#name,
+        reason: terms.fit("the lookup found no result"),
+        attemptId: operation.attempt?.id,
+        fence: operation.fence,
+        lookupId: claims ? terms.lookupId : undefined,
+      };
+      const result = await session.step(step, LOST_RACE);
+      if (result.success) session.log.info(`operation ${operation.id}: reconciled as did_not_happen`);
+      if (result.success || LOST_RACE.includes(result.code)) return result.success;
+    }
+    session.log.warn(`operation ${operation.id}: not found, but it may have happened; reconcile it manually`);
+    return false;
+  }
+
+  /** Whether this unknown outcome may still be resolved without an operator. */
+  mayResolve(operation: Operation): boolean {
+    return mayBeRunning(operation) || !this.#needsOperator(operation, this.ledger.isCurrent);
+  }
+
+  /** Whether an empty lookup is not enough to allow another attempt. */
+  #needsOperator({ attempt, anomalies, reason }: Operation, claims: boolean): boolean {
+    if (!attempt || anomalies?.length || OPERATOR_REASONS.some((prefix) => reason?.startsWith(prefix))) return true;
+    // A daemon with claims checks the provider's window itself.
+    const window = this.terms.contract.providerDedupSeconds;
+    return !claims && window > 0 && Date.now() - Date.parse(attempt.openedAt) > window * 1000;
+  }
+}

@@ -1,0 +1,136 @@
+/** The tasks of one run of a worker, and their requests. */
+
+import { CombError } from "./errors.js";
+import { type Logger, show } from "./log.js";
+import type { Step, StepResult } from "./messages.js";
+import { Latch, onAbort, sharedController, sleep } from "./time.js";
+import { type Transport } from "./transport.js";
+
+/** Receives the queue and the call of a handler, so that a test can inject a fault. */
+export type Intercept = (queue: string, call: () => Promise<unknown>) => Promise<unknown>;
+
+/** Ends a task without an error. */
+export class Cancelled extends Error {
+  override name = "AbortError";
+}
+
+/** Ends a batch's lease without reporting anything. */
+export class SimulatedCrash extends Error {}
+
+/** Rethrows an error that is no failure of the application's function. */
+export function rethrowInterruption(error: unknown, session: Session): void {
+  session.signal.throwIfAborted();
+  if (error instanceof SimulatedCrash) throw error;
+}
+
+export class Run {
+  /** For work that finishes during a shutdown. */
+  readonly foreground: Session;
+  /** For work that is cancelled when a shutdown starts. */
+  readonly background: Session;
+  readonly #stopping = sharedController();
+  readonly #cancelled = sharedController();
+  readonly #tasks = new Set<Promise<unknown>>();
+  readonly #errors: unknown[] = [];
+
+  constructor(
+    readonly transport: Transport,
+    readonly intercept?: Intercept,
+  ) {
+    this.foreground = new Session(this, this.#cancelled.signal);
+    this.background = new Session(this, this.#stopping.signal);
+  }
+
+  get isStopping(): boolean {
+    return this.#stopping.signal.aborted;
+  }
+
+  stop(): void {
+    this.#stopping.abort(new Cancelled("the worker is stopping"));
+  }
+
+  /** Ends the run without waiting for its handlers. */
+  abort(error?: Error): void {
+    if (error) this.#errors.push(error);
+    this.stop();
+    this.#cancelled.abort(new Cancelled("the worker has stopped"));
+  }
+
+  /** If a task fails, the others still finish and report their calls. */
+  spawn(work: Promise<unknown>): void {
+    const task = work
+      .catch((error: unknown) => {
+        if (error instanceof Cancelled) return;
+        this.#errors.push(error);
+        this.stop();
+      })
+      .finally(() => this.#tasks.delete(task));
+    this.#tasks.add(task);
+  }
+
+  /** Waits for `stop` and then for the tasks. Throws the first error. */
+  async finish(shutdownTimeout: number): Promise<void> {
+    await new Promise((resolve) => onAbort(this.#stopping.signal, resolve));
+    const text = "the shutdown timed out before all work was reported; it is recovered when its leases end";
+    const timer = setTimeout(() => this.abort(new CombError(text)), shutdownTimeout * 1000 + 10);
+    while (this.#tasks.size) await Promise.all(this.#tasks);
+    clearTimeout(timer);
+    this.abort();
+    if (this.#errors.length) throw this.#errors[0];
+  }
+}
+
+/** Requests and delays that end with `signal`. */
+export class Session {
+  readonly log: Logger;
+
+  constructor(
+    readonly run: Run,
+    readonly signal: AbortSignal,
+  ) {
+    this.log = run.transport.log;
+  }
+
+  request<T>(method: string, path: string, body?: unknown, wait = 0): Promise<T> {
+    return this.run.transport.request(method, path, body, { retryFor: Infinity, wait, signal: this.signal });
+  }
+
+  sleep(seconds: number): Promise<void> {
+    return sleep(seconds, this.signal);
+  }
+
+  /** Runs `work` with a session that throws `Cancelled` after this time. */
+  async within<T>(seconds: number, work: (session: Session) => Promise<T>): Promise<T> {
+    const limit = new AbortController();
+    const done = new Latch();
+    const cancel = () => limit.abort(new Cancelled("the daemon does not respond"));
+    done.wait(seconds, this.signal).then(cancel, cancel);
+    return work(new Session(this.run, limit.signal)).finally(() => done.set());
+  }
+
+  /** Applies steps in one commit, and logs the rejections other than `expected`. */
+  async steps(steps: Step[], expected: string[] = []): Promise<StepResult[]> {
+    const { results } = await this.request<{ results: StepResult[] }>("POST", "/api/v1/operations/batch", { steps });
+    this.logRejected(steps, results, expected);
+    return results;
+  }
+
+  async step(step: Step, expected?: string[]): Promise<StepResult> {
+    return (await this.steps([step], expected))[0]!;
+  }
+
+  logRejected(steps: Step[], results: StepResult[], expected: string[] = []): void {
+    steps.forEach(({ operationId, step }, index) => {
+      const result = results[index]!;
+      // A heartbeat can arrive after the result of its call.
+      if (result.success || step === "heartbeat" || expected.includes(result.code)) return;
+      this.log.warn(`operation ${operationId}: ${step} was rejected: ${result.error}`);
+    });
+  }
+
+  logUnrecorded(steps: Step[]): void {
+    for (const { operationId, step, resultId } of steps) {
+      if (step === "confirm") this.log.error(`operation ${operationId}: result ${show(resultId)} may be unrecorded`);
+    }
+  }
+}

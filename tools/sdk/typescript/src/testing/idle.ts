@@ -1,0 +1,112 @@
+/** Runs a worker until it has nothing left to do. */
+
+import * as is from "../checks.js";
+import { DEFAULT_TIMEOUT_SECONDS } from "../contract.js";
+import { Effect } from "../effect.js";
+import { CombError, ConfigurationError, Rejected } from "../errors.js";
+import { show } from "../log.js";
+import { DEFAULT_GROUP, type Operation, type Page, query } from "../messages.js";
+import { type Nodes } from "../nodes.js";
+import { Run, type Session } from "../session.js";
+import { type Subscription } from "../subscription.js";
+import { type Registration, subscribe, type Worker } from "../worker.js";
+import { Fault, injector } from "./faults.js";
+
+export interface IdleOptions {
+  /** Each applies to one call of a handler, in order. One that never fires is an error. */
+  faults?: readonly Fault[];
+  /** Default: 30. */
+  timeoutSeconds?: number;
+  /** The maximum timeout of an effect, which a lost request waits for. Default: 2. */
+  callTimeoutSeconds?: number;
+}
+
+/** @internal */
+export async function listOperations(
+  source: { request<T>(method: string, path: string): Promise<T> },
+  filter: Record<string, string>,
+): Promise<Operation[]> {
+  const page = await source.request<Page>("GET", `/api/v1/operations?${query(filter)}`);
+  return page.operations.concat(page.next ? await listOperations(source, { ...filter, after: page.next }) : []);
+}
+
+function withoutDelays({ kind, queue, options }: Registration, callTimeout: number): Registration {
+  if (kind === "consumer") return { kind, queue, options: { ...options, backoffSeconds: 0 } };
+  const timeoutSeconds = Math.min(options.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS, callTimeout);
+  const changes = { timeoutSeconds, graceSeconds: 0, backoffSeconds: 0, pauseAfter: 0, start: options.start ?? "all" };
+  return { kind, queue, options: { ...options, ...changes } };
+}
+
+async function workLeft(session: Session, subscription: Subscription): Promise<string[]> {
+  type Depth = { pending: number; partitions: { partition: string; pending: number }[] };
+  const { queue } = subscription;
+  const group = subscription.options.group || DEFAULT_GROUP;
+  const label = `the group ${show(group)} of ${show(queue)}`;
+  if (subscription.batchesStarted !== subscription.batchesEnded) return [`${label} is running a handler`];
+  let depth: Depth;
+  try {
+    depth = await session.request("GET", `/api/v1/resources/queues/${is.segment(queue)}/depth?${query({ group })}`);
+  } catch (error) {
+    if (error instanceof Rejected && error.status === 404) return [];
+    throw error;
+  }
+  let { pending } = depth;
+  if (subscription instanceof Effect) {
+    const unknown = await listOperations(session, { queue, group, state: "effect_indeterminate" });
+    const unresolved = unknown.find((each) => subscription.reconciler?.mayResolve(each));
+    if (unresolved) return [`the lookup of ${label} has not resolved ${unresolved.id}`];
+    const terminated = await listOperations(session, { queue, group, state: "terminal_failure" });
+    // These wait for an operator: a parked message alone, and any other with the rest of its partition.
+    pending -= [...unknown, ...terminated].filter((each) => each.parked).length;
+    for (const row of depth.partitions) {
+      if (unknown.some((each) => !each.parked && each.partition === row.partition)) pending -= row.pending;
+    }
+  }
+  return pending > 0 ? [`${label} has ${pending} pending messages`] : [];
+}
+
+async function stopWhenIdle(run: Run, registrations: Registration[], timeout: number): Promise<void> {
+  let left = ["the daemon does not respond"];
+  const timer = setTimeout(
+    () =>
+      run.abort(
+        new CombError(`the worker is not idle after ${timeout} s: ${left.join("; ") || "messages keep arriving"}`),
+      ),
+    timeout * 1000,
+  );
+  try {
+    const subscriptions = await subscribe(run, registrations);
+    for (let idleAt: number | undefined; ; await run.background.sleep(0.03)) {
+      left = (await Promise.all(subscriptions.map((each) => workLeft(run.background, each)))).flat();
+      // A handler may have pushed to a queue that was already checked.
+      const batches = subscriptions.reduce((sum, each) => sum + each.batchesStarted, 0);
+      if (!left.length && idleAt === batches) return run.stop();
+      idleAt = left.length ? undefined : batches;
+    }
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+/** @internal */
+export async function runUntilIdle(nodes: Nodes, worker: Worker, options: IdleOptions): Promise<void> {
+  is.checkOptions(options, {
+    faults: is.rule(
+      "an array such as [loseResponse()]",
+      (value) => Array.isArray(value) && value.every((each) => each instanceof Fault),
+    ),
+    timeoutSeconds: is.seconds(0),
+    callTimeoutSeconds: is.seconds(0.001),
+  });
+  const { faults = [], timeoutSeconds = 30, callTimeoutSeconds = 2 } = options;
+  const { transport } = worker.client;
+  if (transport.redirect)
+    throw new ConfigurationError("another test is using this worker's client; give each concurrent test its own");
+  const unused = faults.flatMap((fault) => Array<Fault>(fault.options.times ?? 1).fill(fault));
+  const registrations = worker.registrations.map((each) => withoutDelays(each, callTimeoutSeconds));
+  const run = new Run(transport, injector(unused, transport.log));
+  transport.redirect = nodes;
+  run.spawn(stopWhenIdle(run, registrations, timeoutSeconds));
+  await run.finish(timeoutSeconds).finally(() => (transport.redirect = undefined));
+  if (unused[0]) throw new CombError(`the fault ${unused[0].kind} never fired; push a message before the run`);
+}

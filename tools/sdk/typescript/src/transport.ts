@@ -1,0 +1,144 @@
+/** Requests with tokens, failover and resends. */
+
+import { readFileSync } from "node:fs";
+import { readFile } from "node:fs/promises";
+import type { ClientOptions } from "./client.js";
+import { Connections, UntrustedCertificate } from "./connections.js";
+import { ConfigurationError, isTransient, Rejected, Unavailable } from "./errors.js";
+import { parse, stringify } from "./json.js";
+import { type Logger, show, standardError, textOf, typeOf } from "./log.js";
+import { Nodes } from "./nodes.js";
+import { Job, now, sleep } from "./time.js";
+
+// The daemon responds within 25 seconds, even if its storage stalls.
+const RESPONSE_SECONDS = 30;
+
+function tokenFromEnvironment(): ClientOptions["token"] {
+  const { COMB_TOKEN: token, COMB_TOKEN_FILE: path } = process.env;
+  if (token || !path) return token;
+  try {
+    readFileSync(path);
+  } catch (error) {
+    throw new ConfigurationError(`cannot read COMB_TOKEN_FILE: ${textOf(error)}; name a readable UTF-8 file`);
+  }
+  return () => readFile(path, "utf8");
+}
+
+function decode(status: number, text: string): unknown {
+  let body: { error?: unknown; detail?: string; code?: string } | null = null;
+  try {
+    body = status === 204 ? null : (parse(text) as object);
+    if (status < 300) return body;
+  } catch {
+    // Reported below, like JSON that is not one of the daemon's errors.
+  }
+  if (typeof body?.error !== "string") {
+    throw new Rejected(
+      status,
+      "error",
+      `unexpected response ${show(text.slice(0, 100))}; check that the URL leads to Comb`,
+    );
+  }
+  const remedy = status === 401 ? "; pass a valid token to Client, or set COMB_TOKEN" : "";
+  throw new Rejected(status, body.code ?? "error", [body.error, body.detail].filter(Boolean).join(": ") + remedy);
+}
+
+export class Transport {
+  /** The test daemon of all clients that were created without a URL. */
+  static defaultRedirect: Nodes | undefined;
+  /** The test daemon of this client. */
+  redirect: Nodes | undefined;
+  readonly log: Logger;
+  readonly connections: Connections;
+  readonly #nodes: Nodes;
+  readonly #hasUrl: boolean;
+  readonly #token: ClientOptions["token"];
+  #nextWarning = 0;
+
+  constructor(options: ClientOptions) {
+    const { env } = process;
+    const url = options.url ?? (env.COMB_URL || "http://127.0.0.1:6632");
+    this.log = options.logger ?? standardError;
+    this.connections = new Connections(
+      options.caFile || env.COMB_CA_CERT,
+      options.certFile || env.COMB_CLIENT_CERT,
+      options.keyFile || env.COMB_CLIENT_KEY,
+    );
+    this.#nodes = new Nodes(typeof url === "string" ? url.split(",") : url, this.connections);
+    this.#hasUrl = options.url !== undefined;
+    this.#token = options.token || tokenFromEnvironment();
+  }
+
+  get nodes(): Nodes {
+    return this.redirect ?? (this.#hasUrl ? undefined : Transport.defaultRedirect) ?? this.#nodes;
+  }
+
+  get hasToken(): boolean {
+    return Boolean(this.#token);
+  }
+
+  /** Sends a request, and resends it for `retryFor` seconds. Each URL is tried at least once. */
+  async request<T>(
+    method: string,
+    path: string,
+    document: unknown,
+    { retryFor, wait = 0, signal }: { retryFor: number; wait?: number; signal?: AbortSignal },
+  ): Promise<T> {
+    const body = document === undefined || document === null ? undefined : stringify(document);
+    const { nodes } = this;
+    const deadline = now() + retryFor;
+    for (let round = 1; ; round++) {
+      for (const tried: string[] = []; tried.length < nodes.urls.length;) {
+        const url = await nodes.pick(tried, signal);
+        tried.push(url);
+        try {
+          const exchange = {
+            method,
+            path,
+            body,
+            headers: await this.#headers(signal),
+            seconds: wait + RESPONSE_SECONDS,
+          };
+          const { status, text } = await nodes.watch(url, signal, (signal) =>
+            this.connections.exchange(url, { ...exchange, signal }),
+          );
+          return decode(status, text) as T;
+        } catch (error) {
+          signal?.throwIfAborted();
+          if (error instanceof UntrustedCertificate && nodes.urls.length === 1)
+            throw new ConfigurationError(error.message);
+          if (!this.#mayResend(error)) throw error;
+          if (!(error instanceof Rejected) || error.status >= 500) nodes.failed(url);
+          if ((round > 1 || tried.length === nodes.urls.length) && now() >= deadline) throw error;
+          if (now() >= this.#nextWarning) {
+            this.#nextWarning = now() + 5;
+            this.log.warn(`${textOf(error)}; retrying`);
+          }
+        }
+      }
+      await sleep(0.015 * 2 ** Math.min(round, 6) * (1 + Math.random()), signal);
+    }
+  }
+
+  #mayResend(error: unknown): boolean {
+    if (!(error instanceof Rejected)) return error instanceof Unavailable;
+    return isTransient(error.status) || (error.status === 401 && typeof this.#token === "function");
+  }
+
+  async #headers(signal?: AbortSignal): Promise<Record<string, string>> {
+    const headers = { "Content-Type": "application/json" };
+    let token = this.#token;
+    if (!token) return headers;
+    if (typeof token === "function") {
+      const job = new Job(token);
+      if (!(await job.ended.wait(RESPONSE_SECONDS, signal))) throw new Unavailable("the token function timed out");
+      token = await job.result.catch((cause: unknown) => {
+        throw new Unavailable(`the token function threw ${typeOf(cause)}`, { cause });
+      });
+    }
+    if (typeof token !== "string" || /[^ -~]/.test(token.trim())) {
+      throw new ConfigurationError("the token is not printable ASCII text; use the output of `combctl token`");
+    }
+    return { ...headers, Authorization: `Bearer ${token.trim()}` };
+  }
+}

@@ -1,0 +1,135 @@
+/** Registers handlers, and starts and stops them. */
+
+import * as is from "./checks.js";
+import { Client, type ClientOptions } from "./client.js";
+import { Consumer } from "./consumer.js";
+import { checkRequirements } from "./contract.js";
+import { Effect } from "./effect.js";
+import { ConfigurationError } from "./errors.js";
+import { show } from "./log.js";
+import { CONSUMER_CHECKS, type ConsumerOptions, EFFECT_CHECKS, type EffectOptions } from "./options.js";
+import { Run, type Session } from "./session.js";
+import { type Subscription } from "./subscription.js";
+import { now, onAbort } from "./time.js";
+
+const SIGNALS = ["SIGINT", "SIGTERM"];
+const BLOCKED_SECONDS = 1;
+
+export interface WorkerOptions {
+  /** The time that running handlers have to finish and report after a stop. Default: 60. */
+  shutdownTimeoutSeconds?: number;
+}
+
+export interface RunOptions {
+  /** Starts a graceful shutdown. */
+  signal?: AbortSignal;
+  /** Whether SIGINT and SIGTERM do so too. Default: only if there is no `signal`. */
+  processSignals?: boolean;
+}
+
+/** @internal */
+export type Registration = { queue: string } & (
+  { kind: "consumer"; options: ConsumerOptions } | { kind: "effect"; options: EffectOptions }
+);
+
+async function reportBlockedLoop(session: Session): Promise<never> {
+  for (;;) {
+    const due = now() + BLOCKED_SECONDS / 4;
+    await session.sleep(due - now());
+    if (now() - due < BLOCKED_SECONDS) continue;
+    session.log.warn(
+      `the event loop was blocked for ${(now() - due).toFixed(1)} s, which delays timeouts and lease renewals; ` +
+        "move long computations to a worker thread",
+    );
+    await session.sleep(60);
+  }
+}
+
+/** Checks all contracts before the first pop. @internal */
+export async function subscribe(run: Run, registrations: Registration[]): Promise<Subscription[]> {
+  if (!registrations.length)
+    throw new ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume");
+  const subscriptions = [];
+  for (const { kind, queue, options } of registrations) {
+    subscriptions.push(
+      kind === "effect" ? await Effect.prepare(run, queue, options) : new Consumer(run, queue, options),
+    );
+  }
+  for (const subscription of subscriptions) subscription.start();
+  return subscriptions;
+}
+
+/** Runs consumers and effects. */
+export class Worker {
+  readonly client: Client;
+  /** @internal */
+  readonly registrations: Registration[] = [];
+  readonly #shutdownTimeout: number;
+  #active: Run | undefined;
+
+  /** `client` is a `Client`, or the URLs or options for a new one. */
+  constructor(client?: Client | ClientOptions | string | readonly string[], options: WorkerOptions = {}) {
+    is.checkOptions(options, { shutdownTimeoutSeconds: is.seconds(0) });
+    this.client = client instanceof Client ? client : new Client(client);
+    this.#shutdownTimeout = options.shutdownTimeoutSeconds ?? 60;
+  }
+
+  /** Registers a handler that receives each message at least once. */
+  consume<T = unknown>(queue: string, options: ConsumerOptions<T>): this {
+    is.checkOptions(options, CONSUMER_CHECKS);
+    return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
+  }
+
+  /** Registers a handler whose call must not be repeated or skipped unnoticed. */
+  effect<T = unknown>(queue: string, options: EffectOptions<T>): this {
+    is.checkOptions(options, EFFECT_CHECKS);
+    const effect = is.copy(options, EFFECT_CHECKS) as EffectOptions;
+    effect.repeatable ||= effect.handoff;
+    checkRequirements(effect);
+    return this.#add({ kind: "effect", queue, options: effect });
+  }
+
+  #add(registration: Registration): this {
+    const { queue } = registration;
+    const { group = "" } = registration.options;
+    is.segment(queue);
+    if (this.#active) throw new ConfigurationError("the worker is running; register all handlers before starting it");
+    if (this.registrations.some((other) => other.queue === queue && (other.options.group ?? "") === group)) {
+      throw new ConfigurationError(
+        `the group ${show(group)} of ${show(queue)} already has a handler; use another group`,
+      );
+    }
+    this.registrations.push(registration);
+    return this;
+  }
+
+  /** Runs until it is stopped. Waits out daemon outages, and throws errors that a retry cannot fix. */
+  async run(options: RunOptions = {}): Promise<void> {
+    is.checkOptions(options, { signal: is.signal, processSignals: is.flag });
+    if (this.#active)
+      throw new ConfigurationError("the worker is already running; raise concurrency to process more partitions");
+    const run = (this.#active = new Run(this.client.transport));
+    const restoreSignals = () => SIGNALS.forEach((name) => process.off(name, onSignal));
+    const onSignal = () => {
+      restoreSignals();
+      run.stop();
+      run.transport.log.info("stopping; send the signal again to exit immediately");
+    };
+    if (options.processSignals ?? !options.signal) SIGNALS.forEach((name) => process.on(name, onSignal));
+    const unlisten = onAbort(options.signal, () => run.stop());
+    run.spawn(subscribe(run, this.registrations));
+    run.spawn(reportBlockedLoop(run.background));
+    try {
+      await run.finish(this.#shutdownTimeout);
+    } finally {
+      restoreSignals();
+      unlisten();
+      this.#active = undefined;
+    }
+  }
+
+  /** Starts a graceful shutdown. The promise from `run` settles when it is complete. */
+  stop(): void {
+    this.#active?.stop();
+  }
+}

@@ -1,0 +1,88 @@
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { test } from "node:test";
+import { Client, ConfigurationError, NoEffect, Unavailable, Worker } from "comb-worker";
+import { Daemon, loseResponse } from "comb-worker/testing";
+import { shop } from "./support.js";
+
+test("payloads and headers arrive exactly as they were at the push", async (t) => {
+  const { client } = (await shop(t)).comb;
+  const data = {
+    ids: [2n ** 63n - 1n, -(2n ** 53n) - 1n, 2 ** 53 - 1, 0.1 + 0.2, 1e300],
+    text: '\\": 12345678901234567890 é😀\\',
+  };
+  const headers = { ["__proto__"]: "kept", Tenant: "é\n" };
+  const changing = { ...data };
+  const pushing = client.push("a/b é", changing, { headers, transactionId: "t", partition: undefined });
+  changing.text = "changed";
+  assert.equal((await pushing).duplicate, false);
+  assert.equal((await client.push("a/b é", null, { transactionId: "t" })).duplicate, true);
+  const [message] = await client.pop("a/b é");
+  assert.deepEqual([message?.data, message?.headers, message?.queue], [data, headers, "a/b é"]);
+  assert.deepEqual(await client.ack(message!), { success: true, error: null });
+  assert.deepEqual(await client.pop("a/b é"), []);
+});
+
+test("values that would be changed or ignored are rejected", async (t) => {
+  const { comb, worker } = await shop(t);
+  for (const data of [undefined, { total: NaN }, [Infinity], new Map(), Promise.resolve()]) {
+    await assert.rejects(comb.client.push("q", data), ConfigurationError);
+  }
+  for (const options of [
+    { transaction_id: "t" },
+    { transactionId: "" },
+    { headers: { n: 1 } },
+    { headers: new Headers() },
+  ]) {
+    await assert.rejects(comb.client.push("q", 1, options as never), ConfigurationError);
+  }
+  const effect = { group: "g", handler: () => "id" };
+  assert.throws(() => worker.effect("q", { ...effect, grace: 120 } as never), /use graceSeconds/);
+  for (const change of [{ group: undefined }, { timeoutSeconds: NaN }, { batch: 1.5 }, { decode: async () => {} }]) {
+    assert.throws(() => worker.effect("q", { ...effect, ...change } as never), ConfigurationError);
+  }
+  for (const url of ["", "localhost:1", "http://user:secret@127.0.0.1", []])
+    assert.throws(() => new Client(url), /URL/);
+  await assert.rejects(worker.run(), /no handlers/);
+  assert.throws(() => worker.effect("q", effect).consume("q", effect), /already has a handler/);
+  assert.equal(new NoEffect("busy", { retryAfterSeconds: NaN }).retryAfterSeconds, undefined);
+});
+
+test("a signal ends a long poll, resends and a token function, and keeps no listener", async (t) => {
+  const { comb, worker } = await shop(t);
+  const { signal } = new AbortController();
+  await worker.client.push("orders", 1, { signal });
+  assert.deepEqual(getEventListeners(signal, "abort"), []);
+  const soon = () => ({ signal: AbortSignal.timeout(50) });
+  const timeout = { name: "TimeoutError" };
+  await assert.rejects(worker.client.pop("empty", { waitSeconds: 20, ...soon() }), timeout);
+  await assert.rejects(new Client({ url: comb.url, token: () => new Promise(() => {}) }).push("q", 1, soon()), timeout);
+  await comb.kill();
+  await assert.rejects(worker.client.push("orders", 1, soon()), timeout);
+  await assert.rejects(new Client({ url: comb.url, retryForSeconds: 0 }).push("orders", 1), Unavailable);
+  await worker.effect("orders", { group: "g", handler: () => "id" }).run(soon());
+  await comb.restart();
+  assert.equal((await worker.client.pop("orders", { batch: 10 })).length, 2);
+});
+
+test("a test daemon explains why it does not start", async () => {
+  await assert.rejects(Daemon.start({ program: "./missing" }), /set COMBD/);
+  await assert.rejects(Daemon.start({ flags: ["--no-such-flag"] }), /no-such-flag/);
+});
+
+test("a test redirects the application's clients, and follows messages from queue to queue", async (t) => {
+  const production = (await shop(t)).comb;
+  process.env.COMB_URL = production.url;
+  const client = new Client();
+  const mails: unknown[] = [];
+  const worker = new Worker(production.url)
+    .consume("mail", { handler: ({ data }) => mails.push(data) })
+    .consume("orders", { handler: ({ data }) => client.push("mail", data) });
+  await using comb = (await Daemon.start({ flags: ["--log-filter", "error"] })).useAsDefault();
+  await client.push("orders", 7);
+  await comb.runUntilIdle(worker);
+  assert.deepEqual(mails, [7]);
+  await assert.rejects(comb.runUntilIdle(worker, { faults: [loseResponse()] }), /never fired/);
+  await comb.close();
+  assert.deepEqual([client.url, worker.client.url], [production.url, production.url]);
+});

@@ -1,0 +1,192 @@
+/** Charges orders through an HTTP provider, for the tests in ../../tests. The argument is its settings. */
+
+import { request } from "node:http";
+import { text as readText } from "node:stream/consumers";
+import { SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
+import type { SpanExporter } from "@opentelemetry/sdk-trace-node";
+import { type Call, DeadLetter, type EffectOptions, type Message, NoEffect, Retry, Worker } from "comb-worker";
+import { crashAfterCall, Daemon, loseRequest, loseResponse } from "comb-worker/testing";
+
+const FAULTS = { lose_request: loseRequest, lose_response: loseResponse, crash_after_call: crashAfterCall };
+
+interface Settings extends Pick<
+  EffectOptions,
+  "group" | "concurrency" | "batch" | "source" | "ordered" | "repeatable" | "handoff" | "contract"
+> {
+  provider: string;
+  queue: string;
+  consume: boolean;
+  lookup: boolean;
+  confirmed: boolean;
+  style: keyof typeof handlers;
+  push: unknown[];
+  lease: number;
+  timeout: number;
+  shutdown_timeout: number;
+  grace?: number;
+  backoff?: number | null;
+  pause_after?: number;
+  update_contract?: boolean;
+  start?: "all" | "new" | null;
+  headers?: Record<string, string>;
+  context?: boolean;
+  trace?: boolean;
+  relay?: string[];
+  faults?: (keyof typeof FAULTS)[];
+}
+
+const settings = JSON.parse(process.argv[2]!) as Settings;
+const worker = new Worker({}, { shutdownTimeoutSeconds: settings.shutdown_timeout });
+const tracer = trace.getTracer("shop");
+
+function report(kind: string, fields: object): void {
+  console.log(`REPORT ${JSON.stringify({ kind, ...fields }, (_, value: unknown) => value ?? null)}`);
+}
+
+function enter(stage: string, { message, headers, attempt, remainingSeconds }: Call<Message | undefined>): void {
+  const { queue, partition, data } = message ?? {};
+  if (settings.context)
+    report("context", { stage, queue, partition, data, headers, attempt, remaining: remainingSeconds });
+}
+
+// Not `fetch`, whose first use would double the processor time of each of these many short processes.
+function post(path: string, signal?: AbortSignal): Promise<{ status?: number; text: string }> {
+  return new Promise((resolve, reject) => {
+    request(`${settings.provider}/${path}`, { method: "POST", signal }, (response) =>
+      resolve(readText(response).then((text) => ({ status: response.statusCode, text }))),
+    )
+      .on("error", reject)
+      .end();
+  });
+}
+
+async function charge(order: string, key: string, call: Call): Promise<string> {
+  enter("handler", call);
+  tracer.startSpan("charge").end();
+  const { status, text } = await post(`charge/${order}/${key}`, call.signal);
+  if (status === 200) return text;
+  if (status === 429) throw new (settings.consume ? Retry : NoEffect)("busy", { retryAfterSeconds: Number(text) });
+  if (status === 402)
+    throw settings.consume ? new DeadLetter("declined") : new NoEffect("declined", { permanent: true });
+  throw status === 418 ? AbortSignal.abort().reason : new Error(text);
+}
+
+const handlers = {
+  plain: charge,
+  /** The request outlives the handler. */
+  background: (order: string, key: string, call: Call): Promise<string> =>
+    new Promise((resolve, reject) => {
+      call.signal.addEventListener("abort", reject);
+      post(`charge/${order}/${key}`).then(
+        ({ text }) => (call.signal.aborted ? call.record(text) : resolve(text)),
+        reject,
+      );
+    }),
+  progress(this: void, order: string, key: string, call: Call): Promise<string> {
+    const timer = setInterval(call.progress, 100);
+    return charge(order, key, call).finally(() => clearInterval(timer));
+  },
+};
+
+async function find(key: string, call: Call<undefined>): Promise<string[] | null> {
+  enter("lookup", call);
+  const { status, text } = await post(`find/${key}`, call.signal);
+  if (status !== 200 && status !== 404) throw new Error(text);
+  return status === 200 ? text.split(",") : null;
+}
+
+async function markPaid(message: Message<string>, chargeId: string, call: Call): Promise<void> {
+  enter("confirmed", call);
+  const { status, text } = await post(`paid/${message.data}/${chargeId}`, call.signal);
+  if (status !== 200) throw new Error(text);
+}
+
+function decode(order: unknown): string {
+  const { id } = order as { id?: string };
+  if (id === undefined) throw new TypeError("the order has no id");
+  return id;
+}
+
+function register(): Worker {
+  const { queue, group, concurrency, batch, source, ordered, repeatable, handoff, contract } = settings;
+  const common = {
+    group,
+    concurrency,
+    batch,
+    decode,
+    start: settings.start ?? undefined,
+    leaseSeconds: settings.lease,
+    timeoutSeconds: settings.timeout,
+    backoffSeconds: settings.backoff,
+  };
+  if (settings.consume)
+    return worker.consume(queue, { ...common, handler: ({ data, id }, call) => charge(data, id, call) });
+  return worker.effect(queue, {
+    ...common,
+    source,
+    ordered,
+    repeatable,
+    handoff,
+    contract,
+    graceSeconds: settings.grace,
+    pauseAfter: settings.pause_after,
+    updateContract: settings.update_contract,
+    handler: handlers[settings.style],
+    lookup: settings.lookup ? find : undefined,
+    confirmed: settings.confirmed ? markPaid : undefined,
+  });
+}
+
+async function relay(key: string): Promise<void> {
+  const claim = await worker.client.claim(key);
+  await claim.attempt();
+  const response = await post(`charge/${claim.reference}/${key}`).catch(() => undefined);
+  if (response?.status === 200) await claim.confirm(response.text);
+  else if (response?.status === 402 || response?.status === 429) await claim.deny("declined");
+  else await claim.unknown("lost");
+}
+
+async function installTracing(): Promise<void> {
+  const { NodeTracerProvider, SimpleSpanProcessor } = await import("@opentelemetry/sdk-trace-node");
+  const exporter: SpanExporter = {
+    export(spans, done) {
+      for (const span of spans) {
+        report("span", {
+          name: span.name,
+          span_kind: SpanKind[span.kind].toLowerCase(),
+          trace: span.spanContext().traceId,
+          id: span.spanContext().spanId,
+          parent: span.parentSpanContext?.spanId,
+          links: span.links.map((link) => link.context.spanId),
+          error: span.status.code === SpanStatusCode.ERROR,
+          attributes: span.attributes,
+        });
+      }
+      done({ code: 0 });
+    },
+    shutdown: async () => {},
+  };
+  new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register({ propagator: null });
+}
+
+async function push(client = worker.client): Promise<void> {
+  for (const order of settings.push) {
+    await tracer.startActiveSpan("checkout", (span) =>
+      client.push(settings.queue, order, { headers: settings.headers }).finally(() => span.end()),
+    );
+  }
+}
+
+if (settings.trace) await installTracing();
+if (settings.relay) {
+  for (const key of settings.relay) await relay(key);
+} else if (settings.faults) {
+  await using daemon = await Daemon.start();
+  await push(daemon.client);
+  await daemon.runUntilIdle(register(), { faults: settings.faults.map((name) => FAULTS[name]()) });
+  const states = (await daemon.operations(settings.queue)).map(({ state }) => state).sort();
+  report("idle", { states, dead_letters: (await daemon.deadLetters(settings.queue)).length });
+} else {
+  await push();
+  await register().run();
+}
