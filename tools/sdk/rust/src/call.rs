@@ -1,14 +1,38 @@
-//! The handle with which a handler reports progress and late results.
+//! Runs application code with its timeout, its context and its span.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde_json::value::RawValue;
+use tokio::time::{Instant, sleep};
+
+use crate::fault::FaultKind;
+use crate::message::{Delivery, Headers, Message};
+use crate::telemetry::Span;
 
 tokio::task_local! {
-    pub(crate) static CURRENT: Call;
+    static CURRENT: Call;
 }
 
-/// The running call of an effect's handler. Clones may be moved to other tasks and threads.
+/// Why application code returned nothing.
+#[derive(Clone, Copy)]
+pub(crate) struct Aborted {
+    kind: &'static str,
+    pub(crate) reason: &'static str,
+}
+
+const TIMED_OUT: Aborted = Aborted { kind: "timeout", reason: "the handler timed out" };
+const PANICKED: Aborted = Aborted { kind: "panic", reason: "the handler panicked" };
+const INJECTED: Aborted = Aborted { kind: "fault", reason: "the test injected a fault" };
+
+/// The running call of a handler, a lookup or a confirmed step. Clones may be moved to other tasks and threads.
 #[derive(Clone)]
 pub struct Call {
+    message: Option<Arc<Message<Box<RawValue>>>>,
+    deadline: Option<Instant>,
+    pub(crate) attempt: u32,
     /// Gone when the handler has ended.
     pub(crate) progress: Weak<dyn Fn() + Send + Sync>,
     pub(crate) record: Arc<dyn Fn(String) + Send + Sync>,
@@ -21,16 +45,50 @@ impl std::fmt::Debug for Call {
 }
 
 impl Call {
-    /// The call of the handler that this code runs in. Elsewhere, as in a unit test or a spawned task, the result
+    /// The timeout starts now. `Duration::MAX` means none.
+    pub(crate) fn new(message: Option<&Delivery>, timeout: Duration) -> Call {
+        Call {
+            deadline: Instant::now().checked_add(timeout),
+            message: message.map(|message| Arc::new(message.undecoded())),
+            attempt: message.map_or(1, |message| message.delivery_attempt),
+            progress: Weak::<fn()>::new(),
+            record: Arc::new(|result| {
+                tracing::error!(result, "not recorded; use Call::current in the handler of a running effect");
+            }),
+        }
+    }
+
+    /// The call that this code runs in. Elsewhere, as in a unit test or a spawned task, the result has no message and
     /// records nothing.
     #[must_use]
     pub fn current() -> Call {
-        CURRENT.try_with(Call::clone).unwrap_or_else(|_| Call {
-            progress: Weak::<fn()>::new(),
-            record: Arc::new(|result| {
-                tracing::error!(result, "not recorded; use Call::current in the handler of a running worker");
-            }),
-        })
+        CURRENT.try_with(Call::clone).unwrap_or_else(|_| Call::new(None, Duration::MAX))
+    }
+
+    /// The delivered message, with its payload as JSON text. A lookup has none.
+    #[must_use]
+    pub fn message(&self) -> Option<&Message<Box<RawValue>>> {
+        self.message.as_deref()
+    }
+
+    /// The headers of the message; empty without one.
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        static EMPTY: Headers = Headers::new();
+        self.message().map_or(&EMPTY, |message| &message.headers)
+    }
+
+    /// The number of this attempt, from 1: the ledger's count if this call is recorded there, and otherwise
+    /// [`Message::delivery_attempt`].
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// The time until the call is cancelled, if it has a timeout.
+    #[must_use]
+    pub fn remaining(&self) -> Option<Duration> {
+        self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Reports that the work is advancing, which `lease.requireProgress` needs for each lease extension.
@@ -43,5 +101,40 @@ impl Call {
     /// Records a result in the background, even if the handler has been cancelled.
     pub fn record(&self, result_id: impl Into<String>) {
         (self.record)(result_id.into());
+    }
+
+    pub(crate) async fn run<T>(self, work: impl Future<Output = T>) -> Result<T, Aborted> {
+        let remaining = self.remaining().unwrap_or(Duration::MAX);
+        // The deadline is checked first: a process that was suspended must not resume an expired call.
+        tokio::select! {
+            biased;
+            () = sleep(remaining) => Err(TIMED_OUT),
+            result = AssertUnwindSafe(CURRENT.scope(self, work)).catch_unwind(), if !remaining.is_zero() => {
+                result.map_err(|_| PANICKED)
+            }
+        }
+    }
+
+    /// Runs `work` in `span`. A span gets only the type of an error, because its text may contain payload data.
+    pub(crate) async fn run_in<T, E>(
+        self,
+        span: Span,
+        fault: Option<FaultKind>,
+        error_type: fn(&E) -> &'static str,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<T, E>, Aborted> {
+        let result = match fault {
+            Some(FaultKind::LoseRequest) => Err(INJECTED),
+            _ => self
+                .run(span.around(work))
+                .await
+                .and_then(|result| fault.map_or(Ok(result), |_| Err(INJECTED))),
+        };
+        match &result {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => span.fail(error_type(error)),
+            Err(aborted) => span.fail(aborted.kind),
+        }
+        result
     }
 }

@@ -9,9 +9,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::claim::Claim;
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
+use crate::telemetry::Span;
 use crate::transport::{Token, Transport, root_cause, segment};
+
+const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// Configures a [`Client`].
 #[derive(Default)]
@@ -37,7 +41,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 impl ClientBuilder {
-    /// Adds an address of the daemon; several are tried in turn. The default is `COMB_URL`, or the local daemon.
+    /// Adds the address of a node. The client prefers the leader, and follows a failover. The default is `COMB_URL`,
+    /// or the local daemon.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.urls.push(url.into());
         self
@@ -106,12 +111,12 @@ impl ClientBuilder {
         }
         Ok(Client {
             transport: Arc::new(Transport::new(http, &urls, self.token)?),
-            retry_for: self.retry_for.unwrap_or(Duration::from_secs(30)),
+            retry_for: self.retry_for.unwrap_or(RETRY_FOR),
         })
     }
 }
 
-/// A connection pool for one daemon. Clones share it.
+/// A connection pool for one daemon or cluster. Clones share it.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
@@ -140,6 +145,18 @@ impl Client {
         ClientBuilder::default()
     }
 
+    /// A client for HTTP without TLS that takes nothing from the environment.
+    pub(crate) fn plain(url: &str) -> Result<Client, Error> {
+        let http = reqwest::Client::builder().use_rustls_tls().tls_built_in_root_certs(false);
+        Ok(Client { transport: Arc::new(Transport::new(http, url, None)?), retry_for: RETRY_FOR })
+    }
+
+    /// The URL in use.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.transport.url()
+    }
+
     /// Calls any route. `path` is URL-encoded, `()` sends no body, and the request must be safe to resend.
     pub async fn request<T: DeserializeOwned>(
         &self,
@@ -164,17 +181,40 @@ impl Client {
         if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
     }
 
-    async fn store<T: Serialize, R: DeserializeOwned>(&self, items: &[Push<T>]) -> Result<R, Error> {
-        #[derive(Serialize)]
-        struct Body<'a, T> {
-            items: &'a [Push<T>],
-        }
+    async fn store<T: Serialize, R: DeserializeOwned + AsRef<[PushResult]>>(
+        &self,
+        items: &[Push<T>],
+    ) -> Result<R, Error> {
         if items.iter().any(|item| item.transaction_id.is_empty()) {
             return Err(Error::Configuration(
                 "a transaction id is empty; omit it to have one generated".to_owned(),
             ));
         }
+        let span = Span::send(items);
+        let result: Result<R, Error> = match span.inject(items) {
+            Some(traced) => match self.send_items(&traced).await {
+                // Tracing must not fail a push.
+                Err(error) if error.rejects_headers() => self.send_items(items).await,
+                result => result,
+            },
+            None => self.send_items(items).await,
+        };
+        span.sent(self.url(), result.as_ref().map(R::as_ref));
+        result
+    }
+
+    async fn send_items<T: Serialize, R: DeserializeOwned>(&self, items: &[Push<T>]) -> Result<R, Error> {
+        #[derive(Serialize)]
+        struct Body<'a, T> {
+            items: &'a [Push<T>],
+        }
         self.request(Method::POST, "/api/v1/push", Body { items }).await
+    }
+
+    /// Takes over the operation with this key after its [handoff](crate::Effect::handoff), for `duration` in whole
+    /// seconds. The `code` of a rejection says why the provider must not be called.
+    pub async fn claim(&self, key: &str, duration: Duration) -> Result<Claim, Error> {
+        Claim::take(self.clone(), key, duration).await
     }
 
     /// The proof that the operation with this provider key is complete, or what is missing.

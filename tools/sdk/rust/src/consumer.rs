@@ -8,9 +8,11 @@ use reqwest::Method;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 
+use crate::call::Call;
 use crate::error::{Error, Failure};
 use crate::message::{Ack, Delivery, Message};
-use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, call};
+use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription};
+use crate::telemetry::Span;
 
 /// Decodes a message, and returns the call to its handler without starting it.
 type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure>>, Ack> + Send + Sync;
@@ -80,13 +82,16 @@ impl Handler for Consumer {
                 "the group {group:?} has a contract; use an Effect for it"
             )));
         }
-        let failure = match (self.prepare)(message) {
-            Ok(work) => match call(self.timeout, work).await {
-                Ok(Ok(())) => return Ok(Flow::Completed),
-                Ok(Err(failure)) => failure,
-                Err(cause) => Failure::new(cause),
-            },
+        let work = match (self.prepare)(message) {
+            Ok(work) => work,
             Err(ack) => return Ok(batch.end_with(ack)),
+        };
+        let call = Call::new(Some(message), self.timeout);
+        let span = Span::process(message, group, call.attempt);
+        let failure = match call.run_in(span, session.take_fault(batch, message), |_| "Failure", work).await {
+            Ok(Ok(())) => return Ok(Flow::Completed),
+            Ok(Err(failure)) => failure,
+            Err(aborted) => Failure::new(aborted.reason),
         };
         tracing::warn!(
             queue,

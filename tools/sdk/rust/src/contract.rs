@@ -30,6 +30,7 @@ pub(crate) struct Requirements {
     pub(crate) grace: Option<Duration>,
     pub(crate) source: Option<String>,
     pub(crate) repeatable: bool,
+    pub(crate) handoff: bool,
     pub(crate) fields: Value,
     /// The fields that other options stand for.
     pub(crate) implied: Value,
@@ -45,6 +46,7 @@ impl Default for Requirements {
             grace: None,
             source: None,
             repeatable: false,
+            handoff: false,
             fields: json!({}),
             implied: json!({}),
             update: false,
@@ -102,12 +104,17 @@ impl Requirements {
         if self.timeout.is_zero() || self.timeout.max(self.grace()) > MAX_DURATION {
             return Err("timeout must be above zero, and timeout and grace at most seven days".to_owned());
         }
+        if self.handoff && ledger.commits {
+            return Err("a handoff has no confirmed step; commit the result in the relay".to_owned());
+        }
         if self.fields.get("start").is_some() {
             return Err("start is not stored in the contract; use start_at_new or start_at_first".to_owned());
         }
         let problems = differences(&self.explicit(), &self.implied, "").join("; ");
         if !problems.is_empty() {
-            return Err(format!("contract contradicts ordered or repeatable: {problems}; remove one"));
+            return Err(format!(
+                "contract contradicts ordered, repeatable or handoff: {problems}; remove one"
+            ));
         }
         if ledger.is_current() {
             return Ok(());
@@ -230,6 +237,20 @@ impl Requirements {
     }
 }
 
+/// Fails for a value that cannot be a provider's id.
+pub(crate) fn check_result_id(result_id: &str) -> Result<(), String> {
+    // What a missing field becomes when it is converted to text.
+    let bare = result_id.trim().trim_matches('"');
+    if ["", "none", "null", "undefined", "false"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
+        return Err(format!("the result {result_id:?} stands for a missing value; return the provider's id"));
+    }
+    if result_id.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(result_id).is_ok()
+    {
+        return Err("the result is a JSON document; return only the provider's id".to_owned());
+    }
+    Ok(())
+}
+
 /// The contract in force, and the effect's settings under it.
 pub(crate) struct Terms {
     pub(crate) timeout: Duration,
@@ -253,18 +274,7 @@ impl Terms {
         if !(1..=limit).contains(&result_id.len()) {
             return Err(format!("the result id must have 1 to {limit} bytes (privacy.maxValueBytes)"));
         }
-        // What a missing field becomes when it is converted to text.
-        let bare = result_id.trim().trim_matches('"');
-        if ["", "none", "null", "undefined", "false"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
-            return Err(format!(
-                "the result {result_id:?} stands for a missing value; return the provider's id"
-            ));
-        }
-        if result_id.trim_start().starts_with(['{', '['])
-            && serde_json::from_str::<IgnoredAny>(&result_id).is_ok()
-        {
-            return Err("the result is a JSON document; return only the provider's id".to_owned());
-        }
+        check_result_id(&result_id)?;
         Ok(Evidence { result_id, source: self.source.clone() })
     }
 

@@ -147,6 +147,16 @@ impl Effect {
         self
     }
 
+    /// Makes the handler hand the work to a relay: it stores the work durably under the key, and returns a reference.
+    ///
+    /// The message is acknowledged on that reference, and the relay continues with
+    /// [`Client::claim`](crate::Client::claim). The handler must be [safe to run twice](Effect::repeatable).
+    pub fn handoff(mut self) -> Effect {
+        self.requirements.handoff = true;
+        merge(&mut self.requirements.implied, json!({"commitBoundary": "pending_effect"}));
+        self.repeatable()
+    }
+
     /// Sets further fields of the contract, which is created if the group has none.
     pub fn contract(mut self, fields: Value) -> Effect {
         merge(&mut self.requirements.fields, fields);

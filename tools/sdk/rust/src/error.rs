@@ -31,6 +31,9 @@ pub enum Error {
     /// The worker stopped with work in progress.
     #[error("the worker stopped before all work was reported; it is recovered when its leases end")]
     Interrupted,
+    /// A [test daemon](crate::testing::Daemon) did not start, its worker did not become idle, or a fault never fired.
+    #[error("{0}")]
+    Test(String),
 }
 
 impl Error {
@@ -39,6 +42,16 @@ impl Error {
             Error::Rejected { status, .. } => Some(*status),
             _ => None,
         }
+    }
+
+    /// Whether another node might not have this error.
+    pub(crate) fn is_node_failure(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 500.., .. })
+    }
+
+    pub(crate) fn rejects_headers(&self) -> bool {
+        matches!(self, Error::Rejected { status, code, message }
+            if code == "cluster_upgrade_pending" || (matches!(status, 400 | 413) && message.contains("header")))
     }
 
     pub(crate) fn is_transient(&self) -> bool {
@@ -108,6 +121,15 @@ pub enum EffectError {
     NoEffect(NoEffect),
     /// The effect may have happened.
     Unknown(BoxError),
+}
+
+impl EffectError {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            EffectError::NoEffect(_) => "NoEffect",
+            EffectError::Unknown(_) => "Unknown",
+        }
+    }
 }
 
 impl From<NoEffect> for EffectError {

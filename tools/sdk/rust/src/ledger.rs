@@ -16,8 +16,8 @@ pub(crate) const UPGRADE: &str =
     "needs a daemon of version 0.3.0 or later, and in a cluster all members; upgrade, or do without it";
 
 #[derive(Deserialize)]
-pub(crate) struct Page {
-    pub(crate) operations: Vec<Operation>,
+pub(crate) struct Page<T = Operation> {
+    pub(crate) operations: Vec<T>,
     pub(crate) next: Option<String>,
     #[serde(default)]
     warnings: Vec<IgnoredAny>,

@@ -37,30 +37,37 @@
 //! }
 //! ```
 //!
-//! The library runs on Tokio and logs through `tracing`. The manual is `docs/WORKERS.md` in Comb's repository.
+//! The library runs on Tokio and logs through `tracing`. The feature `opentelemetry` adds spans, and [`testing`]
+//! runs handlers against a real daemon. The manual is `docs/RUST.md` in Comb's repository.
 
 mod breaker;
 mod call;
+mod claim;
 mod client;
 mod consumer;
 mod contract;
 mod effect;
 mod error;
+mod fault;
 mod fields;
 mod ledger;
 mod message;
+mod nodes;
 mod reconciler;
 mod runner;
 mod subscription;
+mod telemetry;
+pub mod testing;
 mod transport;
 mod worker;
 
 pub use call::Call;
+pub use claim::Claim;
 pub use client::{Client, ClientBuilder};
 pub use consumer::Consumer;
 pub use effect::Effect;
 pub use error::{BoxError, EffectError, Error, Failure, NoEffect};
-pub use message::{Message, Push, PushResult};
+pub use message::{Headers, Message, Push, PushResult};
 pub use reqwest::Method;
 pub use subscription::Options;
 pub use worker::Worker;

@@ -1,5 +1,6 @@
 //! Messages, operations, acks and steps as they are sent and received.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -9,22 +10,33 @@ use serde_json::value::RawValue;
 /// The daemon's maximum for delays and leases.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// The headers of a message, by name.
+pub type Headers = BTreeMap<String, String>;
+
 /// A message to store. Pushing it again within the queue's deduplication window stores nothing.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[must_use]
 pub struct Push<T> {
-    queue: String,
-    partition: String,
+    pub(crate) queue: String,
+    pub(crate) partition: String,
     pub(crate) transaction_id: String,
     payload: T,
+    #[serde(skip_serializing_if = "Headers::is_empty")]
+    pub(crate) headers: Headers,
 }
 
 impl<T> Push<T> {
     /// A message for the partition `Default`, with a random transaction id.
     pub fn new(queue: impl Into<String>, data: T) -> Push<T> {
         let transaction_id = uuid::Uuid::new_v4().to_string();
-        Push { queue: queue.into(), partition: "Default".to_owned(), transaction_id, payload: data }
+        Push {
+            queue: queue.into(),
+            partition: "Default".to_owned(),
+            transaction_id,
+            payload: data,
+            headers: Headers::new(),
+        }
     }
 
     /// Sets the partition. Its messages are processed one at a time.
@@ -35,6 +47,31 @@ impl<T> Push<T> {
     /// Identifies the message for deduplication and as an operation.
     pub fn transaction_id(self, id: impl Into<String>) -> Push<T> {
         Push { transaction_id: id.into(), ..self }
+    }
+
+    /// Sets a header, which is stored and delivered with the message.
+    pub fn header(self, name: impl Into<String>, value: impl Into<String>) -> Push<T> {
+        self.headers([(name, value)])
+    }
+
+    /// Sets several headers, and keeps the others.
+    pub fn headers(
+        mut self,
+        headers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    ) -> Push<T> {
+        self.headers.extend(headers.into_iter().map(|(name, value)| (name.into(), value.into())));
+        self
+    }
+
+    #[cfg(feature = "opentelemetry")]
+    pub(crate) fn borrowed(&self) -> Push<&T> {
+        Push {
+            queue: self.queue.clone(),
+            partition: self.partition.clone(),
+            transaction_id: self.transaction_id.clone(),
+            payload: &self.payload,
+            headers: self.headers.clone(),
+        }
     }
 }
 
@@ -78,6 +115,10 @@ pub struct Message<T> {
     pub offset: u64,
     /// The number of deliveries that started at the first message of this batch.
     pub delivery_attempt: u32,
+    /// The name of its queue.
+    pub queue: String,
+    /// The headers that it was pushed with.
+    pub headers: Headers,
 }
 
 /// A message whose payload is not decoded yet, so that an invalid one affects no other.
@@ -85,9 +126,14 @@ pub struct Message<T> {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Delivery {
     data: Box<RawValue>,
-    id: String,
+    #[serde(default)]
+    pub(crate) headers: Headers,
+    /// Taken from the subscription.
+    #[serde(skip)]
+    pub(crate) queue: String,
+    pub(crate) id: String,
     pub(crate) transaction_id: String,
-    partition: String,
+    pub(crate) partition: String,
     partition_id: String,
     offset: u64,
     pub(crate) lease_id: String,
@@ -104,14 +150,24 @@ impl Delivery {
             let reason = format!("invalid payload (line {}, column {})", error.line(), error.column());
             self.ack(Status::Dlq).reason(&reason)
         })?;
-        Ok(Message {
+        Ok(self.with_data(data))
+    }
+
+    pub(crate) fn undecoded(&self) -> Message<Box<RawValue>> {
+        self.with_data(self.data.clone())
+    }
+
+    fn with_data<T>(&self, data: T) -> Message<T> {
+        Message {
             data,
             id: self.id.clone(),
             transaction_id: self.transaction_id.clone(),
             partition: self.partition.clone(),
             offset: self.offset,
             delivery_attempt: self.delivery_attempt,
-        })
+            queue: self.queue.clone(),
+            headers: self.headers.clone(),
+        }
     }
 
     pub(crate) fn ack(&self, status: Status) -> Ack {
@@ -177,6 +233,8 @@ pub(crate) struct Operation {
     pub(crate) contract_version: u64,
     pub(crate) provider_key: String,
     pub(crate) owner_token: Option<String>,
+    pub(crate) handoff: Option<String>,
+    pub(crate) attempts: u32,
     pub(crate) attempt: Option<Attempt>,
     pub(crate) evidence: Option<Evidence>,
     pub(crate) reason: String,
@@ -256,6 +314,9 @@ pub(crate) enum Action {
         attempt_seconds: Option<u64>,
     },
     Heartbeat,
+    Handoff {
+        reference: String,
+    },
     Confirm(Evidence),
     Commit,
     Deny {

@@ -10,11 +10,12 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::call::Call;
 use crate::contract::Terms;
 use crate::error::{BoxError, Error};
 use crate::ledger::Ledger;
 use crate::message::{Action, Evidence, Operation, Outcome, time_between};
-use crate::subscription::{MAX_BACKOFF, Session, call, log_rejected};
+use crate::subscription::{MAX_BACKOFF, Session, log_rejected};
 use crate::transport::escape;
 
 pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Vec<String>, BoxError>> + Send + Sync;
@@ -172,7 +173,8 @@ impl Reconciler<'_> {
     pub(crate) async fn look(&self, operation: &Operation) -> Option<Vec<Evidence>> {
         let found = async {
             let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
-            let results = call(self.terms.timeout, lookup).await??.into_iter().take(MAX_RESULTS);
+            let results = Call::new(None, self.terms.timeout).run(lookup).await;
+            let results = results.map_err(|aborted| aborted.reason)??.into_iter().take(MAX_RESULTS);
             results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
         };
         let found: Result<_, BoxError> = found.await;

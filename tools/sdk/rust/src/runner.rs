@@ -9,14 +9,15 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
 use crate::breaker::Breaker;
-use crate::call::{CURRENT, Call};
+use crate::call::Call;
 use crate::contract::Terms;
 use crate::effect::{CallResult, Effect};
 use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
 use crate::ledger::Ledger;
 use crate::message::{Action, Delivery, Operation, Status, time_between};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
-use crate::subscription::{self, Batch, Flow, Handler, Session, Subscription, Tasks, call};
+use crate::subscription::{self, Batch, Flow, Handler, Session, Subscription, Tasks};
+use crate::telemetry::Span;
 
 const CONTENTION_DELAY: Duration = Duration::from_millis(500);
 
@@ -137,7 +138,9 @@ impl EffectRunner {
         let confirmed = self.effect.confirmed.as_ref().ok_or(missing)?;
         let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
         let work = confirmed(message, result_id).map_err(|_| "cannot decode the payload")?;
-        call(self.terms.timeout, work).await?
+        let span = Span::confirm(message, &self.subscription().group);
+        let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
+        result.map_err(|aborted| aborted.reason)?
     }
 
     /// Runs the `confirmed` step of a confirmed operation if it is due.
@@ -170,7 +173,7 @@ impl EffectRunner {
         Flow::Completed
     }
 
-    /// Calls the handler if that is allowed. After `Completed`, the batch's last step confirms the effect.
+    /// Calls the handler if that is allowed. After `Completed`, the batch's last step has its result.
     async fn attempt(
         &self,
         session: &Session,
@@ -180,15 +183,19 @@ impl EffectRunner {
         work: BoxFuture<'static, CallResult>,
     ) -> Result<Flow, Error> {
         let Some(_admission) = self.breaker.admit() else { return Ok(Flow::EndBatch) };
-        let Some(timeout) = self.open_attempt(session, batch, message, operation).await? else {
+        let Some(mut call) = self.open_attempt(session, batch, message, operation).await? else {
             return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
         };
         let (pending, heartbeat) = (batch.heartbeat.clone(), operation.step(Action::Heartbeat));
         let progress: Arc<dyn Fn() + Send + Sync> =
             Arc::new(move || drop(pending.send_replace(Some(heartbeat.clone()))));
-        let handle = Call { progress: Arc::downgrade(&progress), record: self.late_recorder(operation) };
-        let result = call(timeout, CURRENT.scope(handle, work)).await;
-        Ok(self.record(batch, message, operation, result))
+        let fault = session.take_fault(batch, message);
+        let ignores_late = self.effect.requirements.handoff || fault.is_some();
+        call.progress = Arc::downgrade(&progress);
+        call.record = if ignores_late { Arc::new(drop) } else { self.late_recorder(operation) };
+        let span = Span::process(message, &self.subscription().group, call.attempt);
+        let result = call.run_in(span, fault, EffectError::name, work).await;
+        Ok(self.record(batch, message, operation, result.map_err(|aborted| aborted.reason)))
     }
 
     fn late_recorder(&self, operation: &Operation) -> Arc<dyn Fn(String) + Send + Sync> {
@@ -205,14 +212,14 @@ impl EffectRunner {
         })
     }
 
-    /// Records the attempt together with the previous result. Returns the timeout if the call may be made.
+    /// Records the attempt together with the previous result. Returns the call if it may be made.
     async fn open_attempt(
         &self,
         session: &Session,
         batch: &mut Batch,
         message: &Delivery,
         operation: &Operation,
-    ) -> Result<Option<Duration>, Error> {
+    ) -> Result<Option<Call>, Error> {
         if self.effect.requirements.repeatable {
             // If this message keeps killing its worker, the failures must not count against an earlier one.
             if message.delivery_attempt > 1 && !batch.steps.is_empty() {
@@ -220,7 +227,7 @@ impl EffectRunner {
             }
             // Starting a message is progress, as its attempt would be.
             batch.heartbeat.send_replace(Some(operation.step(Action::Heartbeat)));
-            return Ok(Some(self.terms.timeout));
+            return Ok(Some(Call::new(Some(message), self.terms.timeout)));
         }
         batch.steps.push(self.ledger.marked(operation.step(Action::Attempt {
             attempt_id: operation.own_attempt_id(),
@@ -229,14 +236,19 @@ impl EffectRunner {
         let sent = Instant::now();
         let results = batch.flush(session).await?;
         let opened = results.last().filter(|result| result.success);
-        let Some(attempt) = opened.and_then(|result| result.operation.as_ref()?.attempt.as_ref()) else {
+        let Some(Operation { attempt: Some(attempt), attempts, .. }) =
+            opened.and_then(|result| result.operation.as_ref())
+        else {
             return Ok(None);
         };
-        let timeout = self.terms.call_timeout(attempt, sent.elapsed());
-        if timeout.is_none() {
-            tracing::warn!(operation = operation.id, "not called, because callBefore is too close");
-        } else if results.iter().all(|result| result.success) {
-            return Ok(timeout);
+        match self.terms.call_timeout(attempt, sent.elapsed()) {
+            Some(timeout) if results.iter().all(|result| result.success) => {
+                let mut call = Call::new(Some(message), timeout);
+                call.attempt = *attempts;
+                return Ok(Some(call));
+            }
+            Some(_) => {}
+            None => tracing::warn!(operation = operation.id, "not called, because callBefore is too close"),
         }
         self.deny(batch, operation, "the provider was not called", true);
         Ok(None)
@@ -263,7 +275,11 @@ impl EffectRunner {
             Ok(Ok(result_id)) => match self.terms.evidence(result_id) {
                 Ok(evidence) => {
                     self.breaker.known();
-                    batch.steps.push(self.ledger.marked(operation.step(Action::Confirm(evidence))));
+                    let action = match self.effect.requirements.handoff {
+                        true => Action::Handoff { reference: evidence.result_id },
+                        false => Action::Confirm(evidence),
+                    };
+                    batch.steps.push(self.ledger.marked(operation.step(action)));
                     return Flow::Completed;
                 }
                 Err(error) => (INVALID_RESULT, error.into()),
@@ -330,6 +346,9 @@ impl Handler for EffectRunner {
             }
             // In these two states the daemon withholds the message itself, and accepts no ack.
             "attempt_open" | "effect_indeterminate" => return Ok(Flow::EndBatch),
+            _ if self.effect.requirements.handoff && operation.handoff.is_some() => {
+                return Ok(Flow::Completed);
+            }
             _ if operation.owner_token.is_none() => return Ok(batch.end_with(later())),
             _ => {}
         }
@@ -378,7 +397,7 @@ impl Handler for EffectRunner {
     }
 
     fn reported(&self, batch: &Batch) {
-        if batch.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. })) {
+        if batch.has_crashed || batch.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. })) {
             self.unknown_recorded.notify_one();
         }
     }

@@ -1,11 +1,10 @@
 //! The loop that consumers and effects share: pop a batch, renew its lease, and report it with the next pop.
 
 use std::collections::HashSet;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,6 +15,7 @@ use tokio::time::sleep;
 
 use crate::breaker::Breaker;
 use crate::error::{Error, Failure};
+use crate::fault::{FaultKind, TestRun};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::transport::{Rejection, Transport, escape, segment};
 
@@ -31,7 +31,7 @@ pub struct Options {
     pub(crate) concurrency: usize,
     batch: u32,
     pub(crate) lease: Duration,
-    backoff: Option<Duration>,
+    pub(crate) backoff: Option<Duration>,
 }
 
 impl Default for Options {
@@ -117,6 +117,7 @@ impl Subscription {
 pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
     pub(crate) stopping: watch::Receiver<bool>,
+    pub(crate) test: Option<Arc<TestRun>>,
 }
 
 impl Session {
@@ -136,6 +137,13 @@ impl Session {
         }
         let body = json!({"steps": steps});
         Ok(self.request::<Results>(Method::POST, "/api/v1/operations/batch", body).await?.results)
+    }
+
+    /// The fault that a test wants in the next call of a handler.
+    pub(crate) fn take_fault(&self, batch: &mut Batch, message: &Delivery) -> Option<FaultKind> {
+        let fault = self.test.as_ref()?.take_fault(&message.queue)?;
+        batch.has_crashed = fault == FaultKind::CrashAfterCall;
+        Some(fault)
     }
 
     fn is_stopping(&self) -> bool {
@@ -161,6 +169,8 @@ pub(crate) struct Batch {
     pub(crate) confirmed: HashSet<String>,
     /// Progress to report with the next lease renewal.
     pub(crate) heartbeat: watch::Sender<Option<Step>>,
+    /// A test simulates a crash, so nothing is reported.
+    pub(crate) has_crashed: bool,
 }
 
 pub(crate) fn log_rejected(operation: &str, result: &Verdict) {
@@ -230,16 +240,6 @@ pub(crate) trait Handler: Send + Sync + 'static {
     fn reported(&self, _: &Batch) {}
 }
 
-/// Runs application code. The error says why it returned nothing.
-pub(crate) async fn call<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T, &'static str> {
-    // The deadline is checked first: a process that was suspended must not resume an expired call.
-    tokio::select! {
-        biased;
-        () = sleep(timeout) => Err("the handler timed out"),
-        result = AssertUnwindSafe(work).catch_unwind() => result.map_err(|_| "the handler panicked"),
-    }
-}
-
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Response {
@@ -272,10 +272,17 @@ async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Erro
         && let Some(response) = session.until_stopped(poll()).await
     {
         let mut response: Response = response?;
-        while let Some(Popped { messages }) = response.pop.take()
-            && let Some(first) = messages.first()
+        while let Some(Popped { mut messages }) = response.pop.take()
+            && let Some(lease) = messages.first().map(|first| first.lease_id.clone())
         {
-            response = process(&*handler, &session, &path, &first.lease_id, &messages).await?;
+            messages.iter_mut().for_each(|message| message.queue.clone_from(&handler.subscription().queue));
+            if let Some(test) = &session.test {
+                test.batches_started.fetch_add(1, Ordering::SeqCst);
+            }
+            response = process(&*handler, &session, &path, &lease, &messages).await?;
+            if let Some(test) = &session.test {
+                test.batches_reported.fetch_add(1, Ordering::SeqCst);
+            }
         }
         if let Some(error) = response.pop_error.map(Error::from) {
             if !error.is_transient() {
@@ -309,6 +316,17 @@ async fn process<H: Handler>(
         }
         batch.acks.push(message.ack(Status::Completed));
         tokio::task::yield_now().await; // lets the renewal run between handlers that never wait
+    }
+    if batch.has_crashed {
+        batch.steps.clear();
+        batch.acks.clear();
+        // Only a group with a contract can release a lease without an ack.
+        batch.acks.extend(
+            messages
+                .first()
+                .filter(|_| !H::RESERVES)
+                .map(|first| first.ack(Status::Retry).delay(Some(Duration::ZERO))),
+        );
     }
     let body = json!({
         "steps": batch.steps,

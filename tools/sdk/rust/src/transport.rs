@@ -1,19 +1,19 @@
 //! HTTP requests with tokens, failover and resends.
 
 use std::error::Error as _;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Method, Url};
+use reqwest::{Method, RequestBuilder, Url};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::error::{BoxError, Error};
+use crate::nodes::Nodes;
 
 /// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,6 +52,11 @@ pub(crate) fn root_cause(error: &reqwest::Error) -> String {
     causes.last().unwrap_or(error).to_string()
 }
 
+pub(crate) fn unexpected(status: u16, error: &serde_json::Error) -> Error {
+    let message = format!("unexpected response ({error}); check that the URL leads to Comb");
+    Error::Rejected { status, code: "error".to_owned(), message }
+}
+
 /// The body of an error response.
 #[derive(Deserialize)]
 pub(crate) struct Rejection {
@@ -75,8 +80,7 @@ impl From<Rejection> for Error {
 
 pub(crate) struct Transport {
     http: reqwest::Client,
-    urls: Vec<String>,
-    current: AtomicUsize,
+    nodes: Arc<Nodes>,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
 }
@@ -89,22 +93,22 @@ impl Transport {
     ) -> Result<Transport, Error> {
         let http = http.no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
         let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
-        Ok(Transport {
-            http: http.map_err(|error| {
-                Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error)))
-            })?,
-            urls: urls.split(',').map(base_url).collect::<Result<_, _>>()?,
-            current: AtomicUsize::new(0),
-            token,
-            next_warning: Mutex::new(Instant::now()),
-        })
+        let http =
+            http.map_err(|error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error))))?;
+        let nodes = Nodes::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
+        Ok(Transport { http, nodes, token, next_warning: Mutex::new(Instant::now()) })
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        self.nodes.url(self.nodes.current())
     }
 
     pub(crate) fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
-    /// Sends a request, and resends it for `retry_for`. Each URL is tried at least once. A null body is omitted.
+    /// Sends a request, and resends it for `retry_for`. If nodes fail, it is sent at least as many times as there are
+    /// nodes. A null body is omitted.
     pub(crate) async fn request<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -114,27 +118,19 @@ impl Transport {
     ) -> Result<T, Error> {
         let body = serde_json::to_vec(&body).map_err(Error::Serialize)?;
         let body = if body == b"null" { Vec::new() } else { body };
-        let (start, count, mut failures) = (Instant::now(), self.urls.len(), 0);
+        let (start, count, mut failures) = (Instant::now(), self.nodes.count(), 0);
         loop {
-            let index = self.current.load(Ordering::Relaxed);
-            let base = self.urls.get(index).map_or("", String::as_str);
-            let error = match self.send(method.clone(), base, path, body.clone()).await {
+            let error = match self.send(method.clone(), path, body.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            failures += 1;
+            // The same node is asked again only after a pause.
+            failures += if error.is_node_failure() { 1 } else { count - failures % count };
             let may_refresh = error.status() == Some(401) && matches!(self.token, Some(Token::Function(_)));
             if !(error.is_transient() || may_refresh) || (failures >= count && start.elapsed() >= retry_for) {
                 return Err(error);
             }
             self.warn(&error);
-            // A concurrent request may have moved on already.
-            let _ = self.current.compare_exchange(
-                index,
-                (index + 1) % count,
-                Ordering::Relaxed,
-                Ordering::Relaxed,
-            );
             if failures % count == 0 {
                 let max_ms = 30 << (failures / count).min(6);
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(max_ms / 2..max_ms))).await;
@@ -166,27 +162,39 @@ impl Transport {
         Ok(Some(token.to_owned()))
     }
 
-    async fn send<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        base: &str,
-        path: &str,
-        body: Vec<u8>,
-    ) -> Result<T, Error> {
+    async fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: Vec<u8>) -> Result<T, Error> {
+        let token = self.token().await?;
+        let token = token.as_deref();
+        let node = self.nodes.choose(token).await;
+        let base = self.nodes.url(node);
         let mut request =
             self.http.request(method, format!("{base}{path}")).header(CONTENT_TYPE, "application/json");
-        if let Some(token) = self.token().await? {
+        if let Some(token) = token {
             request = request.bearer_auth(token);
         }
+        let result = tokio::select! {
+            biased;
+            result = self.exchange(base, request.body(body)) => result,
+            () = self.nodes.replaced(node, token) => {
+                Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
+            }
+        };
+        if result.as_ref().is_err_and(Error::is_node_failure) {
+            self.nodes.failed(node, token);
+        }
+        result
+    }
+
+    async fn exchange<T: DeserializeOwned>(&self, base: &str, request: RequestBuilder) -> Result<T, Error> {
         let failed = |error| match root_cause(&error) {
-            cause if self.urls.len() == 1 && cause.contains("invalid peer certificate") => {
+            cause if self.nodes.count() == 1 && cause.contains("invalid peer certificate") => {
                 Error::Configuration(format!(
                     "cannot verify the certificate of {base}: {cause}; check the host name, and set ca_file or COMB_CA_CERT"
                 ))
             }
             cause => Error::Unavailable(format!("no response from {base}: {cause}")),
         };
-        let response = request.body(body).send().await.map_err(failed)?;
+        let response = request.send().await.map_err(failed)?;
         let status = response.status().as_u16();
         let body = response.bytes().await.map_err(failed)?;
         let parsed = match status {
@@ -194,9 +202,6 @@ impl Transport {
             ..300 => serde_json::from_slice(&body).map(Ok),
             _ => serde_json::from_slice(&body).map(|rejection| Err(Rejection { status, ..rejection }.into())),
         };
-        parsed.unwrap_or_else(|error| {
-            let message = format!("unexpected response ({error}); check that the URL leads to Comb");
-            Err(Error::Rejected { status, code: "error".to_owned(), message })
-        })
+        parsed.unwrap_or_else(|error| Err(unexpected(status, &error)))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -12,16 +13,18 @@ use crate::client::Client;
 use crate::consumer::Consumer;
 use crate::effect::Effect;
 use crate::error::Error;
+use crate::fault::TestRun;
 use crate::runner::EffectRunner;
 use crate::subscription::{self, Session, Subscription, Tasks};
 
 /// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.
 #[must_use]
 pub struct Worker {
-    client: Client,
-    consumers: Vec<Consumer>,
-    effects: Vec<Effect>,
-    shutdown_timeout: Duration,
+    pub(crate) client: Client,
+    pub(crate) consumers: Vec<Consumer>,
+    pub(crate) effects: Vec<Effect>,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) test: Option<Arc<TestRun>>,
 }
 
 impl Worker {
@@ -32,6 +35,7 @@ impl Worker {
             consumers: Vec::new(),
             effects: Vec::new(),
             shutdown_timeout: Duration::from_secs(60),
+            test: None,
         }
     }
 
@@ -75,7 +79,8 @@ impl Worker {
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
         self.validate()?;
         let (stopping, mut stop) = (watch::Sender::new(false), pin!(stop));
-        let session = Session { transport: self.client.transport, stopping: stopping.subscribe() };
+        let session =
+            Session { transport: self.client.transport, stopping: stopping.subscribe(), test: self.test };
         let prepared =
             try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session)));
         let runners = tokio::select! {
@@ -88,6 +93,9 @@ impl Worker {
         }
         for consumer in self.consumers {
             subscription::spawn(&Arc::new(consumer), &session, &mut tasks);
+        }
+        if let Some(test) = &session.test {
+            test.has_started.store(true, Ordering::SeqCst);
         }
         let mut failure = tokio::select! {
             error = next_error(&mut tasks) => error,

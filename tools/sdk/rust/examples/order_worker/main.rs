@@ -1,14 +1,22 @@
 //! Charges orders through an HTTP provider. The only argument is its settings as JSON.
 //!
-//! The tests in `tools/sdk/tests` run this program and its Python equivalent through the same scenarios.
+//! The tests in `tools/sdk/tests` run this program and its equivalents in the other languages through the same scenarios.
+
+mod reports;
 
 use std::time::Duration;
 
+use comb_worker::testing::{Daemon, Fault};
 use comb_worker::{
-    BoxError, Call, Client, Consumer, Effect, EffectError, Failure, Message, NoEffect, Options, Push, Worker,
+    BoxError, Call, Client, Consumer, Effect, EffectError, Failure, Headers, Message, NoEffect, Options,
+    Push, Worker,
 };
+use opentelemetry::trace::{FutureExt, TraceContextExt, Tracer};
+use opentelemetry::{Context, global};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use crate::reports::{report, report_context, report_spans};
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -35,6 +43,16 @@ struct Settings {
     pause_after: Option<usize>,
     /// How the handler calls the provider: `plain`, `background` or `progress`.
     style: String,
+    headers: Headers,
+    handoff: bool,
+    /// Reports the context of each call.
+    context: bool,
+    /// Reports each span.
+    trace: bool,
+    /// The keys of handed-off operations to finish, instead of running a worker.
+    relay: Option<Vec<String>>,
+    /// Runs the worker against a test daemon until it is idle.
+    faults: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -45,15 +63,40 @@ struct Order {
 struct Provider {
     http: reqwest::Client,
     url: String,
+    reports_context: bool,
 }
 
 impl Provider {
+    fn enter(&self, stage: &str) {
+        if self.reports_context {
+            report_context(stage);
+        }
+        if stage == "handler" {
+            drop(global::tracer("shop").start("charge"));
+        }
+    }
+
+    async fn relay(&self, client: &Client, keys: &[String]) -> Result<(), BoxError> {
+        for key in keys {
+            let claim = client.claim(key, Duration::from_secs(60)).await?;
+            let reference = claim.reference().ok_or("the operation has no handoff")?;
+            claim.attempt().await?;
+            match self.post(&format!("charge/{reference}/{key}")).await {
+                Ok((200, id)) => claim.confirm(&id, None).await?,
+                Ok((402 | 429, _)) => claim.deny("declined").await?,
+                _ => claim.unknown("lost").await?,
+            };
+        }
+        Ok(())
+    }
+
     async fn post(&self, path: &str) -> Result<(u16, String), BoxError> {
         let response = self.http.post(format!("{}/{path}", self.url)).send().await?;
         Ok((response.status().as_u16(), response.text().await?))
     }
 
     async fn charge(&self, order: Order, key: String) -> Result<String, EffectError> {
+        self.enter("handler");
         match self.post(&format!("charge/{}/{key}", order.id)).await? {
             (200, id) => Ok(id),
             (429, seconds) => {
@@ -82,6 +125,7 @@ impl Provider {
     }
 
     async fn find(&self, key: String) -> Result<Vec<String>, BoxError> {
+        self.enter("lookup");
         match self.post(&format!("find/{key}")).await? {
             (200, ids) => Ok(ids.split(',').map(String::from).collect()),
             (404, _) => Ok(Vec::new()),
@@ -90,6 +134,7 @@ impl Provider {
     }
 
     async fn mark_paid(&self, message: Message<Order>, charge_id: String) -> Result<(), BoxError> {
+        self.enter("confirmed");
         match self.post(&format!("paid/{}/{charge_id}", message.data.id)).await? {
             (200, _) => Ok(()),
             (_, text) => Err(text.into()),
@@ -97,6 +142,7 @@ impl Provider {
     }
 
     async fn consume(&self, message: Message<Order>) -> Result<(), Failure> {
+        self.enter("handler");
         match self.post(&format!("charge/{}/{}", message.data.id, message.id)).await? {
             (200, _) => Ok(()),
             (429, seconds) => {
@@ -133,6 +179,9 @@ fn effect(settings: Settings, provider: &'static Provider) -> Effect {
     if settings.repeatable {
         effect = effect.repeatable();
     }
+    if settings.handoff {
+        effect = effect.handoff();
+    }
     if settings.update_contract {
         effect = effect.update_contract();
     }
@@ -141,17 +190,45 @@ fn effect(settings: Settings, provider: &'static Provider) -> Effect {
     settings.contract.into_iter().fold(effect, Effect::contract)
 }
 
+async fn test(daemon: &Daemon, worker: Worker, queue: &str, faults: &[String]) -> Result<(), BoxError> {
+    let faults = faults.iter().map(|name| match name.as_str() {
+        "lose_request" => Ok(Fault::lose_request()),
+        "lose_response" => Ok(Fault::lose_response()),
+        "crash_after_call" => Ok(Fault::crash_after_call()),
+        _ => Err(format!("unknown fault {name}")),
+    });
+    daemon.run_until_idle(worker, faults.collect::<Result<Vec<_>, _>>()?).await?;
+    let operations = daemon.operations(queue).await?;
+    let mut states: Vec<_> = operations.iter().map(|operation| operation.get("state")?.as_str()).collect();
+    states.sort();
+    report(
+        &json!({"kind": "idle", "states": states, "dead_letters": daemon.dead_letters(queue).await?.len()}),
+    );
+    Ok(())
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_ansi(false).init();
     let settings: Settings =
         serde_json::from_str(&std::env::args().nth(1).ok_or("pass the settings as JSON")?)?;
     let http = reqwest::Client::builder().no_proxy().tls_built_in_root_certs(false).build()?;
-    let provider: &Provider = Box::leak(Box::new(Provider { http, url: settings.provider.clone() }));
+    let provider = Provider { http, url: settings.provider.clone(), reports_context: settings.context };
+    let provider: &Provider = Box::leak(Box::new(provider));
+    if settings.trace {
+        report_spans();
+    }
 
     let client = Client::from_env()?;
+    if let Some(keys) = &settings.relay {
+        return provider.relay(&client, keys).await;
+    }
+    let (queue, faults) = (settings.queue.clone(), settings.faults.clone());
+    let daemon = if faults.is_some() { Some(Daemon::start().await?) } else { None };
+    let producer = daemon.as_ref().map_or_else(|| client.clone(), Daemon::client);
     for order in &settings.push {
-        client.push(Push::new(&settings.queue, order)).await?;
+        let checkout = Context::current_with_span(global::tracer("shop").start("checkout"));
+        producer.push(Push::new(&queue, order).headers(&settings.headers)).with_context(checkout).await?;
     }
 
     let (timeout, lease) = (Duration::from_secs_f64(settings.timeout), Duration::from_secs(settings.lease));
@@ -163,5 +240,8 @@ async fn main() -> Result<(), BoxError> {
     } else {
         worker.effect(effect(settings, provider).timeout(timeout).options(options))
     };
-    Ok(tokio::spawn(worker.run()).await??)
+    match daemon.zip(faults) {
+        Some((daemon, faults)) => test(&daemon, worker, &queue, &faults).await,
+        None => Ok(tokio::spawn(worker.run()).await??),
+    }
 }

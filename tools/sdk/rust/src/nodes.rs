@@ -1,0 +1,158 @@
+//! Chooses among several URLs: prefers the leader, and follows it when it changes.
+//!
+//! Requests start the probes, so an idle client sends nothing. Followers forward requests, so a wrong choice only
+//! costs time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL_AFTER_FAILURE: Duration = Duration::from_millis(250);
+
+#[derive(Deserialize)]
+struct Health {
+    raft: Raft,
+}
+
+#[derive(Deserialize)]
+struct Raft {
+    role: String,
+    term: u64,
+}
+
+/// The result of probing a node, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Silent,
+    Responds,
+    Leads { term: u64 },
+}
+
+struct Node {
+    url: String,
+    replaced: Notify,
+}
+
+pub(crate) struct Nodes {
+    http: reqwest::Client,
+    nodes: Vec<Node>,
+    current: AtomicUsize,
+    /// The start of the last probe. It is locked while one runs.
+    probed_at: Arc<Mutex<Option<Instant>>>,
+    has_chosen: watch::Sender<bool>,
+}
+
+impl Nodes {
+    pub(crate) fn new(http: reqwest::Client, urls: Vec<String>) -> Arc<Nodes> {
+        Arc::new(Nodes {
+            http,
+            has_chosen: watch::Sender::new(urls.len() == 1),
+            nodes: urls.into_iter().map(|url| Node { url, replaced: Notify::new() }).collect(),
+            current: AtomicUsize::new(0),
+            probed_at: Arc::default(),
+        })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn current(&self) -> usize {
+        self.current.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn url(&self, index: usize) -> &str {
+        self.nodes.get(index).map_or("", |node| &node.url)
+    }
+
+    /// The node for a request. Only the first requests wait for a probe.
+    pub(crate) async fn choose(self: &Arc<Self>, token: Option<&str>) -> usize {
+        self.start_probe(PROBE_INTERVAL, token);
+        if !*self.has_chosen.borrow() {
+            // The probe may belong to a runtime that has stopped.
+            let _ = timeout(PROBE_INTERVAL, self.has_chosen.subscribe().wait_for(|chosen| *chosen)).await;
+        }
+        self.current()
+    }
+
+    /// Moves to the next node after a failure, unless a concurrent request has moved on already.
+    pub(crate) fn failed(self: &Arc<Self>, index: usize, token: Option<&str>) {
+        let next = (index + 1) % self.count();
+        let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
+        self.start_probe(INTERVAL_AFTER_FAILURE, token);
+    }
+
+    /// Keeps probing, and returns when this node is silent while another one leads.
+    pub(crate) async fn replaced(self: &Arc<Self>, index: usize, token: Option<&str>) {
+        let Some(node) = self.nodes.get(index).filter(|_| self.count() > 1) else {
+            return std::future::pending().await;
+        };
+        let mut replaced = std::pin::pin!(node.replaced.notified());
+        loop {
+            tokio::select! {
+                () = &mut replaced => return,
+                () = sleep(PROBE_INTERVAL / 4) => self.start_probe(PROBE_INTERVAL, token),
+            }
+        }
+    }
+
+    fn start_probe(self: &Arc<Self>, interval: Duration, token: Option<&str>) {
+        if self.count() > 1
+            && let Ok(mut probed_at) = Arc::clone(&self.probed_at).try_lock_owned()
+            && probed_at.is_none_or(|time| time.elapsed() >= interval)
+        {
+            *probed_at = Some(Instant::now());
+            let (nodes, token) = (Arc::clone(self), token.map(str::to_owned));
+            tokio::spawn(async move {
+                nodes.probe(token.as_deref()).await;
+                drop(probed_at);
+            });
+        }
+    }
+
+    async fn probe(&self, token: Option<&str>) {
+        let standings = join_all((0..self.count()).map(|index| async move {
+            let standing = self.standing(index, token).await.unwrap_or(Standing::Silent);
+            if standing > Standing::Responds && !*self.has_chosen.borrow() {
+                self.select(index);
+            }
+            standing
+        }))
+        .await;
+        let current = self.current();
+        let best = standings.iter().enumerate().max_by_key(|&(index, standing)| (standing, index == current));
+        let Some((index, &best)) = best else { return };
+        self.select(index);
+        for (node, standing) in self.nodes.iter().zip(standings) {
+            if standing == Standing::Silent && best > Standing::Responds {
+                node.replaced.notify_waiters();
+            }
+        }
+    }
+
+    fn select(&self, index: usize) {
+        if self.current.swap(index, Ordering::Relaxed) != index {
+            tracing::info!(url = self.url(index), "using another node");
+        }
+        self.has_chosen.send_replace(true);
+    }
+
+    async fn standing(&self, index: usize, token: Option<&str>) -> reqwest::Result<Standing> {
+        let mut request = self.http.get(format!("{}/health", self.url(index))).timeout(PROBE_TIMEOUT);
+        if let Some(token) = token {
+            request = request.bearer_auth(token);
+        }
+        // A leader with a full disk responds with 503, and still serves consumers.
+        Ok(match serde_json::from_slice(&request.send().await?.bytes().await?) {
+            Ok(Health { raft: Raft { role, term } }) if role == "leader" => Standing::Leads { term },
+            _ => Standing::Responds,
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! Runs a worker until the daemon has no more work for it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use reqwest::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::fault::{Fault, TestRun};
+use crate::ledger::Page;
+use crate::message::Operation;
+use crate::subscription::Subscription;
+use crate::transport::{escape, segment};
+use crate::worker::Worker;
+
+const INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
+    worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
+    for consumer in &mut worker.consumers {
+        consumer.subscription.options.backoff = Some(Duration::ZERO);
+    }
+    for effect in &mut worker.effects {
+        effect.subscription.options.backoff = Some(Duration::ZERO);
+        effect.pause_after = 0;
+        effect.requirements.grace = Some(Duration::ZERO);
+        effect.requirements.timeout = effect.requirements.timeout.min(call_timeout);
+        if let Some(fields) = effect.requirements.fields.as_object_mut() {
+            fields.remove("attemptMaxSeconds");
+        }
+    }
+}
+
+pub(super) async fn run(mut worker: Worker, faults: Vec<Fault>, limit: Duration) -> Result<(), Error> {
+    let (test, client) = (Arc::new(TestRun::default()), worker.client.clone());
+    test.faults().extend(faults);
+    worker.test = Some(Arc::clone(&test));
+    let consumers = worker.consumers.iter().map(|each| Group::new(&each.subscription, false));
+    let effects = worker.effects.iter().map(|each| Group::new(&each.subscription, each.lookup.is_some()));
+    let groups: Vec<Group> = consumers.chain(effects).collect();
+
+    let (mut left, mut waited) = (vec!["it has not started".to_owned()], Ok(Ok(())));
+    let idle = async { waited = timeout(limit, until_idle(&client, &test, &groups, &mut left)).await };
+    let stopped = worker.run_until(idle).await;
+    waited
+        .map_err(|_| Error::Test(format!("the worker is not idle after {limit:?}: {}", left.join("; "))))??;
+    stopped?;
+    match test.faults().as_slice() {
+        [] => Ok(()),
+        unused => Err(Error::Test(format!("{unused:?} never fired; push a message for each fault"))),
+    }
+}
+
+/// Keeps a description of the remaining work in `left`.
+async fn until_idle(
+    client: &Client,
+    test: &TestRun,
+    groups: &[Group],
+    left: &mut Vec<String>,
+) -> Result<(), Error> {
+    while !test.has_started.load(SeqCst) {
+        sleep(INTERVAL / 10).await;
+    }
+    // One check can miss a batch on its way to the worker, so two must agree, with no batch between them.
+    let mut previous = None;
+    loop {
+        let (reported, mut found) = (test.batches_reported.load(SeqCst), Vec::new());
+        for group in groups {
+            found.extend(group.work_left(client).await?);
+        }
+        if test.batches_started.load(SeqCst) != reported {
+            found.push("a batch is in progress".to_owned());
+        }
+        if found.is_empty() && previous == Some(reported) {
+            return Ok(());
+        }
+        (previous, *left) = (found.is_empty().then_some(reported), found);
+        sleep(INTERVAL).await;
+    }
+}
+
+struct Group {
+    queue: String,
+    name: String,
+    has_lookup: bool,
+}
+
+impl Group {
+    fn new(Subscription { queue, group, .. }: &Subscription, has_lookup: bool) -> Group {
+        let name = if group.is_empty() { "__QUEUE_MODE__" } else { group };
+        Group { queue: queue.clone(), name: name.to_owned(), has_lookup }
+    }
+
+    async fn work_left(&self, client: &Client) -> Result<Vec<String>, Error> {
+        #[derive(Deserialize)]
+        struct Depth {
+            pending: u64,
+        }
+        let (queue, group) = (segment(&self.queue)?, escape(&self.name));
+        let path = format!("/api/v1/resources/queues/{queue}/depth?group={group}");
+        let mut left = match client.request(Method::GET, &path, ()).await {
+            Ok(Depth { pending: 0 }) => Vec::new(),
+            Ok(Depth { pending }) => {
+                vec![format!("{pending} pending for {:?} in {:?}", self.name, self.queue)]
+            }
+            Err(error) if error.status() == Some(404) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let open = operations(client, &format!("queue={queue}&group={group}&settled=false")).await?;
+        let due = open.iter().filter(|operation| self.advances(operation)).take(10);
+        left.extend(due.map(|operation| format!("the operation {} is {}", operation.id, operation.state)));
+        Ok(left)
+    }
+
+    fn advances(&self, operation: &Operation) -> bool {
+        match operation.state.as_str() {
+            "effect_indeterminate" => self.has_lookup,
+            "terminal_failure" => false,
+            _ => operation.handoff.is_none(),
+        }
+    }
+}
+
+pub(super) async fn operations<T: DeserializeOwned>(client: &Client, query: &str) -> Result<Vec<T>, Error> {
+    let (mut all, mut next) = (Vec::new(), Some(query.to_owned()));
+    while let Some(page) = next {
+        let page: Page<T> = client.request(Method::GET, &format!("/api/v1/operations?{page}"), ()).await?;
+        all.extend(page.operations);
+        next = page.next.map(|after| format!("{query}&after={}", escape(&after)));
+    }
+    Ok(all)
+}

@@ -1,0 +1,97 @@
+//! What the shared scenarios do not reach: the test daemon's failures, and the library's own trace propagation.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use comb_worker::testing::{Daemon, DaemonBuilder, Fault};
+use comb_worker::{Call, Consumer, Failure, Message, Push, Worker};
+use opentelemetry::trace::{FutureExt, SpanContext, TraceContextExt};
+use opentelemetry::{Context, TraceFlags};
+
+/// Uses `COMBD`, or the daemon that `cargo test --workspace` builds.
+fn builder() -> DaemonBuilder {
+    let built = std::env::current_exe().unwrap().parent().unwrap().with_file_name("combd");
+    Daemon::builder().program(std::env::var_os("COMBD").unwrap_or(built.into()))
+}
+
+/// Each message that a consumer of `orders` gets, with the span context in its handler.
+async fn consume(daemon: &Daemon, fault: Option<Fault>) -> Vec<(Message<u32>, SpanContext)> {
+    let (sender, seen) = mpsc::channel();
+    let consumer = Consumer::new("orders", "mail", move |message| {
+        assert_eq!(Call::current().remaining(), None);
+        sender.send((message, Context::current().span().span_context().clone())).unwrap();
+        async { Ok(()) }
+    });
+    daemon.run_until_idle(Worker::new(daemon.client()).consume(consumer), fault).await.unwrap();
+    seen.try_iter().collect()
+}
+
+#[tokio::test]
+async fn a_daemon_serves_several_runs_and_keeps_its_data_across_a_restart() {
+    let mut daemon = builder().flag("--log-segment-bytes=8MiB").start().await.unwrap();
+    for (order, restarts) in [(1, false), (2, false), (3, true)] {
+        daemon.client().push(Push::new("orders", order)).await.unwrap();
+        if restarts {
+            daemon.restart().await.unwrap();
+        }
+        let seen = consume(&daemon, Some(Fault::lose_response().queue("orders").times(2))).await;
+        assert_eq!(Vec::from_iter(seen.iter().map(|(message, _)| message.data)), [order; 3]);
+    }
+}
+
+#[tokio::test]
+async fn errors_name_their_cause() {
+    let missing = builder().program("no-such-combd").start().await.unwrap_err();
+    assert!(missing.to_string().contains("set COMBD"), "{missing}");
+    let invalid = builder().flag("--no-such-flag").start().await.unwrap_err();
+    assert!(invalid.to_string().contains("--no-such-flag"), "{invalid}");
+
+    let daemon = builder().timeout(Duration::from_secs(1)).start().await.unwrap();
+    daemon.client().push(Push::new("orders", 1)).await.unwrap();
+    let later = |_: Message<u32>| async { Err(Failure::new("busy").retry_after(Duration::from_secs(600))) };
+    let worker = Worker::new(daemon.client()).consume(Consumer::new("orders", "mail", later));
+    let busy = daemon.run_until_idle(worker, []).await.unwrap_err();
+    assert!(busy.to_string().contains("not idle"), "{busy}");
+}
+
+#[tokio::test]
+async fn the_trace_state_and_sampling_pass_unless_the_headers_are_full() {
+    let daemon = builder().start().await.unwrap();
+    let client = daemon.client();
+    let parent =
+        SpanContext::new(1.into(), 2.into(), TraceFlags::NOT_SAMPLED, true, "a=b,c=d".parse().unwrap());
+    let full = Push::new("orders", 2).headers((0..64).map(|number| (number.to_string(), "")));
+    for push in [Push::new("orders", 1), full] {
+        client
+            .push(push)
+            .with_context(Context::new().with_remote_span_context(parent.clone()))
+            .await
+            .unwrap();
+    }
+    let seen = consume(&daemon, None).await;
+    assert_eq!(seen[0].0.headers["traceparent"], "00-00000000000000000000000000000001-0000000000000002-00");
+    assert_eq!(seen[0].1, parent);
+    assert_eq!((seen[1].0.headers.len(), seen[1].1.is_valid()), (64, false));
+}
+
+#[tokio::test]
+async fn only_a_valid_traceparent_is_continued() {
+    let daemon = builder().start().await.unwrap();
+    let (trace, span) = ("a".repeat(32), "b".repeat(16));
+    let cases = [
+        (format!("00-{trace}-{span}-03"), true),
+        (format!("01-{trace}-{span}-01-more"), true),
+        (format!("00-{trace}-{span}-01-more"), false),
+        (format!("ff-{trace}-{span}-01"), false),
+        (format!("00-{}-{span}-01", trace.to_uppercase()), false),
+        (format!("00-{trace}-{:016}-01", 0), false),
+        (format!("00-{trace}-{span}-é"), false),
+        (String::new(), false),
+    ];
+    let pushes = cases.each_ref().map(|(text, _)| Push::new("orders", 1).header("traceparent", text));
+    daemon.client().push_many(&pushes).await.unwrap();
+    let seen = consume(&daemon, None).await;
+    assert_eq!(Vec::from_iter(seen.iter().map(|(_, context)| context.is_valid())), cases.map(|case| case.1));
+}
