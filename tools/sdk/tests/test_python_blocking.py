@@ -180,7 +180,7 @@ def test_the_guide_passes_its_own_test(daemon: Daemon, tmp_path: Path) -> None:
     (tmp_path / "database.py").write_text("def mark_paid(order, charge): pass")
     plugin = "comb_worker.pytest_plugin"
     flags = [] if entry_points(group="pytest11", name=plugin) else ["-p", plugin]
-    assert "3 passed" in python(tmp_path, "-m", "pytest", "-W", "error", *flags)
+    assert "3 passed" in python(tmp_path, "-m", "pytest", "-W", "error", "-p", "no:asyncio", *flags)
     # The guide's clients were created while COMB_URL named this daemon.
     assert daemon.client.request("GET", "/api/v1/resources/queues")["queues"] == []
 

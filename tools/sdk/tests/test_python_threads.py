@@ -34,12 +34,12 @@ async def test_an_effect_is_not_repeated_while_its_thread_runs(
         calls.append(key)
         release.wait(60)
         if response_lost:
-            visible_at[key] = time.monotonic() + 1.5
+            visible_at[key] = time.monotonic() + 1.2
             raise ConnectionError
         return "ch_1"
 
     for worker in workers:
-        effect = worker.effect("orders", group="billing", timeout=0.2, grace=1.8)(charge)
+        effect = worker.effect("orders", group="billing", timeout=0.5, grace=1.5)(charge)
         effect.lookup(lambda key: "ch_1" if key in visible_at and visible_at[key] < time.monotonic() else None)
     async with workers[0].running(), workers[1].running():
         await shop.client.push("orders", 1)
@@ -57,7 +57,7 @@ async def test_an_overdue_thread_counts_towards_concurrency_and_shutdown_waits_f
 ) -> None:
     worker, calls = Worker(shop.client), []
 
-    @worker.effect("orders", group="billing", timeout=0.2, concurrency=2)
+    @worker.effect("orders", group="billing", timeout=1, concurrency=2)
     def charge(order: int, key: str) -> str:
         calls.append(order)
         release.wait(60)

@@ -58,21 +58,21 @@ async def _run(loaded: dict[str, object]) -> None:
         for service in services:
             service.stop()
 
+    async def serve(service: _Service) -> None:
+        try:
+            await service.run(signals=False)
+        except WindowLost as error:
+            log.critical("%s", error)
+            # An orderly exit would wait for other services and for the application's threads.
+            os._exit(1)
+        finally:
+            stop()
+
     with stop_on_signals(stop):
         log.info("running %s", ", ".join(loaded))
-        tasks = [asyncio.create_task(service.run(signals=False)) for service in services]
-        for task in asyncio.as_completed(tasks):
-            try:
-                await task
-            except Exception as error:
-                stop()
-                if isinstance(error, WindowLost):
-                    log.critical("%s", error)
-                    # An orderly exit would wait for other services and for the application's threads.
-                    os._exit(1)
-                await asyncio.wait(tasks)
-                raise
-            stop()
+        for error in await asyncio.gather(*map(serve, services), return_exceptions=True):
+            if error:
+                raise error
 
 
 def main(argv: Sequence[str] | None = None) -> None:
