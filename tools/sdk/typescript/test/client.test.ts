@@ -86,3 +86,23 @@ test("a test redirects the application's clients, and follows messages from queu
   await comb.close();
   assert.deepEqual([client.url, worker.client.url], [production.url, production.url]);
 });
+
+test("a worker is idle when only parked and blocked messages are left", async (t) => {
+  const { comb, worker } = await shop(t);
+  await comb.client.push("orders", { id: "b" });
+  await comb.client.push("orders", { id: "c" }, { partition: "other" });
+  const charged: string[] = [];
+  for (const group of ["parks", "blocks"]) {
+    worker.effect<{ id: string }>("orders", {
+      group,
+      ordered: group === "blocks",
+      handler({ id }, _key, { attempt }) {
+        if (id === "a") throw new Error("reset");
+        if (attempt === 1) throw new NoEffect("busy", { retryAfterSeconds: id === "b" ? 0.8 : 0.3 });
+        return charged.push(`${group} ${id}`);
+      },
+    });
+  }
+  await comb.runUntilIdle(worker);
+  assert.deepEqual(charged.sort(), ["blocks c", "parks b", "parks c"]);
+});

@@ -57,9 +57,17 @@ async function workLeft(session: Session, subscription: Subscription): Promise<s
     if (unresolved) return [`the lookup of ${label} has not resolved ${unresolved.id}`];
     const terminated = await listOperations(session, { queue, group, state: "terminal_failure" });
     // These wait for an operator: a parked message alone, and any other with the rest of its partition.
-    pending -= [...unknown, ...terminated].filter((each) => each.parked).length;
-    for (const row of depth.partitions) {
-      if (unknown.some((each) => !each.parked && each.partition === row.partition)) pending -= row.pending;
+    for (const { id, inLane } of [...unknown, ...terminated.filter((each) => each.inLane)]) {
+      const { messages = [] } = await session.request<{ messages?: { partition: string }[] }>(
+        "GET",
+        `/api/v1/operations/${id}`,
+      );
+      for (const row of depth.partitions) {
+        const count = messages.filter(({ partition }) => partition === row.partition).length;
+        const waiting = inLane || !count ? Math.min(count, row.pending) : row.pending;
+        row.pending -= waiting;
+        pending -= waiting;
+      }
     }
   }
   return pending > 0 ? [`${label} has ${pending} pending messages`] : [];
