@@ -1,0 +1,140 @@
+"""Functions that run on the application's own connection, in its transaction."""
+
+import json
+import secrets
+import uuid
+from collections.abc import Awaitable, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, overload
+
+from .._errors import ConfigurationError
+from .._messages import Push
+from .._tracing import creating
+from ._drivers import Dialect, Driver, Rows, check_dialect, run
+from ._sql import DEFAULT_TABLE, Statements
+
+# The highest values that a daemon can be configured to accept.
+MAX_NAME_BYTES = 411
+MAX_TRANSACTION_ID_BYTES = 65535
+
+
+class AsyncConnection(Protocol):
+    def commit(self) -> Awaitable[None]: ...
+
+
+class Connection(Protocol):
+    def commit(self) -> None: ...
+
+
+@dataclass(frozen=True)
+class Status:
+    pending: int
+    """All rows that wait to be published."""
+    rejected: int
+    """Rows that the daemon has rejected. Each blocks its partition."""
+    oldest_seconds: float
+    """The age of the oldest row, or 0."""
+
+
+def _encode(value: object) -> str:
+    return json.dumps(value, allow_nan=False, separators=(",", ":"))
+
+
+def _check_names(push: Push) -> None:
+    for field in ("queue", "partition", "transaction_id"):
+        if not isinstance(value := getattr(push, field), str) or not value or "\0" in value:
+            raise ConfigurationError(f"{field} is {value!r}; pass a string that is not empty and has no NUL")
+    if len((push.queue + push.partition).encode()) > MAX_NAME_BYTES:
+        raise ConfigurationError(f"queue and partition together exceed {MAX_NAME_BYTES} bytes; use shorter names")
+    if len(push.transaction_id.encode()) > MAX_TRANSACTION_ID_BYTES:
+        raise ConfigurationError(f"transaction_id exceeds {MAX_TRANSACTION_ID_BYTES} bytes; use a shorter one")
+
+
+@overload
+def add(
+    connection: Connection,
+    queue: str,
+    data: Any,
+    *,
+    partition: str = ...,
+    transaction_id: str | None = ...,
+    headers: Mapping[str, str] | None = ...,
+    table: str = ...,
+) -> str: ...
+@overload
+def add(
+    connection: AsyncConnection,
+    queue: str,
+    data: Any,
+    *,
+    partition: str = ...,
+    transaction_id: str | None = ...,
+    headers: Mapping[str, str] | None = ...,
+    table: str = ...,
+) -> Awaitable[str]: ...
+def add(
+    connection: object,
+    queue: str,
+    data: Any,
+    *,
+    partition: str = "Default",
+    transaction_id: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    table: str = DEFAULT_TABLE,
+) -> object:
+    """Adds a message to the connection's transaction, and returns its transaction id. A `Relay` publishes it.
+
+    The options are those of `Client.push`. With an asynchronous connection, await the result.
+    """
+    name = str(uuid.uuid4()) if transaction_id is None else transaction_id
+    push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
+    _check_names(push)
+    with creating(push) as traced:
+        context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
+        values = {
+            "token": secrets.token_hex(8),
+            "queue": queue,
+            "partition": partition,
+            "transaction_id": name,
+            "payload": _encode(data),
+            "headers": _encode(dict(headers)) if headers else None,
+            "trace_context": _encode(context) if context else None,
+        }
+
+    def plan(driver: Driver) -> list[str]:
+        if driver.autocommits():
+            raise ConfigurationError(
+                "the connection is in autocommit mode, so the message would not commit together with your changes; "
+                "call outbox.add inside a transaction, such as connection.transaction() or transaction.atomic()"
+            )
+        return [Statements(driver.dialect, table).insert()]
+
+    return run(connection, plan, values, lambda _: name)
+
+
+def schema(dialect: Dialect, *, table: str = DEFAULT_TABLE) -> list[str]:
+    """The statements that create the outbox in "postgresql" or "sqlite", for a migration tool."""
+    return Statements(check_dialect(dialect), table).schema()
+
+
+@overload
+def create_table(connection: Connection, *, table: str = ...) -> None: ...
+@overload
+def create_table(connection: AsyncConnection, *, table: str = ...) -> Awaitable[None]: ...
+def create_table(connection: object, *, table: str = DEFAULT_TABLE) -> object:
+    """Creates the outbox unless it exists. It does not commit."""
+    return run(connection, lambda driver: Statements(driver.dialect, table).create(), {}, lambda _: None)
+
+
+@overload
+def status(connection: Connection, *, table: str = ...) -> Status: ...
+@overload
+def status(connection: AsyncConnection, *, table: str = ...) -> Awaitable[Status]: ...
+def status(connection: object, *, table: str = DEFAULT_TABLE) -> object:
+    """Measures the backlog, for a health check or a metric."""
+
+    def result(rows: Rows) -> Status:
+        ((pending, rejected, age),) = rows
+        return Status(pending, rejected, max(0.0, float(age)))
+
+    return run(connection, lambda driver: [Statements(driver.dialect, table).status()], {}, result)

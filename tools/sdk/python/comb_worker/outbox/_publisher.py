@@ -1,0 +1,142 @@
+"""Moves rows from the table to the daemon, once each.
+
+A batch is pushed in one transaction with its receipt: a key-value entry that lists its rows. The transaction requires
+the version of the previous receipt, whose rows were deleted before the batch was read. So the only published rows in
+the table are those of the current receipt, and a batch that another relay has overtaken rolls back.
+"""
+
+import time
+from collections.abc import Sequence
+
+from .._client import _may_concern_headers
+from .._errors import Rejected, Unavailable
+from .._transport import Transport, log, segment
+from ._table import Row, Table
+
+MAX_RETRY_SECONDS = 30
+PAUSE_SECONDS = 1
+# What decoding and encoding raise for a row that was edited by hand.
+_INVALID_ROW = (ValueError, TypeError, RecursionError)
+
+
+class _Overtaken(Exception):
+    """The receipt has changed since the batch was read."""
+
+
+class _Pauses:
+    """Queues that are left alone for a moment, so that a full one is not tried once for each of its partitions."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    def add(self, queue: str) -> None:
+        self._until[queue] = time.monotonic() + PAUSE_SECONDS
+
+    def current(self) -> list[str]:
+        self._until = {queue: end for queue, end in self._until.items() if end > time.monotonic()}
+        return list(self._until)
+
+
+def _concerns_only_the_row(error: Exception) -> bool:
+    return error.status in (200, 400, 413) if isinstance(error, Rejected) else isinstance(error, _INVALID_ROW)
+
+
+class Publisher:
+    def __init__(self, table: Table, transport: Transport, namespace: str, batch: int) -> None:
+        self._table, self._transport, self._namespace = table, transport, namespace
+        self._batch = self._limit = batch
+        self._key = ""
+        self._version: int | None = None
+        """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
+        # Separate, so that neither retries nor new rows can starve the other.
+        self._paused_retries, self._paused_rows = _Pauses(), _Pauses()
+        self.overtaken = False
+        """The last step found that another relay is active."""
+
+    async def step(self) -> bool:
+        """Retries one rejected row and publishes one batch. Returns false if there was neither."""
+        self.overtaken = False
+        try:
+            if self._version is None:
+                await self._recover()
+            if due := await self._table.due(self._paused_retries.current()):
+                await self._publish(due, self._paused_retries)
+            if rows := await self._table.ready(self._limit, self._paused_rows.current()):
+                # Halving finds the row that the daemon rejects, or the size that it accepts.
+                stored = await self._publish(rows, self._paused_rows)
+                self._limit = min(2 * self._limit, self._batch) if stored else max(1, len(rows) // 2)
+            return bool(due or rows)
+        except _Overtaken:
+            self._version, self.overtaken = None, True
+            return True
+        except BaseException:
+            self._version = None
+            raise
+
+    async def _receipt(self) -> tuple[int, list[tuple[int, str]]]:
+        path = f"/api/v1/kv/{self._namespace}/{segment(self._key)}"
+        entry = await self._transport.request("GET", path, None, retry_for=0)
+        return (entry["version"], entry["value"]["rows"]) if entry["found"] else (0, [])
+
+    async def _recover(self) -> None:
+        self._key = await self._table.identity()
+        version, published = await self._receipt()
+        await self._table.delete(published)
+        self._version = version
+
+    async def _publish(self, rows: list[Row], pauses: _Pauses) -> bool:
+        try:
+            await self._push(rows)
+        except (Rejected, Unavailable, *_INVALID_ROW) as error:
+            # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
+            if (await self._receipt())[0] != self._version:
+                raise _Overtaken from None
+            if len(rows) == 1:
+                await self._settle(rows[0], error, pauses)
+            return False
+        return True
+
+    async def _push(self, rows: list[Row]) -> None:
+        try:
+            await self._commit(rows, rows)
+        except Rejected as error:
+            concerns_all = len(rows) == 1 or error.code == "cluster_upgrade_pending"
+            if not (concerns_all and _may_concern_headers(error) and any(row.trace_context for row in rows)):
+                raise
+            # Tracing must not block a message that is valid without it.
+            await self._commit([row._replace(trace_context=None) for row in rows], rows)
+
+    async def _settle(self, row: Row, error: Exception, pauses: _Pauses) -> None:
+        """Handles a row that failed on its own."""
+        if isinstance(error, Rejected) and error.code == "duplicate":
+            await self._commit([], [row])
+            return
+        # This raises if the cause is not the row. Otherwise it fences a request that is still in flight.
+        await self._commit([], [])
+        reason = f"invalid JSON in the row: {error}" if isinstance(error, _INVALID_ROW) else str(error)
+        seconds = MAX_RETRY_SECONDS if row.rejections > 4 else 2**row.rejections
+        if not _concerns_only_the_row(error):
+            pauses.add(row.queue)
+            seconds = PAUSE_SECONDS
+        await self._table.reject(row, reason, seconds)
+        log.error(
+            "row %d of %s was rejected, and blocks the partition %r of %r: %r; it is retried until you remove the "
+            "cause, or correct or delete the row",
+            *(row.id, self._table.name, row.partition, row.queue, reason),
+        )
+
+    async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:
+        """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
+        keys = [(row.id, row.token) for row in finished]
+        receipt = {"op": "put", "ns": self._namespace, "key": self._key, "value": {"rows": keys}, "forever": True}
+        body = {
+            "operations": [{"type": "push", "items": [row.item() for row in pushed]}] if pushed else [],
+            "kv": [receipt | {"expect": self._version, "required": True}],
+        }
+        response = await self._transport.request("POST", "/api/v1/transaction", body, retry_for=0)
+        if not response["success"]:
+            if response["reason"] == "kv_precondition":
+                raise _Overtaken
+            raise Rejected(200, response["reason"], response["error"])
+        await self._table.delete(keys)
+        self._version = response["results"][-1]["version"]

@@ -1,0 +1,137 @@
+"""The outbox's tables and statements."""
+
+import re
+
+from .._errors import ConfigurationError
+from ._drivers import Dialect
+
+DEFAULT_TABLE = "comb_outbox"
+BATCH_BYTES = 1 << 20
+_ROW = "id, token, queue, partition_key, transaction_id, payload, headers, trace_context, rejections"
+
+
+def check_table(table: str) -> None:
+    # PostgreSQL truncates names at 63 bytes, and the suffixes need 9.
+    if not (isinstance(table, str) and re.fullmatch(r"(\w{1,63}\.)?\w{1,54}", table, re.ASCII)):
+        raise ConfigurationError(f"table is {table!r}; use NAME or SCHEMA.NAME, with up to 54 letters, digits and '_'")
+
+
+def _quoted(name: str) -> str:
+    return ".".join(f'"{part}"' for part in name.split("."))
+
+
+def _parameters(prefix: str, count: int) -> str:
+    return ", ".join(f":{prefix}{index}" for index in range(count))
+
+
+class Statements:
+    def __init__(self, dialect: Dialect, table: str) -> None:
+        check_table(table)
+        self._postgres = dialect == "postgresql"
+        if "." in table and not self._postgres:
+            raise ConfigurationError(f"table is {table!r}, but SQLite has no schemas; use a plain name")
+        self._table, self._identity = _quoted(table), _quoted(f"{table}_identity")
+        self._index = _quoted(f"{table.rpartition('.')[2]}_rejected")
+        self._now = "statement_timestamp()" if self._postgres else "strftime('%Y-%m-%d %H:%M:%f', 'now')"
+        # The relay's commits must be durable even if the server's default is an asynchronous commit.
+        self._durably = (
+            "(SELECT set_config('synchronous_commit', "
+            "replace(current_setting('synchronous_commit'), 'off', 'on'), true)) IS NOT NULL"
+            if self._postgres
+            else "true"
+        )
+
+    def schema(self) -> list[str]:
+        if self._postgres:
+            key, time = "bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY", "timestamptz"
+            # Every row is deleted soon. Truncation would lock out the application's inserts.
+            options = " WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000"
+            options += ", vacuum_truncate = false)"
+        else:
+            key, time, options = "integer PRIMARY KEY AUTOINCREMENT", "text", ""
+        columns = [
+            f"id {key}",
+            *(f"{name} text NOT NULL" for name in ("token", "queue", "partition_key", "transaction_id", "payload")),
+            "headers text",
+            "trace_context text",
+            f"created_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP",
+            "rejections integer NOT NULL DEFAULT 0",
+            "error text",
+            f"retry_at {time}",
+        ]
+        return [
+            f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(columns)}){options}",
+            f"CREATE INDEX IF NOT EXISTS {self._index} ON {self._table} (queue, partition_key) WHERE error IS NOT NULL",
+            f"CREATE TABLE IF NOT EXISTS {self._identity} (id integer PRIMARY KEY CHECK (id = 1), name text NOT NULL)",
+        ]
+
+    def create(self) -> list[str]:
+        if not self._postgres:
+            return self.schema()
+        # IF NOT EXISTS alone fails when two processes start together, and its CREATE INDEX blocks inserts.
+        return [
+            f"DO $$ BEGIN IF to_regclass('{self._table}') IS NULL OR to_regclass('{self._identity}') IS NULL THEN "
+            f"PERFORM pg_advisory_xact_lock(hashtext('comb_outbox')); {'; '.join(self.schema())}; END IF; END $$"
+        ]
+
+    def insert(self) -> str:
+        return (
+            f"INSERT INTO {self._table} (token, queue, partition_key, transaction_id, payload, headers, trace_context) "
+            "VALUES (:token, :queue, :partition, :transaction_id, :payload, :headers, :trace_context)"
+        )
+
+    def status(self) -> str:
+        age = (
+            f"extract(epoch FROM {self._now} - min(created_at))"
+            if self._postgres
+            else "(julianday('now') - julianday(min(created_at))) * 86400"
+        )
+        return f"SELECT count(*), count(error), coalesce({age}, 0) FROM {self._table}"
+
+    def identity(self) -> str:
+        return f"SELECT name FROM {self._identity}"
+
+    def set_identity(self) -> str:
+        return f"INSERT INTO {self._identity} SELECT 1, :name WHERE {self._durably} ON CONFLICT DO NOTHING"
+
+    @staticmethod
+    def _unpaused(queues: int) -> str:
+        return f"queue NOT IN ({_parameters('queue', queues)})" if queues else "true"
+
+    def ready(self, limit: int, paused_queues: int) -> str:
+        """The oldest rows of the partitions without a rejected row, up to the one that reaches BATCH_BYTES."""
+        size = "octet_length(payload)" if self._postgres else "length(payload)"
+        return f"""
+            SELECT {_ROW} FROM (
+                SELECT *, sum({size}) OVER (ORDER BY id) - {size} AS bytes_before FROM (
+                    SELECT {_ROW} FROM {self._table} AS candidate WHERE {self._unpaused(paused_queues)} AND NOT EXISTS (
+                        SELECT 1 FROM {self._table}
+                        WHERE error IS NOT NULL AND queue = candidate.queue AND partition_key = candidate.partition_key
+                    ) ORDER BY id LIMIT {limit}
+                ) AS oldest
+            ) AS measured WHERE bytes_before < {BATCH_BYTES} ORDER BY id"""
+
+    def due(self, paused_queues: int) -> str:
+        """The rejected row whose retry is most overdue."""
+        return (
+            f"SELECT {_ROW} FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} "
+            f"AND (retry_at IS NULL OR retry_at <= {self._now}) ORDER BY retry_at, id LIMIT 1"
+        )
+
+    def reject(self, seconds: int) -> str:
+        later = (
+            f"{self._now} + interval '{seconds} seconds'"
+            if self._postgres
+            else self._now.replace("'now'", f"'now', '+{seconds} seconds'")
+        )
+        return (
+            f"UPDATE {self._table} SET error = :error, rejections = rejections + 1, retry_at = {later} "
+            "WHERE id = :id AND token = :token"
+        )
+
+    def delete(self, ids: list[int]) -> str:
+        """The random tokens tell rows apart if ids repeat, as they do after a restore of the database."""
+        return (
+            f"DELETE FROM {self._table} WHERE id IN ({', '.join(str(int(each)) for each in ids)}) "
+            f"AND token IN ({_parameters('token', len(ids))}) AND {self._durably}"
+        )
