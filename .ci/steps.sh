@@ -15,6 +15,7 @@ prepare() {
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+    compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
     if [ -v 'selected[aarch64]' ] && ! command -v aarch64-linux-gnu-gcc >/dev/null; then
         missing+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
     fi

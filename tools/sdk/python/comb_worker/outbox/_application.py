@@ -16,6 +16,7 @@ from ._sql import DEFAULT_TABLE, Statements
 # The highest values that a daemon can be configured to accept.
 MAX_NAME_BYTES = 411
 MAX_TRANSACTION_ID_BYTES = 65535
+MAX_HEADERS, MAX_HEADER_NAME_BYTES, MAX_HEADERS_BYTES = 64, 256, 8192
 
 
 class AsyncConnection(Protocol):
@@ -40,7 +41,8 @@ def _encode(value: object) -> str:
     return json.dumps(value, allow_nan=False, separators=(",", ":"))
 
 
-def _check_names(push: Push) -> None:
+def _check(push: Push) -> None:
+    """A message that no daemon accepts fails here, instead of blocking its partition later."""
     for field in ("queue", "partition", "transaction_id"):
         if not isinstance(value := getattr(push, field), str) or not value or "\0" in value:
             raise ConfigurationError(f"{field} is {value!r}; pass a string that is not empty and has no NUL")
@@ -48,6 +50,13 @@ def _check_names(push: Push) -> None:
         raise ConfigurationError(f"queue and partition together exceed {MAX_NAME_BYTES} bytes; use shorter names")
     if len(push.transaction_id.encode()) > MAX_TRANSACTION_ID_BYTES:
         raise ConfigurationError(f"transaction_id exceeds {MAX_TRANSACTION_ID_BYTES} bytes; use a shorter one")
+    size = len(json.dumps(dict(push.headers), ensure_ascii=False, separators=(",", ":")).encode())
+    valid_names = all(0 < len(name.encode()) <= MAX_HEADER_NAME_BYTES for name in push.headers)
+    if len(push.headers) > MAX_HEADERS or size > MAX_HEADERS_BYTES or not valid_names:
+        raise ConfigurationError(
+            f"invalid headers; use at most {MAX_HEADERS}, with names of 1 to {MAX_HEADER_NAME_BYTES} bytes, "
+            f"and {MAX_HEADERS_BYTES} bytes of JSON in all"
+        )
 
 
 @overload
@@ -88,7 +97,7 @@ def add(
     """
     name = str(uuid.uuid4()) if transaction_id is None else transaction_id
     push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
-    _check_names(push)
+    _check(push)
     with creating(push) as traced:
         context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
         values = {

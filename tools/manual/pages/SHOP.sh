@@ -1,0 +1,6 @@
+omit set-up 1 "it installs packages and uses the reader's PostgreSQL server"
+elsewhere="tools/sdk/tests/test_tutorial.py runs it with a PostgreSQL server"
+omit run-it 1 "$elsewhere"
+omit run-it 2 "$elsewhere"
+omit crash-it 1 "$elsewhere"
+omit clean-up 1 "$elsewhere"

@@ -1,0 +1,494 @@
+"""The outbox with a real daemon, PostgreSQL and SQLite. Deduplication is off unless a test is about it."""
+
+import asyncio
+import contextlib
+import json
+import random
+import sqlite3
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import jwt
+import psycopg
+import psycopg2.extras
+import pytest
+import sqlalchemy
+from aiohttp import web
+from comb_worker import Client, ConfigurationError, Unavailable, outbox
+from comb_worker.testing import Daemon
+from databases import Postgres, running_postgres
+from doubles import disconnect, serve
+from opentelemetry.sdk.trace import TracerProvider
+from shop import exit_status, kill, until
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+only_postgres = pytest.mark.parametrize("dialect", ["postgresql"])
+only_sqlite = pytest.mark.parametrize("dialect", ["sqlite"])
+Forward = Callable[[], Awaitable[web.Response]]
+
+
+class Database:
+    def __init__(self, url: str, connect: Callable[..., Any]) -> None:
+        self.url, self.connect = url, connect
+        with self.transaction() as connection:
+            outbox.create_table(connection)
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[Any]:
+        with contextlib.closing(self.connect()) as connection:
+            yield connection
+            connection.commit()
+
+    def add(self, *payloads: object, queue: str = "q", **options: Any) -> None:
+        with self.transaction() as connection:
+            for payload in payloads:
+                outbox.add(connection, queue, payload, **options)
+
+    def sql(self, statement: str) -> Any:
+        with self.transaction() as connection:
+            cursor = connection.execute(statement)
+            return cursor.fetchall() if cursor.description else None
+
+    def counts(self) -> tuple[int, int]:
+        with self.transaction() as connection:
+            status = outbox.status(connection)
+        assert 0 <= status.oldest_seconds < 900
+        return status.pending, status.rejected
+
+    async def emptied(self) -> None:
+        await until(lambda: self.counts() == (0, 0))
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    with running_postgres() as server:
+        yield server
+
+
+@pytest.fixture(params=["postgresql", "sqlite"])
+def dialect(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def db(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> Database:
+    if dialect == "sqlite":
+        return Database(f"sqlite:///{tmp_path}/é.db", partial(sqlite3.connect, tmp_path / "é.db", timeout=60))
+    url = request.getfixturevalue("postgres").url()
+    with psycopg.connect(url) as connection:
+        connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    return Database(url, partial(psycopg.connect, url))
+
+
+@pytest.fixture
+def comb() -> Iterator[Daemon]:
+    with Daemon("--limits-body-bytes=512KiB", "--limits-atomic-group-bytes=256KiB") as daemon, daemon.as_default():
+        configure(daemon, dedupWindowSeconds=0)
+        yield daemon
+
+
+def configure(comb: Daemon, queue: str = "q", **options: object) -> None:
+    comb.client.request("POST", "/api/v1/configure", {"queue": queue, "options": options})
+
+
+def take(comb: Daemon, partition: str = "Default", queue: str = "q", field: str = "data") -> list[Any]:
+    page = comb.client.request("GET", f"/api/v1/pop/queue/{queue}/partition/{partition}?batch=10000&autoAck=true")
+    return [message.get(field) for message in page["messages"]] if page else []
+
+
+@contextlib.asynccontextmanager
+async def running(relay: outbox.Relay) -> AsyncIterator[None]:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(relay.run(signals=False))
+        yield
+        relay.stop()
+
+
+@contextlib.asynccontextmanager
+async def intercept(comb: Daemon, hook: Callable[[bytes, Forward], Awaitable[Any]]) -> AsyncIterator[str]:
+    """A proxy that passes requests with pushes to `hook`, and drops the connection if that returns None."""
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        body = await request.read()
+
+        async def forward() -> web.Response:
+            async with aiohttp.request(request.method, comb.url + request.raw_path, data=body) as response:
+                return web.Response(status=response.status, body=await response.read())
+
+        response = await (hook(body, forward) if b'"push"' in body else forward())
+        return disconnect(request) if response is None else response
+
+    async with serve(handle) as url:
+        yield url
+
+
+async def test_only_committed_rows_are_published_and_then_deleted(db: Database, comb: Daemon) -> None:
+    payloads = [None, "\0 é 😀 %s :name '", 10**30, {"b": [1.5], "a": {}}, *range(1200)]
+    with db.transaction() as connection:
+        outbox.add(connection, "q", "rolled back")
+        connection.rollback()
+        name = outbox.add(connection, "q", 0, partition="named")
+    db.add(*payloads)
+    assert db.counts() == (1205, 0)
+    await outbox.Relay(db.url, batch=1000).drain()
+    assert (take(comb), take(comb, "named", field="transactionId"), db.counts()) == (payloads, [name], (0, 0))
+    assert len(comb.client.request("POST", "/api/v1/resources/kv/list", {"namespace": "comb-outbox"})["rows"]) == 1
+
+
+@only_postgres
+async def test_psycopg_connections(db: Database, comb: Daemon) -> None:
+    async with await psycopg.AsyncConnection.connect(db.url, autocommit=True, row_factory=psycopg.rows.dict_row) as new:
+        await outbox.create_table(new)
+        for rollback in (True, False):
+            async with new.transaction(force_rollback=rollback):
+                await outbox.add(new, "q", rollback)
+        with pytest.raises(ConfigurationError, match="autocommit"):
+            await outbox.add(new, "q", 0)
+        assert (await outbox.status(new)).pending == 1
+    connect = partial(psycopg2.connect, db.url, cursor_factory=psycopg2.extras.RealDictCursor)
+    with contextlib.closing(connect()) as old, old:
+        outbox.add(old, "q", 2)
+    await outbox.Relay(connect).drain()
+    assert take(comb) == [False, 2]
+
+
+async def test_sqlalchemy(db: Database, comb: Daemon) -> None:
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+    engine = sqlalchemy.create_engine(db.url.replace("postgresql:", "postgresql+psycopg:"))
+    with engine.begin() as connection:
+        Base.metadata.create_all(connection)
+        outbox.create_table(connection)
+        outbox.add(connection, "q", "connection")
+    session = orm.scoped_session(orm.sessionmaker(engine))
+    sqlalchemy.event.listen(session, "after_flush", lambda flushing, _: outbox.add(flushing, "q", "flushed"))
+    for end in (session.rollback, session.commit):
+        session.add(Order(id=1))
+        outbox.add(session, "q", end.__name__)
+        end()
+    with engine.connect() as connection, pytest.raises(ConfigurationError, match="autocommit"):
+        outbox.add(connection.execution_options(isolation_level="AUTOCOMMIT"), "q", 0)
+    await outbox.Relay(engine).drain()
+    assert take(comb) == ["connection", "flushed", "commit"]
+    engine.dispose()
+
+
+@only_postgres
+async def test_asynchronous_sqlalchemy(db: Database, comb: Daemon) -> None:
+    engine = create_async_engine(db.url.replace("postgresql:", "postgresql+psycopg:"))
+    async with engine.begin() as connection:
+        await outbox.add(connection, "q", "connection")
+    async with AsyncSession(engine) as session:
+        for end in (session.rollback, session.commit):
+            await outbox.add(session, "q", end.__name__)
+            await end()
+    await outbox.Relay(engine).drain()
+    assert take(comb) == ["connection", "commit"]
+    await engine.dispose()
+
+
+DJANGO = """
+import asyncio, json, sys
+import pytest
+from comb_worker import ConfigurationError, outbox
+from django.conf import settings
+from django.db import connection, migrations, transaction
+
+settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+with connection.schema_editor() as editor:
+    migrations.RunSQL(outbox.schema(connection.vendor)).database_forwards("shop", editor, None, None)
+    outbox.create_table(editor.connection)
+with transaction.atomic():
+    outbox.add(connection, "q", "100%")
+    with pytest.raises(KeyError), transaction.atomic():
+        outbox.add(connection, "q", "rolled back")
+        raise KeyError
+with pytest.raises(ConfigurationError, match="autocommit"):
+    outbox.add(connection, "q", "no transaction")
+assert outbox.status(connection).pending == 1
+asyncio.run(outbox.Relay(connection).drain())
+"""
+
+
+def test_django(db: Database, comb: Daemon, dialect: str) -> None:
+    db.sql("DROP TABLE comb_outbox")
+    settings: dict[str, Any] = {"ENGINE": "django.db.backends.sqlite3", "NAME": db.url.removeprefix("sqlite:///")}
+    if dialect == "postgresql":
+        options = psycopg.conninfo.conninfo_to_dict(db.url)
+        settings = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+    subprocess.run([sys.executable, "-c", DJANGO, json.dumps(settings)], check=True, timeout=120)
+    assert take(comb) == ["100%"]
+
+
+@only_postgres
+async def test_a_late_commit_is_neither_skipped_nor_awaited(db: Database, comb: Daemon) -> None:
+    async with running(outbox.Relay(db.url)):
+        with db.transaction() as late:
+            outbox.add(late, "q", "late 1")
+            db.add("prompt")
+            outbox.add(late, "q", "late 2")
+            await db.emptied()
+            assert take(comb) == ["prompt"]
+        db.add("last")
+        await db.emptied()
+    assert take(comb) == ["late 1", "late 2", "last"]
+
+
+@pytest.mark.parametrize("window", [0, 1])
+async def test_a_crash_after_the_push_outlasts_deduplication(db: Database, comb: Daemon, window: int) -> None:
+    async def crash(_: bytes, forward: Forward) -> None:
+        await forward()
+        first.cancel()
+
+    configure(comb, dedupWindowSeconds=window)
+    db.add(1, 2)
+    async with intercept(comb, crash) as url:
+        await asyncio.wait([first := asyncio.create_task(outbox.Relay(db.url, url).drain())])
+    assert (take(comb), db.counts()) == ([1, 2], (2, 0))
+    comb.client.push("q", 0, partition="clock", transaction_id="same")
+    await until(lambda: not comb.client.push("q", 0, partition="clock", transaction_id="same").duplicate)
+    comb.restart()
+    db.add(3)
+    await outbox.Relay(db.url).drain()
+    assert (take(comb), db.counts()) == ([3], (0, 0))
+
+
+async def test_a_suspended_relay_neither_blocks_nor_repeats(db: Database, comb: Daemon) -> None:
+    async def suspend(_: bytes, forward: Forward) -> web.Response:
+        db.add(3)
+        await outbox.Relay(db.url, batch=1).drain()
+        return await forward()
+
+    db.add(1, 2)
+    async with intercept(comb, suspend) as url:
+        await outbox.Relay(db.url, url).drain()
+    assert take(comb) == [1, 2, 3]
+
+
+async def test_lost_and_replayed_requests_of_three_relays(db: Database, comb: Daemon) -> None:
+    rng, seen = random.Random(1), list[Forward]()
+
+    async def disturb(_: bytes, forward: Forward) -> web.Response | None:
+        seen.append(forward)
+        await rng.choice(seen[-4:])()
+        response = await forward() if rng.random() < 0.8 else None
+        return response if rng.random() < 0.9 else None
+
+    async with intercept(comb, disturb) as url, contextlib.AsyncExitStack() as relays:
+        for batch in (5, 8, 13):
+            await relays.enter_async_context(running(outbox.Relay(db.url, url, batch=batch)))
+        for first in range(0, 60, 5):
+            for partition in "ab":
+                await asyncio.to_thread(db.add, *range(first, first + 5), partition=partition)
+        await db.emptied()
+    assert take(comb, "a") == take(comb, "b") == list(range(60))
+
+
+@only_postgres
+async def test_kills_of_relays_daemon_and_database(
+    db: Database, comb: Daemon, postgres: Postgres, pytestconfig: pytest.Config
+) -> None:
+    def start() -> subprocess.Popen[bytes]:
+        program = f"from comb_worker import outbox; outbox.Relay({db.url!r}, batch=3).run_blocking()"
+        return subprocess.Popen([sys.executable, "-c", program])
+
+    count, rng = max(400, pytestconfig.getoption("orders")), random.Random(pytestconfig.getoption("seed"))
+    relays, victims = [start(), start()], list[int]()
+    try:
+        for first in range(0, count, 100):
+            db.add(*range(first, min(count, first + 100)))
+            with db.connect(autocommit=True) as connection:
+                target = outbox.status(connection).pending * rng.random()
+                async with asyncio.timeout(120):
+                    while outbox.status(connection).pending > target:
+                        await asyncio.sleep(0.005)
+            assert all(relay.poll() is None for relay in relays)
+            victims = victims or rng.sample(range(4), 4)
+            if (victim := victims.pop()) < len(relays):
+                kill(relays[victim])
+                relays[victim] = start()
+            elif victim == 2:
+                comb.restart()
+            else:
+                postgres.kill()
+                postgres.start()
+        await db.emptied()
+        for relay in relays:
+            relay.terminate()
+            assert await exit_status(relay) in (0, -15)  # the signal can precede a new relay's handler
+    finally:
+        for relay in relays:
+            kill(relay)
+    assert [each for page in iter(partial(take, comb), []) for each in page] == list(range(count))
+
+
+@only_postgres
+async def test_deletions_are_durable_despite_asynchronous_commit(
+    db: Database, comb: Daemon, postgres: Postgres
+) -> None:
+    db.add(*range(5))
+    await outbox.Relay(partial(db.connect, options="-c synchronous_commit=off"), batch=1).drain()
+    postgres.kill()
+    postgres.start()
+    assert (take(comb), db.counts()) == (list(range(5)), (0, 0))
+
+
+async def test_an_old_receipt_spares_a_new_row_with_the_same_id(db: Database, comb: Daemon) -> None:
+    for payload in ("before", "after"):
+        with db.transaction() as connection:
+            connection.execute("DROP TABLE comb_outbox")
+            outbox.create_table(connection)
+        db.add(payload)
+        await outbox.Relay(db.url).drain()
+    assert take(comb) == ["before", "after"]
+
+
+@only_sqlite
+async def test_repeated_transaction_ids_are_deduplicated(db: Database, comb: Daemon) -> None:
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.push("q", "pushed", transaction_id="c")
+    for name in "abcdade":
+        db.add(name, transaction_id=name)
+    await outbox.Relay(db.url).drain()
+    assert (take(comb), db.counts()) == (["pushed", *"abde"], (0, 0))
+
+
+async def test_a_rejected_row_blocks_only_its_partition(
+    db: Database, comb: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
+    invalid = {"large": "x" * 300_000, "huge": "x" * 5_000_000, "deep": json.loads("[" * 200 + "]" * 200), "edited": 7}
+    for partition, payload in invalid.items():
+        db.add(1, payload, 3, partition=partition)
+    db.sql("UPDATE comb_outbox SET payload = '{' WHERE payload = '7'")
+    db.add(*(fit_separately := [letter * 200_000 for letter in "abc"]))
+    async with running(outbox.Relay(db.url)):
+        await until(lambda: db.counts() == (8, 4))
+        assert take(comb) == fit_separately
+        assert [take(comb, partition) for partition in invalid] == [[1]] * 4
+        assert "limits.atomic_group_bytes" in caplog.text and "blocks the partition 'deep'" in caplog.text
+        db.sql("DELETE FROM comb_outbox WHERE error IS NOT NULL AND partition_key = 'huge'")
+        db.sql("UPDATE comb_outbox SET payload = '2' WHERE error IS NOT NULL")
+        await db.emptied()
+    assert [take(comb, partition) for partition in invalid] == [[2, 3], [3], [2, 3], [2, 3]]
+
+
+async def test_a_full_queue_does_not_delay_others(db: Database, comb: Daemon) -> None:
+    configure(comb, "full", maxBacklog={"messages": 3})
+    with db.transaction() as connection:
+        for number in range(600):
+            outbox.add(connection, "full", number, partition=str(number % 200))
+    db.add("other")
+    async with running(outbox.Relay(db.url)):
+        assert await until(lambda: take(comb)) == ["other"]
+        errors = db.sql("SELECT error FROM comb_outbox WHERE error IS NOT NULL")
+        assert len(errors) < 100 and "backlog_full" in errors[0][0]
+        configure(comb, "full", maxBacklog={"messages": 1000})
+        await db.emptied()
+    assert take(comb, "3", "full") == [3, 203, 403]
+
+
+@only_sqlite
+async def test_an_outage_rejects_no_row(db: Database, comb: Daemon, caplog: pytest.LogCaptureFixture) -> None:
+    db.add(1)
+    async with running(outbox.Relay(db.url)):
+        await db.emptied()
+        comb.kill()
+        db.add(2)
+        await until(lambda: "the relay is retrying" in caplog.text)
+        with pytest.raises(Unavailable):
+            await outbox.Relay(db.url).drain()
+        assert db.counts() == (1, 0)
+        comb.restart()
+        await db.emptied()
+    assert take(comb) == [1, 2]
+
+
+@only_sqlite
+async def test_scoped_tokens(db: Database, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(secret := "s" * 64)
+    db.add(1, queue="foreign")
+    db.add(2, queue="shop.orders")
+    with Daemon(f"--auth-secret-file={tmp_path / 'secret'}") as daemon:
+        for role, namespace in [("read-write", "comb-outbox"), ("read-only", "shop.outbox")]:
+            async with Client(daemon.url, token=jwt.encode({"role": role, "queues": ["shop.*"]}, secret)) as client:
+                with pytest.raises(ConfigurationError, match="cannot keep its receipt"):
+                    await outbox.Relay(db.url, client, namespace=namespace).run(signals=False)
+            assert db.counts() == (2, 0)
+        async with Client(daemon.url, token=jwt.encode({"role": "read-write", "queues": ["shop.*"]}, secret)) as client:
+            await outbox.Relay(db.url, client, namespace="shop.outbox").drain()
+    assert db.sql("SELECT queue FROM comb_outbox WHERE error LIKE '%forbidden%'") == [("foreign",)]
+    assert db.counts() == (1, 1)
+
+
+async def test_headers_and_trace_context(db: Database, comb: Daemon) -> None:
+    full = {str(number): "" for number in range(64)}
+    db.add(0)
+    with TracerProvider().get_tracer("test").start_as_current_span("checkout") as span:
+        db.add(1, headers={"tenant": "é"})
+        db.add(2, headers=full)
+    await outbox.Relay(db.url).drain()
+    untraced, traced, without_room = take(comb, field="headers")
+    assert traced.pop("traceparent").split("-")[1] == (trace := f"{span.get_span_context().trace_id:032x}")
+    assert (traced, without_room) == ({"tenant": "é"}, full) and trace not in str(untraced)
+
+
+@only_sqlite
+async def test_trace_context_is_dropped_until_a_cluster_is_upgraded(db: Database, comb: Daemon) -> None:
+    async def outdated(body: bytes, forward: Forward) -> web.Response:
+        rejection = web.json_response({"code": "cluster_upgrade_pending", "error": "not upgraded"}, status=409)
+        return rejection if b'"headers"' in body else await forward()
+
+    with TracerProvider().get_tracer("test").start_as_current_span("checkout"):
+        db.add(1, 2)
+        db.add(3, headers={"tenant": "a"})
+    async with intercept(comb, outdated) as url:
+        await outbox.Relay(db.url, url).drain()
+    assert (take(comb), db.counts()) == ([1, 2], (1, 1))
+
+
+@only_postgres
+async def test_concurrent_creation_of_a_named_table(db: Database, comb: Daemon) -> None:
+    def create(number: int) -> None:
+        with db.transaction() as connection:
+            outbox.create_table(connection, table="public.Order")
+            outbox.add(connection, "q", number, table="public.Order")
+
+    relay = outbox.Relay(db.url, table="public.Order")
+    with pytest.raises(ConfigurationError, match="create_table"):
+        await relay.run(signals=False)
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(create, range(6)))
+    await relay.drain()
+    assert sorted(take(comb)) == list(range(6))
+
+
+async def test_mistakes_fail_early(db: Database, comb: Daemon, dialect: str, tmp_path: Path) -> None:
+    names = [{"queue": ""}, {"partition": 7}, {"partition": "é" * 206}, {"transaction_id": ""}, {"table": "a;b"}]
+    headers = [{"headers": each} for each in ({"a": 1}, {"": ""}, {"a": "x" * 8192})]
+    with db.transaction() as connection:
+        for options in [*names, *headers, {"data": float("nan")}, {"connection": db.url}]:
+            with pytest.raises(ValueError):
+                outbox.add(**{"connection": connection, "queue": "q", "data": 0} | options)
+        outbox.add(connection, "q", "the transaction is still usable")
+        for database in (connection, None, ":memory:", "mysql://u:secret@/db", "postgresql://u:secret%@/db"):
+            with pytest.raises(ConfigurationError) as error:
+                outbox.Relay(database)
+            assert "secret" not in str(error.value)
+    mode = {"isolation_level": None} if dialect == "sqlite" else {"autocommit": True}
+    with contextlib.closing(db.connect(**mode)) as connection, pytest.raises(ConfigurationError, match="autocommit"):
+        outbox.add(connection, "q", 0)
+    with pytest.raises(ConfigurationError, match="no SQLite database"):
+        await outbox.Relay(tmp_path / "typo.db").run(signals=False)
+    assert db.counts() == (1, 0)
