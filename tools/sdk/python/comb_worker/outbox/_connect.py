@@ -27,7 +27,8 @@ def _postgres(address: str) -> Callable[[], object]:
     except psycopg.Error:
         # Not chained: libpq's message can contain the password.
         raise ConfigurationError("invalid database URL; use postgresql://USER:PASSWORD@HOST:PORT/NAME") from None
-    return partial(psycopg.connect, **{"fallback_application_name": "comb-outbox"} | options)
+    options.setdefault("fallback_application_name", "comb-outbox")
+    return partial(psycopg.connect, **options)
 
 
 def _sqlite(path: Path) -> object:
