@@ -21,6 +21,7 @@ import pytest
 import sqlalchemy
 from aiohttp import web
 from comb_worker import Client, ConfigurationError, Unavailable, outbox
+from comb_worker.outbox._sql import Statements
 from comb_worker.testing import Daemon
 from databases import Postgres, running_postgres
 from doubles import disconnect, serve
@@ -343,6 +344,15 @@ async def test_deletions_are_durable_despite_asynchronous_commit(
     postgres.kill()
     postgres.start()
     assert (take(comb), db.counts()) == (list(range(5)), (0, 0))
+
+
+@only_postgres
+def test_a_batch_does_not_read_the_whole_backlog(db: Database) -> None:
+    columns = "token, queue, partition_key, transaction_id, payload"
+    db.sql(f"INSERT INTO comb_outbox ({columns}) SELECT n, 'q', 'Default', n, n FROM generate_series(1, 20000) AS n")
+    db.sql("ANALYZE comb_outbox")
+    plan = db.sql(f"EXPLAIN (ANALYZE, COSTS off) {Statements('postgresql', 'comb_outbox').ready(500, 0)}")
+    assert "rows=500" in str(plan) and "rows=20000" not in str(plan)
 
 
 async def test_an_old_receipt_spares_a_new_row_with_the_same_id(db: Database, comb: Daemon) -> None:

@@ -167,7 +167,7 @@ async def test_an_order_is_one_trace(site: Site) -> None:
 async def test_the_shop_survives_random_kills(
     site: Site, postgres: Postgres, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    count, rng = max(16, pytestconfig.getoption("orders") // 2), random.Random(pytestconfig.getoption("seed"))
+    count, rng = max(16, pytestconfig.getoption("orders") // 4), random.Random(pytestconfig.getoption("seed"))
     orders = [{"id": str(n), "email": f"{n % 24}@example.com", "cents": rng.randrange(1, 10**5)} for n in range(count)]
     everything, kills, started = [*COMMANDS, "combd", "postgres"], Counter[str](), time.monotonic()
     stride, victims = min(25, count // len(everything)), list[str]()

@@ -101,13 +101,14 @@ class Statements:
     def ready(self, limit: int, paused_queues: int) -> str:
         """The oldest rows of the partitions without a rejected row, up to the one that reaches BATCH_BYTES."""
         size = "octet_length(payload)" if self._postgres else "length(payload)"
+        # PostgreSQL plans NOT EXISTS as a join, which can read and sort the whole backlog for each batch.
         return f"""
             SELECT {_ROW} FROM (
                 SELECT *, sum({size}) OVER (ORDER BY id) - {size} AS bytes_before FROM (
-                    SELECT {_ROW} FROM {self._table} AS candidate WHERE {self._unpaused(paused_queues)} AND NOT EXISTS (
+                    SELECT {_ROW} FROM {self._table} AS candidate WHERE {self._unpaused(paused_queues)} AND EXISTS (
                         SELECT 1 FROM {self._table}
                         WHERE error IS NOT NULL AND queue = candidate.queue AND partition_key = candidate.partition_key
-                    ) ORDER BY id LIMIT {limit}
+                    ) IS NOT TRUE ORDER BY id LIMIT {limit}
                 ) AS oldest
             ) AS measured WHERE bytes_before < {BATCH_BYTES} ORDER BY id"""
 
