@@ -234,6 +234,7 @@ pub(crate) struct Operation {
     pub(crate) provider_key: String,
     pub(crate) owner_token: Option<String>,
     pub(crate) handoff: Option<String>,
+    pub(crate) in_lane: bool,
     pub(crate) attempts: u32,
     pub(crate) attempt: Option<Attempt>,
     pub(crate) evidence: Option<Evidence>,

@@ -64,6 +64,13 @@ pub(crate) async fn check_permission(session: &Session, owner: &str) -> Result<(
     )))
 }
 
+/// Whether the record has a sign of the effect that an empty lookup cannot refute.
+pub(crate) fn may_exist_unseen(operation: &Operation) -> bool {
+    operation.attempt.is_none()
+        || !operation.anomalies.is_empty()
+        || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
+}
+
 /// The lookups of one operation.
 #[derive(Clone, Copy)]
 struct Schedule {
@@ -255,8 +262,6 @@ impl Reconciler<'_> {
         // A daemon with claims checks the provider's window itself.
         let lifetime = self.terms.key_lifetime.filter(|_| !claims);
         let age = time_between(&attempt.opened_at, &jiff::Timestamp::now().to_string());
-        !operation.anomalies.is_empty()
-            || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
-            || lifetime.is_some_and(|lifetime| age > Some(lifetime))
+        may_exist_unseen(operation) || lifetime.is_some_and(|lifetime| age > Some(lifetime))
     }
 }

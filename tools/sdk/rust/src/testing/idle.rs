@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::fault::{Fault, TestRun};
 use crate::ledger::Page;
 use crate::message::Operation;
+use crate::reconciler::may_exist_unseen;
 use crate::subscription::Subscription;
 use crate::transport::{escape, segment};
 use crate::worker::Worker;
@@ -84,6 +85,25 @@ async fn until_idle(
     }
 }
 
+#[derive(Deserialize)]
+struct Depth {
+    pending: i64,
+    partitions: Vec<Row>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    #[serde(default)]
+    messages: Vec<Row>,
+}
+
+#[derive(Deserialize)]
+struct Row {
+    partition: Option<String>,
+    #[serde(default)]
+    pending: i64,
+}
+
 struct Group {
     queue: String,
     name: String,
@@ -97,32 +117,41 @@ impl Group {
     }
 
     async fn work_left(&self, client: &Client) -> Result<Vec<String>, Error> {
-        #[derive(Deserialize)]
-        struct Depth {
-            pending: u64,
-        }
         let (queue, group) = (segment(&self.queue)?, escape(&self.name));
         let path = format!("/api/v1/resources/queues/{queue}/depth?group={group}");
-        let mut left = match client.request(Method::GET, &path, ()).await {
-            Ok(Depth { pending: 0 }) => Vec::new(),
-            Ok(Depth { pending }) => {
-                vec![format!("{pending} pending for {:?} in {:?}", self.name, self.queue)]
-            }
+        let Depth { mut pending, mut partitions } = match client.request(Method::GET, &path, ()).await {
             Err(error) if error.status() == Some(404) => return Ok(Vec::new()),
-            Err(error) => return Err(error),
+            depth => depth?,
         };
-        let open = operations(client, &format!("queue={queue}&group={group}&settled=false")).await?;
-        let due = open.iter().filter(|operation| self.advances(operation)).take(10);
-        left.extend(due.map(|operation| format!("the operation {} is {}", operation.id, operation.state)));
-        Ok(left)
-    }
-
-    fn advances(&self, operation: &Operation) -> bool {
-        match operation.state.as_str() {
-            "effect_indeterminate" => self.has_lookup,
-            "terminal_failure" => false,
-            _ => operation.handoff.is_none(),
+        let mut left = Vec::new();
+        for state in ["effect_indeterminate", "terminal_failure"] {
+            let query = format!("queue={queue}&group={group}&state={state}");
+            for operation in operations::<Operation>(client, &query).await? {
+                let is_unknown = state == "effect_indeterminate";
+                // The depth includes what waits for an operator: a parked message, or a blocked partition.
+                if is_unknown
+                    && self.has_lookup
+                    && (operation.may_be_running() || !may_exist_unseen(&operation))
+                {
+                    left.push(format!("the lookup has not resolved {}", operation.id));
+                } else if operation.in_lane {
+                    pending -= 1;
+                } else if is_unknown {
+                    let path = format!("/api/v1/operations/{}", operation.id);
+                    let Record { messages } = client.request(Method::GET, &path, ()).await?;
+                    let blocked = |row: &mut Row| messages.iter().any(|each| each.partition == row.partition);
+                    pending -= partitions.extract_if(.., blocked).map(|row| row.pending).sum::<i64>();
+                }
+            }
         }
+        left.truncate(5);
+        if pending > 0 {
+            left.push(format!(
+                "the group {:?} of {:?} has {pending} pending messages",
+                self.name, self.queue
+            ));
+        }
+        Ok(left)
     }
 }
 
