@@ -15,6 +15,7 @@ import failover
 import growth
 import keys
 import partitions
+import pool
 import security
 import stalls
 import state
@@ -29,5 +30,5 @@ if __name__ == "__main__":
     comparison.publish(check)
     failover.publish(check)
     queues = (backlog, partitions, stalls, catchup, growth, sustained, contracts, security)
-    for module in (*queues, console, state, timers, keys, cluster, archive, compressed, tiering):
+    for module in (*queues, console, state, timers, pool, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)

@@ -1,5 +1,6 @@
 //! Consuming messages, and extending their leases.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,6 +148,8 @@ pub struct Message {
     pub offset: u64,
     /// The JSON text that was pushed.
     pub payload: String,
+    /// The headers that were pushed with it.
+    pub headers: BTreeMap<String, String>,
     /// The authenticated producer, if a daemon recorded one.
     pub producer: Option<String>,
     /// The time of the push, in RFC 3339 format.
@@ -247,6 +250,10 @@ fn decode(group: &str, claimed: Claimed<'_>) -> Result<Vec<Message>, Error> {
                     partition: claim.partition_name.to_string(),
                     offset,
                     payload: String::from_utf8_lossy(payload).into_owned(),
+                    headers: match entry.headers {
+                        [] => BTreeMap::new(),
+                        json => serde_json::from_slice(json).unwrap_or_default(),
+                    },
                     producer: entry.producer.map(str::to_owned),
                     created_at: created_at.clone(),
                     delivery_attempt: claim.attempt,

@@ -22,6 +22,8 @@ pub struct Push {
     partition: String,
     transaction_id: String,
     payload: String,
+    /// A JSON object, or empty.
+    headers: String,
 }
 
 impl Push {
@@ -37,6 +39,7 @@ impl Push {
             partition: String::new(),
             transaction_id: String::new(),
             payload: json.into(),
+            headers: String::new(),
         }
     }
 
@@ -50,11 +53,18 @@ impl Push {
         Push { transaction_id: id.into(), ..self }
     }
 
+    /// Adds a header. A message can have 64 with different names, and 8 KiB in all.
+    pub fn header(mut self, name: &str, value: &str) -> Push {
+        let separator = if self.headers.pop().is_some() { ',' } else { '{' };
+        self.headers += &format!("{separator}{}:{}}}", Value::from(name), Value::from(value));
+        self
+    }
+
     fn item(&self, limits: &Limits, at: Arguments<'_>) -> Result<Item<'_>, Error> {
-        let Push { queue, partition, transaction_id, payload } = self;
+        let Push { queue, partition, transaction_id, payload, headers } = self;
         let payload = document(payload.as_bytes(), payload_depth(limits))
             .map_err(|cause| Error::bad_body(format!("{at}: {cause}")))?;
-        Ok(Item { queue, partition, transaction_id, id: None, trace: None, payload })
+        Ok(Item { queue, partition, transaction_id, id: None, trace: None, payload, headers })
     }
 }
 

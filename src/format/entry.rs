@@ -97,7 +97,8 @@ pub struct Entry<'a> {
     pub trace: Option<u128>,
     /// Subject of the producer's verified token.
     pub producer: Option<&'a str>,
-    /// The payload: verbatim JSON, or its encrypted form, which `encryption::Decryptor` reads.
+    /// The payload: verbatim JSON, or its encrypted form, which `encryption::Decryptor` reads. The headers of a message
+    /// precede the JSON (`docs/FORMAT.md`).
     pub payload: &'a [u8],
 }
 
@@ -384,6 +385,18 @@ pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
     reader.bytes(PREFIX_BYTES)?;
     let _flags = reader.u8()?;
     Ok((IdHash(reader.u128()?), MessageId(reader.u128()?), total))
+}
+
+/// The stored form of the transaction id of the entry that `bytes` begins with: 16 bytes for a UUID, or else its text.
+pub(crate) fn peek_transaction_id(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    let mut reader = Reader::new(WHAT, bytes);
+    reader.bytes(PREFIX_BYTES)?;
+    let (flags, _hash, id) = (reader.u8()?, reader.u128()?, reader.bytes(16)?);
+    match flags & ID_FORM {
+        ID_IS_UUID => reader.bytes(16),
+        ID_IS_TEXT => reader.u16().and_then(|length| reader.bytes(length.into())),
+        _ => Ok(id),
+    }
 }
 
 /// The payload of the entry that `bytes` begins with, without verifying it.

@@ -20,6 +20,7 @@ pub mod entry;
 pub(crate) mod envelope;
 pub mod file_header;
 pub mod frame;
+pub(crate) mod headers;
 pub mod index;
 pub mod ledger;
 pub(crate) mod note;

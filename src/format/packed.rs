@@ -141,6 +141,9 @@ fn compressed(detail: String) -> DecodeError {
     DecodeError::Compressed { what: WHAT, detail }
 }
 
+/// The flag of a frame with headers. Such a frame is never stored as it is.
+pub(crate) const FRAME_HEADERS: u8 = 8;
+
 /// A message as clients write it into a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Framed<'a> {
@@ -158,16 +161,29 @@ impl<'a> Framed<'a> {
     /// # Errors
     /// Bytes are missing, a flag is set, or the transaction id is not UTF-8.
     pub fn decode(bytes: &'a [u8]) -> Result<(Framed<'a>, usize), DecodeError> {
+        Framed::decode_with(bytes, 0).map(|(message, _, length)| (message, length))
+    }
+
+    /// Like `decode`, but accepts the flags in `allowed`, and also returns the headers.
+    #[inline]
+    pub(crate) fn decode_with(
+        bytes: &'a [u8],
+        allowed: u8,
+    ) -> Result<(Framed<'a>, Option<&'a str>, usize), DecodeError> {
         let mut outer = Reader::new("message", bytes);
         let length = usize::try_from(outer.u32()?).unwrap_or(usize::MAX);
         let mut reader = Reader::new("message", outer.bytes(length)?);
         let flags = reader.u8()?;
-        if flags != 0 {
+        if flags & !allowed != 0 {
             return Err(reader.field("flags", u64::from(flags)));
         }
         let id = MessageId(u128::from_be_bytes(reader.take()?));
         let length = usize::from(reader.u16()?);
         let transaction_id = reader.text("transactionId", length)?;
-        Ok((Framed { id, transaction_id, payload: reader.rest() }, bytes.len() - outer.rest().len()))
+        let headers = match flags & FRAME_HEADERS {
+            0 => None,
+            _ => Some(reader.u16().and_then(|length| reader.text("headers", length.into()))?),
+        };
+        Ok((Framed { id, transaction_id, payload: reader.rest() }, headers, bytes.len() - outer.rest().len()))
     }
 }

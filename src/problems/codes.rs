@@ -179,6 +179,9 @@ codes! {
     GroupPaused "group_paused" Info "a-provider-is-down"
         "a consumer group is paused"
         "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";
+    SinglePartition "single_partition" Info "a-consumer-group-is-behind"
+        "workers are idle because the backlog is in one partition"
+        "if order does not matter, set the queue option autoPartitions=1024; otherwise push with partition keys";
     NoConsumer "no_consumer" Info "a-consumer-group-is-behind"
         "a queue has messages and no consumer group"
         "start a worker, or check the queue name that the producer uses";

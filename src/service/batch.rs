@@ -5,16 +5,17 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::Error;
 use super::inflight::account::{charge, reserve};
 use super::json::text_bytes;
 use super::names::check_names;
-use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushItem};
+use super::{Error, headers};
+use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushItem, RequestError};
 use crate::broker::queue::push::spare;
 use crate::broker::runtime::handle::Handle;
 use crate::config::Limits;
 use crate::encryption::{Encryptor, KeyId};
 use crate::format::entry::{ENTRY_MIN_BYTES, Entry, TransactionId};
+use crate::format::headers::{SINCE_FORMAT, join_headers};
 use crate::format::zstd_frame::is_common;
 use crate::format::{id_hash, packed};
 use crate::types::{DEFAULT_PARTITION, IdHash, MessageId};
@@ -51,6 +52,8 @@ pub(crate) struct Item<'a> {
     pub(crate) trace: Option<u128>,
     /// One JSON document, checked.
     pub(crate) payload: &'a str,
+    /// Unchecked JSON, or empty.
+    pub(crate) headers: &'a str,
 }
 
 /// A zstd frame that holds the messages in front of it, all of one partition, and says nothing else than they do.
@@ -130,6 +133,8 @@ pub(crate) struct PushBatch<'a> {
     pub(crate) replaces_body: bool,
     /// The encryptor copies the largest payload.
     largest: usize,
+    /// The memory that has been charged for joining headers and a payload.
+    scratch: usize,
     /// Where every item went, in request order.
     places: Vec<Place<'a>>,
 }
@@ -151,6 +156,7 @@ impl<'a> PushBatch<'a> {
             prepaid: 0,
             replaces_body: false,
             largest: 0,
+            scratch: 0,
             places: Vec::new(),
         }
     }
@@ -194,7 +200,9 @@ impl<'a> PushBatch<'a> {
             )));
         }
         let index = self.group(queue, partition)?;
-        let entry_bytes = self.charge(&item)?;
+        let joined = if item.headers.is_empty() { None } else { self.with_headers(&item, at)? };
+        let payload = joined.as_deref().unwrap_or(item.payload.as_bytes());
+        let entry_bytes = self.charge(sent, payload.len())?;
         let Some(group) = self.groups.get_mut(index) else { unreachable!("`group` returns an index of it") };
         let id = item.id.unwrap_or_else(|| self.handle.ids().message_id_at(self.now_us));
         let transaction_id = if sent.is_empty() { TransactionId::of_uuid(id.0) } else { sent.into() };
@@ -232,10 +240,10 @@ impl<'a> PushBatch<'a> {
                 transaction_id: (&*transaction_id).into(),
                 trace: item.trace,
                 producer: self.producer,
-                payload: item.payload.as_bytes(),
+                payload,
             };
             let limit = u64::from(self.limits.atomic_group_bytes);
-            if item.payload.len() as u64 > limit {
+            if payload.len() as u64 > limit {
                 let bytes = (group.entries.len() + entry.encoded_bytes()) as u64;
                 return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
             }
@@ -257,13 +265,35 @@ impl<'a> PushBatch<'a> {
         Ok(())
     }
 
+    /// The stored form of an item's payload, if it has headers.
+    fn with_headers(
+        &mut self,
+        item: &Item<'_>,
+        at: std::fmt::Arguments<'_>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        if item.payload.len() > self.limits.atomic_group_bytes as usize {
+            return Ok(None); // the caller rejects it
+        }
+        let scratch = self.scratch.max(headers::scratch_bytes(item.headers.len()) + item.payload.len());
+        charge(scratch - std::mem::replace(&mut self.scratch, scratch))?;
+        let (headers, mut joined) = (headers::compact(item.headers, at)?, Vec::new());
+        if headers.is_empty() {
+            return Ok(None);
+        }
+        RequestError::check_format(
+            self.handle.status().format_version(),
+            SINCE_FORMAT,
+            "a message with headers",
+        )?;
+        join_headers(&headers, item.payload.as_bytes(), &mut joined);
+        Ok(Some(joined))
+    }
+
     /// Charges an item, except for the buffer of its group. Returns an upper bound of the size of its entry.
     #[inline]
-    fn charge(&mut self, item: &Item<'_>) -> Result<usize, Error> {
+    fn charge(&mut self, id: &str, payload: usize) -> Result<usize, Error> {
         // A payload that no commit can hold is never copied.
-        let payload =
-            Some(item.payload.len()).filter(|bytes| *bytes <= self.limits.atomic_group_bytes as usize);
-        let (id, payload) = (item.transaction_id, payload.unwrap_or(0));
+        let payload = if payload <= self.limits.atomic_group_bytes as usize { payload } else { 0 };
         let entry = id.len() + self.producer.map_or(0, str::len) + payload;
         // The commit copies the entry into a buffer that grows by doubling. The id is copied for the result, and the
         // response repeats it with escapes.

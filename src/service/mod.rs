@@ -22,6 +22,7 @@ pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;
 pub(crate) mod groups;
+pub(crate) mod headers;
 pub(crate) mod inflight;
 pub(crate) mod json;
 pub(crate) mod kv;

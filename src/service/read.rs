@@ -12,6 +12,7 @@ use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::{KeyId, Keyring};
 use crate::format::entry::Entry;
+use crate::format::headers::split_headers;
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::{DecodeError, entry};
@@ -20,6 +21,31 @@ use crate::types::Offset;
 
 /// Read at once of a run of which only a part is wanted.
 const WINDOW_BYTES: u32 = 1 << 20;
+
+/// A decrypted entry whose payload is the pushed document, and its headers.
+pub(crate) struct Message<'a> {
+    pub(crate) entry: &'a Entry<'a>,
+    /// A JSON object, or empty.
+    pub(crate) headers: &'a [u8],
+}
+
+impl Message<'_> {
+    /// Calls `then` with the message of a decrypted entry.
+    #[inline]
+    pub(crate) fn open(entry: &Entry<'_>, then: impl FnOnce(&Message<'_>)) {
+        let (headers, payload) = split_headers(entry.payload);
+        let stripped = (!headers.is_empty()).then(|| Entry { payload, ..entry.clone() });
+        then(&Message { entry: stripped.as_ref().unwrap_or(entry), headers });
+    }
+}
+
+impl<'a> std::ops::Deref for Message<'a> {
+    type Target = Entry<'a>;
+
+    fn deref(&self) -> &Entry<'a> {
+        self.entry
+    }
+}
 
 /// Bytes that reading the pieces may take, for admission.
 pub(crate) fn bytes<'a>(pieces: impl Iterator<Item = &'a Piece>) -> u64 {
@@ -56,7 +82,7 @@ pub(crate) fn memory_bytes<'a>(keys: &Keyring, pieces: impl Iterator<Item = &'a 
 pub(crate) async fn one<T>(
     service: &Service,
     piece: Piece,
-    mut each: impl FnMut(&Entry<'_>) -> T,
+    mut each: impl FnMut(&Message<'_>) -> T,
 ) -> Result<T, Error> {
     let seconds = service.config.limits.request_seconds;
     let room = service
@@ -190,8 +216,9 @@ pub(crate) fn entries(
     keys: &Keyring,
     piece: &Piece,
     bytes: &[u8],
-    mut each: impl FnMut(u64, &Entry<'_>),
+    mut each: impl FnMut(u64, &Message<'_>),
 ) -> Result<(), Error> {
+    let mut each = |offset, entry: &Entry<'_>| Message::open(entry, |message| each(offset, message));
     let (mut decryptor, mut decrypted) = (keys.decryptor(), Ok(()));
     let read = stored_entries(piece, bytes, |offset, entry| match KeyId::of_payload(entry.payload) {
         _ if decrypted.is_err() => {}

@@ -17,6 +17,7 @@ use crate::broker::queue::dead_letters::removal::Replay;
 pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
 use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
+use crate::format::headers::join_headers;
 use crate::format::id_hash;
 
 /// Where replayed messages go. The default is the partition that they came from.
@@ -48,9 +49,13 @@ pub(crate) async fn prepare(
     let hash = id_hash(handle.log(), &transaction);
     let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
     let copied = read::one(service, row.copy.clone(), |entry| {
-        let moved = Entry { id, hash, transaction_id: (&*transaction).into(), ..entry.clone() };
+        let mut payload = Vec::new();
+        join_headers(entry.headers, entry.payload, &mut payload);
+        let moved =
+            Entry { id, hash, transaction_id: (&*transaction).into(), payload: &payload, ..*entry.entry };
         let appended = service.status.encryption.encryptor().append(&queue, &moved, &mut group.entries);
-        appended.map(|()| (entry.transaction_id.to_string(), entry.payload.to_vec()))
+        payload.drain(..payload.len() - entry.payload.len());
+        appended.map(|()| (entry.transaction_id.to_string(), payload))
     });
     let (original, payload) = copied.await??;
     let end = u32::try_from(group.entries.len())

@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 
 use super::batch::{Item, PushBatch};
 use super::error::clip;
+use super::headers::{self, Headers};
 use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
 use super::{Error, ErrorKind, Service};
@@ -72,6 +73,8 @@ envelope!(
         "payloadZstd" compressed: Option<bool>,
         /// The client encrypted the document's content. Not allowed for an encrypted queue.
         "encrypted" encrypted: Option<bool>,
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
     }
 );
 
@@ -256,8 +259,16 @@ impl Service {
             document(&bytes, payload_depth(limits)).map_err(|why| invalid("timers_bad_payload", why))?;
         let mut batch = PushBatch::new(self.handle()?, limits);
         batch.put(
-            Item { queue, partition, transaction_id, id: None, trace: None, payload },
-            format_args!("txn"),
+            Item {
+                queue,
+                partition,
+                transaction_id,
+                id: None,
+                trace: None,
+                payload,
+                headers: headers::sent(operation.headers),
+            },
+            format_args!("timer"),
         )?;
         let message = batch.finish().0.pop().expect("one item makes one group");
         Ok(Schedule { message, delay_us: (delay_ms * 1000.0).ceil() as i64, client_encrypted })

@@ -4,11 +4,13 @@
 
 mod ack_and_pop;
 mod admin;
+mod auto_partitions;
 mod binary;
 mod conflation;
 mod console;
 mod controls;
 mod ephemeral;
+mod headers;
 mod kv;
 mod locks;
 mod messages;

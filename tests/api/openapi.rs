@@ -88,7 +88,9 @@ async fn pops_and_acks_render_every_documented_field() {
     let conflated = lane.api.ask("/api/v1/ack", &ack).await;
 
     let desk = Desk::new("schema-ack", json!({"attempt": "optional"})).await;
-    desk.lane.push(&["a", "b"]).await;
+    let Lane { api, queue, partition, .. } = &desk.lane;
+    let item = json!({"queue": queue, "partition": partition, "payload": 1, "headers": {"a": "b"}});
+    api.push_items(json!([item, item])).await;
     let reserved = pop(&desk.lane, "reserve=true").await;
     let second = &reserved["messages"][1];
     assert_covers("DeliveredMessage", [second]);
@@ -124,7 +126,7 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     let desk = Desk::new("schema-transaction", json!({})).await;
     let Lane { api, queue, partition, .. } = &desk.lane;
     desk.push("a", json!(1)).await;
-    let item = |id| json!({"queue": queue, "partition": partition, "transactionId": id, "payload": 2});
+    let item = |id| json!({"queue": queue, "partition": partition, "transactionId": id, "payload": 2, "headers": {"a": "b"}});
     assert_covers("PushResult", [&api.post("/api/v1/push", &json!({"items": [item("a")]})).await.json()[0]]);
 
     let job = desk.reserve().await;
@@ -138,6 +140,6 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     assert_covers("TransactionResponse", [&committed, &failed, &api.ask("/api/v1/transaction", &body).await]);
     assert_covers("TransactionResult", committed["results"].as_array().unwrap());
 
-    assert_covers("FetchedRecord", [&api.fetch(queue, partition, 0).await["records"][0]]);
+    assert_covers("FetchedRecord", [&api.fetch(queue, partition, 1).await["records"][0]]);
     assert_covers("FetchedPartition", [&api.fetch(queue, partition, 99).await]);
 }

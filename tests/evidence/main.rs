@@ -17,6 +17,7 @@ mod matrix;
 mod numbers;
 mod policies;
 mod record;
+mod relay;
 mod rename;
 mod repeats;
 mod reruns;

@@ -307,7 +307,7 @@ async fn a_durable_handoff_completes_a_message_where_the_contract_says_so() {
     assert_eq!(statement["complete"], true);
     assert!(text(&statement, "statement").contains("whose work product is the handoff"), "{statement}");
     // Nobody may take that for an effect that exists.
-    assert_eq!(desk.refusal(job.id(), "claim", &json!({})).await, "handed_off");
+    assert_eq!(desk.refused(&job, "attempt", json!({"attemptId": "a"})).await, "handed_off");
 }
 
 #[tokio::test]

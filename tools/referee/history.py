@@ -325,7 +325,7 @@ class Author:
             "deadLetterQueue": self.dice.random() < 0.6, "dlqAfterMaxRetries": self.dice.random() < 0.6,
             "dedupWindowSeconds": self.dice.choice([0, 3600, 3600, -5]),
             "minPopWaitTime": self.dice.choice([0, 90000, -5]),
-            "priority": 3, "maxSize": 10, "retryDelay": 5, "ttl": 7,
+            "priority": 3, "maxSize": 10, "retryDelay": 0, "ttl": 7,
         }
         options = {name: value for name, value in options.items() if self.dice.random() < 0.5}
         if "." in queue:

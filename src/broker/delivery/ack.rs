@@ -453,7 +453,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursors.get(&key)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
-    let policy = cx.state.policy(queue.id);
+    let policy = cx.state.retry_policy(queue);
     let isolating = cx.state.groups.get(consumer).filter(|group| cx.state.isolating_policy(group).is_some());
     let is_last_delivery =
         isolating.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());

@@ -13,7 +13,7 @@ use crate::format::note;
 use crate::types::{LeaseId, Offset, WallTime};
 
 /// When a lease was taken: its id says so, to the millisecond.
-pub(super) fn taken_at(lease: LeaseId) -> WallTime {
+pub(in crate::broker) fn taken_at(lease: LeaseId) -> WallTime {
     WallTime(u64::try_from(lease.0 >> 80).unwrap_or(u64::MAX).saturating_mul(1000))
 }
 

@@ -8,7 +8,7 @@ use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::request::{Action, AnyStep};
 use super::restore::doubt_reopened;
 use super::tokens::proved_fence;
-use super::{annotation, decisions, privacy};
+use super::{annotation, decisions, privacy, relay};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
@@ -83,7 +83,10 @@ impl EvidenceKeeper {
         let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
         let context = self.step_context(cx, contract_for(cx.state, operation), operation, proved);
         let mut next = Arc::clone(operation);
-        let verdict = act(cx, &mut next, request, &context);
+        let verdict = match relay::continues_handoff(cx, operation, &request.action, proved) {
+            true => relay::take(cx, &mut next, |open| act(cx, open, request, &context)),
+            false => act(cx, &mut next, request, &context),
+        };
         let has_changed = !Arc::ptr_eq(&next, operation);
         let is_confirmed_now = next.effect == Effect::Confirmed && operation.effect != Effect::Confirmed;
         if (request.requires_local_commit && (verdict.is_ok() || has_changed))
@@ -98,6 +101,13 @@ impl EvidenceKeeper {
         if changed.effect != operation.effect {
             note::LOOKUP.remove(changed);
         }
+        if Standing::of(operation).is_settled() && changed.settlement == Settlement::Open {
+            // A message may have expired meanwhile. The cursor that reaches its offset completes nothing by that.
+            let waiting = changed.deliveries.iter_mut().filter(|known| known.place == Place::Waiting);
+            let gone = waiting.filter(|known| !is_ahead(cx.state, operation.group, known));
+            gone.for_each(|known| known.place = Place::Aside);
+        }
+        relay::settle(changed, context.stamp);
         // A message that was parked or passed needs no ack, unless a worker still has to commit its result.
         if (changed.effect, changed.settlement) == (Effect::Confirmed, Settlement::Open)
             && !local_commit::is_missing(changed)
@@ -268,10 +278,6 @@ fn decide(
         }
         if reopens {
             doubt_reopened(cx, next, operation.times.settled);
-            // A message may have expired meanwhile. The cursor that reaches its offset completes nothing by that.
-            let waiting = next.deliveries.iter_mut().filter(|known| known.place == Place::Waiting);
-            let gone = waiting.filter(|known| !is_ahead(cx.state, operation.group, known));
-            gone.for_each(|known| known.place = Place::Aside);
         }
     }
     *operation = next;

@@ -44,6 +44,7 @@ mod owners;
 mod pace;
 pub(crate) mod perform;
 mod privacy;
+mod relay;
 pub(crate) mod release;
 pub(crate) mod replay;
 pub(crate) mod request;

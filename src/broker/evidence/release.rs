@@ -64,6 +64,7 @@ impl Release {
                 note::RESTORED.remove(next);
                 (next.effect, next.times.effect) = (Effect::Pending, cx.moment());
                 (next.decided_by, next.reason) = (self.by.as_str().into(), self.reason.as_str().into());
+                super::relay::settle(next, cx.moment());
                 ledger_room(cx, record_bytes(&released))?;
                 stage_operation(cx, released);
                 self.released += 1;

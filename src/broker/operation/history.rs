@@ -87,7 +87,8 @@ pub(in crate::broker) fn growth(operation: &Operation) -> u64 {
 pub(crate) fn of(operation: &Operation) -> Events {
     let mut events = steps(operation);
     let progress = note::HEARTBEAT.get(operation).unwrap_or_default().progress;
-    let settled = |settlement| (operation.settlement == settlement).then_some(operation.times.settled);
+    let current = note::handoff_settlement(operation).unwrap_or(operation.settlement);
+    let settled = |settlement| (current == settlement).then(|| note::acknowledged_at(operation));
     let commit = note::LOCAL_COMMIT.get(operation).unwrap_or_default().list.pop().unwrap_or_default();
     for (kind, time, details) in [
         (EventKind::Heartbeat, note::HEARTBEAT.time(operation), Event::default().decided("", &progress)),

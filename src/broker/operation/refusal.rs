@@ -68,8 +68,8 @@ pub enum Refusal {
     EffectExists,
     /// Its contract asks for the handoff and no more.
     #[error(
-        "handed off: the recorded handoff satisfies the contract, so the ledger accepts no further steps; \
-         track the effect in the system that received it"
+        "handed off: the recorded handoff satisfies the contract, so acknowledge the message; \
+         only a relay can continue, after a claim and while the contract exists"
     )]
     HandedOff,
     /// Its effect is not unknown.

@@ -1,6 +1,7 @@
 //! Limits, defaults and patches of options.
 
 use super::{OptionsPatch, Patch};
+use crate::format::attribute::dispatch::DispatchOptions;
 use crate::format::attribute::policy::{BacklogLimit, Backoff, QueuePolicy, RetryScope};
 use crate::types::QueueOptions;
 
@@ -56,11 +57,35 @@ pub struct PolicyPatch {
     pub max_deliveries: Patch<u32>,
     pub max_backlog: Patch<BacklogLimit>,
     pub partition_idle_seconds: Patch<Option<u32>>,
+    pub auto_partitions: Patch<u32>,
+    pub(crate) window_max_seconds: Patch<u32>,
+    pub(crate) enforces_retry_delay: Patch<bool>,
 }
 
 impl PolicyPatch {
     pub(crate) fn apply(&self, current: QueuePolicy, default: QueuePolicy, replace: bool) -> QueuePolicy {
+        let (now, reset) = (current.dispatch, default.dispatch);
         QueuePolicy {
+            dispatch: DispatchOptions {
+                auto_partitions: merged(
+                    &self.auto_partitions,
+                    now.auto_partitions,
+                    reset.auto_partitions,
+                    replace,
+                ),
+                window_max_seconds: merged(
+                    &self.window_max_seconds,
+                    now.window_max_seconds,
+                    reset.window_max_seconds,
+                    replace,
+                ),
+                enforces_retry_delay: merged(
+                    &self.enforces_retry_delay,
+                    now.enforces_retry_delay,
+                    reset.enforces_retry_delay,
+                    replace,
+                ),
+            },
             backoff: merged(&self.backoff, current.backoff, default.backoff, replace),
             retry_scope: merged(&self.retry_scope, current.retry_scope, default.retry_scope, replace),
             max_deliveries: merged(

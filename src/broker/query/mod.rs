@@ -5,7 +5,6 @@ pub(crate) mod catalog;
 pub(crate) mod dead_letters;
 pub(crate) mod disk_use;
 pub(crate) mod evidence_bytes;
-pub(crate) mod group_health;
 pub(crate) mod links;
 pub(crate) mod reads;
 pub(crate) mod scoped_traces;

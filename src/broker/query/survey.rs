@@ -446,7 +446,7 @@ fn count_partition(
     let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
     let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
     let mut unread = partition.next.0.saturating_sub(slowest.0);
-    let delay_us = queue.map_or(0, intended_delay_us);
+    let delay_us = queue.map_or(0, |queue| intended_delay_us(cx.state, queue));
     let mut leased: Vec<(u64, u64)> = Vec::new();
     let mut parked_offsets = BTreeSet::new();
     for (at, consumer, cursor) in &cursors {
@@ -611,16 +611,19 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     let times = times.chain(groups.iter_mut().map(|row| (&row.queue, &mut row.unread_since)));
     for (queue, since) in times.chain(pairs.iter_mut().map(|row| (&row.queue, &mut row.unread_since))) {
         let Some(since) = since else { continue };
-        let (pushed, delay_us) =
-            (cx.view().corrected(*since), cx.state.queue_named(queue).map_or(0, intended_delay_us));
+        let (pushed, delay_us) = (
+            cx.view().corrected(*since),
+            cx.state.queue_named(queue).map_or(0, |queue| intended_delay_us(cx.state, queue)),
+        );
         *since = WallTime(pushed.0 + delay_us).min(*now).max(pushed);
     }
     Ok(Box::new(std::mem::take(&mut work.survey)))
 }
 
 /// How long a queue withholds every message on purpose. Lag begins after that.
-fn intended_delay_us(queue: &Queue) -> u64 {
-    u64::from(queue.options.delayed_processing_seconds.max(queue.options.window_buffer_seconds)) * 1_000_000
+fn intended_delay_us(state: &State, queue: &Queue) -> u64 {
+    let window = state.dispatch_options(queue.id).capped_window(queue.options.window_buffer_seconds);
+    u64::from(queue.options.delayed_processing_seconds.max(window)) * 1_000_000
 }
 
 /// Offsets covered by any of the spans.

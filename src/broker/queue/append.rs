@@ -21,7 +21,7 @@ pub(in crate::broker) fn append_deferred(
     batches: &mut [PushGroup],
     mut record_bytes: u64,
 ) -> Result<u64, Interrupt> {
-    super::push::need_partitions(cx.state, &*batches)?;
+    super::push::need_partitions(cx, &*batches)?;
     cx.encrypt_overtaken(batches.iter_mut())?;
     // A message larger than the whole limit would wait forever, so an empty queue takes it.
     let is_single = matches!(batches, [batch] if batch.items.len() == 1);

@@ -41,7 +41,10 @@ impl Import {
         // A push does not deduplicate an item that is marked like this.
         item.minted = true;
         let (id, hash, queue, partition) = (item.id, item.hash, group.queue.clone(), group.partition.clone());
-        Some(Import { queue, partition, id, hash, searched: Offset(0), push: PushWork::new(vec![group]) })
+        let mut push = PushWork::new(vec![group]);
+        // A retry has to find the message, even after a change of `autoPartitions`.
+        push.routes = None;
+        Some(Import { queue, partition, id, hash, searched: Offset(0), push })
     }
 
     fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Block> {

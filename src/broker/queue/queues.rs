@@ -13,10 +13,13 @@ use crate::broker::evidence::contracts::end_operations;
 use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
+use crate::broker::rules::auto_partitions::remember_count;
+use crate::broker::rules::create::options_on_use;
 use crate::broker::rules::policy::{options_of, stage_policy};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::queue_bytes;
+use crate::format::attribute::dispatch::{self, DispatchOptions};
 use crate::format::attribute::partitions::SINCE_FORMAT;
 use crate::format::attribute::policy::QueuePolicy;
 use crate::format::attribute::team::{AllOptions, Quota};
@@ -70,6 +73,14 @@ pub(super) fn plan_change(
     if matches!(policy.partition_idle_seconds, Patch::Set(Some(_))) {
         cx.require_format(SINCE_FORMAT, "the option partitionIdleSeconds")?;
     }
+    for (patch, what) in [
+        (&policy.auto_partitions, "the option autoPartitions"),
+        (&policy.window_max_seconds, "the option windowBufferMax"),
+    ] {
+        if matches!(patch, Patch::Set(1..)) {
+            cx.require_format(dispatch::SINCE_FORMAT, what)?;
+        }
+    }
     let known = cx.state.queue_named(&change.queue);
     let forcing = cx.teams.forcing(&change.queue);
     let defaults = forcing.over(AllOptions {
@@ -83,7 +94,11 @@ pub(super) fn plan_change(
         base: merged_options(&change.options, current.base, defaults.base.clone(), change.replace),
         extensions: policy.apply(current.extensions, defaults.extensions, change.replace),
     };
-    let granted = forcing.over(asked.clone());
+    let mut granted = forcing.over(asked.clone());
+    if !cx.allows_format(dispatch::SINCE_FORMAT) {
+        // Released clients send `retryDelay`, so it gets a warning instead of a rejection.
+        granted.extensions.dispatch = DispatchOptions::default();
+    }
     let forced = forcing.fields().map(|(field, policy)| ForcedOption {
         name: field.name,
         policy: policy.to_owned(),
@@ -125,7 +140,7 @@ pub(in crate::broker) fn configure(
         cx.admit_one(Quota::Queues, &change.queue)?;
     }
     let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
-    let bytes = DELTA_BYTES + texts.iter().map(|text| text.len() as u64).sum::<u64>();
+    let bytes = 2 * DELTA_BYTES + texts.iter().map(|text| text.len() as u64).sum::<u64>();
     match cx.journal.fits(0, bytes) {
         Fit::Now | Fit::Full { .. } => {}
         Fit::Later => return Err(Block::Room.into()),
@@ -147,6 +162,11 @@ pub(in crate::broker) fn configure(
         options: after.options.clone(),
     }));
     stage_policy(cx, after.queue, *policy);
+    if before.is_none() {
+        // A suspended push may have been routed by the defaults.
+        let assumed = options_on_use(cx, &change.queue).extensions.dispatch.auto_partitions;
+        remember_count(cx, after.queue, assumed);
+    }
     cx.apply_encryption_option(after.queue);
     Ok(planned)
 }

@@ -21,6 +21,7 @@ use self::rider::{Decided, Footprint, Rider};
 use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_transaction;
+use super::push::routing::Routes;
 use super::push::{PushPlan, plan_push, refuse_names, stage_push};
 use super::quotas::admit_quotas;
 use crate::broker::delivery::Dispatcher;
@@ -59,6 +60,7 @@ pub struct TransactionWork {
     /// First ack that cannot be addressed.
     malformed: Option<(usize, AckRefusal)>,
     skips_duplicates: bool,
+    routes: Routes,
 }
 
 impl TransactionWork {
@@ -88,7 +90,14 @@ impl TransactionWork {
         }
         drop(known);
         AckGroup::share_failures(&mut groups, transaction.acks.iter().map(|ack| &ack.item));
-        TransactionWork { transaction, steps, groups, malformed, skips_duplicates: false }
+        TransactionWork {
+            transaction,
+            steps,
+            groups,
+            malformed,
+            skips_duplicates: false,
+            routes: Routes::default(),
+        }
     }
 
     /// Adds steps that the released `Transaction` cannot hold.
@@ -106,7 +115,8 @@ impl TransactionWork {
     pub(in crate::broker) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
         let transaction = Transaction { acks, ..std::mem::take(&mut self.transaction) };
         let steps = std::mem::take(&mut self.steps);
-        *self = Self { steps, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
+        let routes = std::mem::take(&mut self.routes);
+        *self = Self { steps, routes, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -173,11 +183,12 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     work: &mut TransactionWork,
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
-    let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates } = work;
+    let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates, routes } = work;
+    routes.apply(cx, &mut transaction.pushes);
     // One load serves both.
     cx.state
         .need(groups.iter().map(|group| group.partition))
-        .and(super::push::need_partitions(cx.state, &transaction.pushes))?;
+        .and(super::push::need_partitions(cx, &transaction.pushes))?;
     if let Err(error) = cx.encrypt_overtaken(&mut transaction.pushes) {
         excuse_deliveries(cx, dispatcher, transaction, groups, true)?;
         return Err(error.into());
@@ -259,7 +270,8 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         |item| transaction.acks.get(item).map(|ack| ack.item.status),
         (&transaction.pushes, &push_verdicts),
     );
-    let reply = TransactionReply::Committed { acks: ack_verdicts, pushes: push_verdicts, steps };
+    let reply =
+        TransactionReply::Committed { acks: ack_verdicts, pushes: routes.restore(push_verdicts), steps };
     Ok(Ok((reply, Some(rider.stage(cx, rider_plan)))))
 }
 

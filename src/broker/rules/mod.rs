@@ -1,5 +1,6 @@
 //! Stateless rules that several features share: ack decisions, retries, dead letters and queue creation.
 
+pub(super) mod auto_partitions;
 pub(super) mod create;
 pub(crate) mod dead_letter;
 pub(crate) mod decide;

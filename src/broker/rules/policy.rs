@@ -3,11 +3,13 @@
 //! Durable state is kept in attributes that exist only while a policy is in effect, so other queues pay for a lookup in
 //! an empty table at most. `docs/QUEUE-OPTIONS.md` describes the behaviour.
 
+use super::auto_partitions::remember_count;
 use crate::broker::protocol::settings::QueueDefaults;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
-use crate::broker::state::{Queue, State};
+use crate::broker::state::{Queue, State, Touched};
 use crate::format::attribute::Owner;
+use crate::format::attribute::dispatch::{self, DispatchOptions};
 use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
 use crate::format::attribute::team::AllOptions;
@@ -25,8 +27,8 @@ pub(in crate::broker) fn options_of(state: &State, queue: &Queue) -> AllOptions 
     AllOptions { base: queue.options.clone(), extensions: state.policy(queue.id) }
 }
 
-/// Stages a queue's policy if it changes. The records are smaller than 100 bytes. A default for
-/// `partitionIdleSeconds` is left out while a member of the cluster cannot read it.
+/// Stages a queue's policy if it changes. The records are smaller than 150 bytes. Defaults that a member of the cluster
+/// cannot read are left out.
 pub(in crate::broker) fn stage_policy(
     cx: &mut Staging<'_, impl Journal>,
     queue: QueueId,
@@ -39,7 +41,14 @@ pub(in crate::broker) fn stage_policy(
         Some(seconds) => cx.set_attribute(Owner::Queue(queue), PartitionIdle(seconds)),
         None => cx.remove_attribute::<PartitionIdle>(Owner::Queue(queue)),
     }
-    let [policy, before] = [policy, before].map(|all| QueuePolicy { partition_idle_seconds: None, ..all });
+    if policy.dispatch != before.dispatch && cx.allows_format(dispatch::SINCE_FORMAT) {
+        stage_dispatch(cx, queue, before.dispatch, policy.dispatch);
+    }
+    let [policy, before] = [policy, before].map(|all| QueuePolicy {
+        partition_idle_seconds: None,
+        dispatch: DispatchOptions::default(),
+        ..all
+    });
     if policy == QueuePolicy::default() {
         cx.remove_attribute::<QueuePolicy>(Owner::Queue(queue));
     } else if policy != before {
@@ -47,5 +56,22 @@ pub(in crate::broker) fn stage_policy(
     }
     if policy.max_backlog != before.max_backlog {
         cx.backlogs.forget(queue);
+    }
+}
+
+fn stage_dispatch(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: QueueId,
+    before: DispatchOptions,
+    after: DispatchOptions,
+) {
+    if after == DispatchOptions::default() {
+        cx.remove_attribute::<DispatchOptions>(Owner::Queue(queue));
+    } else {
+        cx.set_attribute(Owner::Queue(queue), after);
+    }
+    remember_count(cx, queue, before.auto_partitions);
+    if after.window_max_seconds != before.window_max_seconds {
+        cx.state.touched.push(Touched::Delays(queue));
     }
 }

@@ -133,7 +133,8 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: Cur
         // Its backoff keeps growing when a newer message replaces the one that failed.
         let at_least = if group.conflating { cursor.retries_used } else { 0 };
         let failures = retries.count_failure(nack.offset).max(at_least);
-        if let Some(backoff) = cx.state.policy(group.queue).backoff {
+        let queue = cx.state.queues.get(&group.queue);
+        if let Some(backoff) = queue.and_then(|queue| cx.state.retry_policy(queue).backoff) {
             delay_us = backoff.delay_us(failures, cx.ids.random_u64() as u32);
         }
     }

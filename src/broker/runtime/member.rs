@@ -92,6 +92,7 @@ impl<R: Ring> Follower<R> {
         let (mut opened, workers) = open(seams, settings, options, &status, version)?;
         opened.engine.follow();
         opened.state.set_format_version(version.get());
+        status.set_format_version(version.get());
         upkeep::resume(&opened.state, &mut opened.engine);
         status.member_log.get_or_init(|| opened.state.log());
         let accountant = Accountant::new(Arc::clone(&status.memory));
@@ -117,6 +118,7 @@ impl<R: Ring> Follower<R> {
     /// The cluster has committed this format version.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.opened.state.set_format_version(version);
+        self.status.set_format_version(version);
     }
 
     pub(crate) fn parts(&mut self) -> (&State, &mut Engine<R>) {
@@ -272,6 +274,7 @@ impl<R: Ring> Leader<R> {
     /// The cluster has committed this format version.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.storage.core.state.set_format_version(version);
+        self.storage.status.set_format_version(version);
     }
 
     /// One turn of the broker. Returns the groups to propose, and how it ended if it has.

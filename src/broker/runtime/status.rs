@@ -2,7 +2,7 @@
 //!
 //! Written by the storage thread and, for a stop, by the daemon; read by anyone.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::task_queue::TaskQueue;
@@ -67,6 +67,8 @@ pub struct Status {
     pub(crate) suspects: Suspects,
     /// The log of a cluster member, once it is recovered.
     pub(crate) member_log: OnceLock<crate::types::LogId>,
+    /// The committed format version of a cluster; 0 on a single node.
+    format_version: AtomicU16,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,
@@ -78,6 +80,18 @@ pub struct Status {
 }
 
 impl Status {
+    /// The newest format version that may be written.
+    pub(crate) fn format_version(&self) -> u16 {
+        match self.format_version.load(Ordering::Acquire) {
+            0 => crate::format::FORMAT_VERSION,
+            version => version,
+        }
+    }
+
+    pub(super) fn set_format_version(&self, version: u16) {
+        self.format_version.store(version, Ordering::Release);
+    }
+
     /// The partitions in memory and on disk.
     pub(crate) fn tables(&self) -> TableReport {
         self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()

@@ -200,7 +200,11 @@ fn encrypt(encryption: &Encryption, group: &mut PushGroup) -> Result<(), Request
     for item in &mut group.items {
         if item.repeat_of.is_none() {
             let (entry, _) = Entry::decode(plaintext.split_at(start).1).expect("a group holds valid entries");
-            encryptor.append(&group.queue, &entry, &mut group.entries)?;
+            match KeyId::of_payload(entry.payload) {
+                // Routing can merge batches from before and after the change.
+                Some(_) => entry.encode(&mut group.entries),
+                None => encryptor.append(&group.queue, &entry, &mut group.entries)?,
+            }
         }
         start = item.end as usize;
         let bytes = group.entries.len() as u64;

@@ -10,9 +10,9 @@ use crate::engine::machine::Machine;
 use crate::format::attribute::partitions::{Predecessors, Tombstone, TombstonesUntil};
 use crate::format::attribute::{Key, Owner};
 use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use crate::index::Lookup;
 use crate::index::id_query::IdQuery;
-use crate::types::{LogTime, Offset, PartitionId, QueueId};
+use crate::index::{IdHit, Lookup};
+use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 
 /// Maximum predecessors of a partition within the deduplication window. A push searches each of them, so a name that
 /// is reused more often keeps its partition.
@@ -144,6 +144,23 @@ impl<J: Journal> Staging<'_, J> {
         };
         found.0.retain(|(_, pushed)| *pushed >= since);
         found
+    }
+
+    /// A message with this id that was appended at or after `since` to the partition with this name or to a predecessor.
+    /// Call `State::need_named` first. If this adds lookups to `asked`, the result is incomplete.
+    pub(in crate::broker) fn find_named(
+        &self,
+        (queue, name): (&Queue, &str),
+        hash: IdHash,
+        since: LogTime,
+        asked: &mut Vec<Lookup>,
+    ) -> Option<(PartitionId, IdHit)> {
+        let current = queue.partitions.get(&self.state.partitions, name);
+        let removed = self.predecessors(queue, name, current, asked);
+        let is_recent =
+            |id: &PartitionId| self.state.partitions.get(id).is_some_and(|known| known.last_logged >= since);
+        let mut partitions = current.filter(is_recent).into_iter().chain(removed.since(since));
+        partitions.find_map(|id| Some((id, self.find_in_any(std::iter::once(id), hash, since, asked)?)))
     }
 
     /// The queue of a removed partition, and the `lease_digest` of the last batch that a group completed in it.

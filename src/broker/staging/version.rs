@@ -15,14 +15,7 @@ impl<J: Journal> Staging<'_, J> {
     /// Rejects a request that needs records of this format version too early. `what` names the feature, for example
     /// "the option partitionIdleSeconds". Call it before staging anything.
     pub(in crate::broker) fn require_format(&self, version: u16, what: &str) -> Result<(), RequestError> {
-        if self.allows_format(version) {
-            return Ok(());
-        }
-        Err(RequestError::UpgradePending(format!(
-            "{what} needs format version {version}, and the cluster stays at version {} until every member has been \
-             upgraded; upgrade or remove the older members that `combctl cluster status` lists, then repeat the request",
-            self.state.format_version()
-        )))
+        RequestError::check_format(self.state.format_version(), version, what)
     }
 
     /// An older member would take such a record for corruption, so staging it is a bug.

@@ -1,9 +1,10 @@
 //! Reads queue policies and the failure history of cursors.
 
 use super::cursors::CursorKey;
-use super::{Group, State};
+use super::{Group, Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::FailureHistory;
+use crate::format::attribute::dispatch::DispatchOptions;
 use crate::format::attribute::excuse::{Excused, Gate, StreamGate};
 use crate::format::attribute::partitions::PartitionIdle;
 use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries, RetryScope};
@@ -27,7 +28,21 @@ impl State {
     pub fn policy(&self, queue: QueueId) -> QueuePolicy {
         let idle = self.attributes.get::<PartitionIdle>(Owner::Queue(queue));
         let stored: QueuePolicy = self.attributes.get(Owner::Queue(queue)).copied().unwrap_or_default();
-        QueuePolicy { partition_idle_seconds: idle.map(|idle| idle.0), ..stored }
+        QueuePolicy {
+            partition_idle_seconds: idle.map(|idle| idle.0),
+            dispatch: self.dispatch_options(queue),
+            ..stored
+        }
+    }
+
+    pub(in crate::broker) fn dispatch_options(&self, queue: QueueId) -> DispatchOptions {
+        self.attributes.get(Owner::Queue(queue)).copied().unwrap_or_default()
+    }
+
+    /// The policy of a queue, with an enforced `retryDelay` as its backoff.
+    pub(in crate::broker) fn retry_policy(&self, queue: &Queue) -> QueuePolicy {
+        let policy = self.policy(queue.id);
+        QueuePolicy { backoff: policy.effective_backoff(&queue.options), ..policy }
     }
 
     pub(in crate::broker) fn has_policies(&self) -> bool {

@@ -5,6 +5,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::agenda::Agenda;
 use super::timer_of;
 use crate::broker::protocol::PushGroup;
+use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
@@ -50,10 +51,9 @@ fn stored_copy(
     if window == 0 || since > cx.now {
         return None;
     }
-    let current = queue.partitions.get(&cx.state.partitions, &message.partition);
-    let removed = cx.predecessors(queue, &message.partition, current, asked);
-    let mut partitions = current.into_iter().chain(removed.since(since));
-    partitions.find_map(|id| Some((id, cx.find_in_any(std::iter::once(id), hash, since, asked)?)))
+    cx.find_named((queue, &message.partition), hash, since, asked).or_else(|| {
+        Siblings::of(cx, queue, &message.partition)?.find(cx, (&message.entries, hash), since, asked)
+    })
 }
 
 /// Whether a timer redelivers the message that has its id: its transaction moves a cursor past that message, or it

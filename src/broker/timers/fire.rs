@@ -11,7 +11,9 @@ use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
 use crate::broker::queue::append::append_deferred;
+use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::auto_partitions::destination;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -53,7 +55,10 @@ impl Task for Fire {
             && let Some(queue) = timers.agenda.queue(name)
         {
             let lost_since = queue_lost_since(cx.state, name);
-            let (name, mut batch) = (Arc::clone(name), Batch::gather(queue.next_batch(now_us), lost_since));
+            let (name, mut batch) = (
+                Arc::clone(name),
+                Batch::gather(queue.next_batch(now_us), lost_since, auto_partitions(cx, name)),
+            );
             let appended = batch.append(cx, keeper, retention);
             match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
                 Ok(()) => {
@@ -103,13 +108,18 @@ struct Batch {
 impl Batch {
     /// Takes a prefix of `due`. It stops before a change of the encryption key, because a run has one key, and before a
     /// repeated transaction id, which the queue's deduplication window then decides.
-    fn gather<'a>(due: impl Iterator<Item = &'a Row>, lost_since: Option<WallTime>) -> Batch {
+    fn gather<'a>(
+        due: impl Iterator<Item = &'a Row>,
+        lost_since: Option<WallTime>,
+        auto_partitions: u32,
+    ) -> Batch {
         let (mut batch, mut by_name, mut ids) = (Batch::default(), HashMap::new(), HashSet::new());
         for row in due {
             let timer = timer_of(row).expect("the agenda holds only valid rows");
             let (hash, id, _) = entry::peek(timer.entry).expect("decoding checked the entry's length");
-            let index = *by_name.entry(timer.partition).or_insert_with(|| {
-                let (queue, partition) = (timer.queue.to_owned(), timer.partition.to_owned());
+            let partition = destination(timer.partition, timer.entry, auto_partitions);
+            let index = *by_name.entry(partition).or_insert_with_key(|partition| {
+                let (queue, partition) = (timer.queue.to_owned(), partition.to_string());
                 batch.partitions.push(PushGroup { queue, partition, ..PushGroup::default() });
                 batch.partitions.len() - 1
             });

@@ -77,7 +77,7 @@ impl Rider for TimerRider<'_> {
         cx: &Staging<'_, impl Journal>,
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
-        need_partitions(cx.state, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
+        need_partitions(cx, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
         let agenda = &self.timers.agenda;
         let (mut added, mut freed, mut new_queues) = (0, 0, HashSet::new());
         let (mut plan, mut asked) = (Vec::with_capacity(self.ops.len()), Vec::new());

@@ -7,6 +7,7 @@ pub(crate) mod catalog;
 pub(crate) mod contract_options;
 pub(crate) mod controls;
 pub(crate) mod delivery;
+pub(crate) mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
 pub(crate) mod excuse;
@@ -50,6 +51,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::KeyRequired>(3),
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<team::TeamPolicy>(team::TeamPolicy::SINCE_FORMAT),
+    Kind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
+    Kind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),
     Kind::of::<position::PositionMetadata>(3),
     Kind::of::<excuse::Excused>(excuse::SINCE_FORMAT),

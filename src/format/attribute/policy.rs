@@ -4,9 +4,10 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::Attribute;
+use super::dispatch::DispatchOptions;
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
-use crate::types::{Epoch, LogTime, Offset, WallTime};
+use crate::types::{Epoch, LogTime, Offset, QueueOptions, WallTime};
 
 /// Exponential backoff between the redeliveries of a failed message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +65,20 @@ pub struct QueuePolicy {
     /// `partitionIdleSeconds`; 0 means never, and `None` the default. It is stored in an attribute of its own, and is
     /// not part of this one's encoding.
     pub partition_idle_seconds: Option<u32>,
+    /// Also an attribute of its own.
+    pub(crate) dispatch: DispatchOptions,
+}
+
+/// Maximum delay of a redelivery: seven days.
+pub(crate) const MAX_DELAY_MS: u32 = 604_800_000;
+
+impl QueuePolicy {
+    /// `retryBackoff`, or else an enforced `retryDelay` as a backoff that does not grow.
+    pub(crate) fn effective_backoff(&self, options: &QueueOptions) -> Option<Backoff> {
+        let ms = options.retry_delay_ms.clamp(0, MAX_DELAY_MS.into()) as u32;
+        let constant = Backoff { initial_ms: ms, max_ms: ms, multiplier_permille: 1000, jitter_permille: 0 };
+        self.backoff.or((self.dispatch.enforces_retry_delay && ms > 0).then_some(constant))
+    }
 }
 
 const HAS_BACKOFF: u8 = 1;
@@ -97,6 +112,7 @@ impl Attribute for QueuePolicy {
             max_deliveries: reader.varint32("maximum deliveries")?,
             max_backlog: BacklogLimit { messages: reader.varint()?, bytes: reader.varint()? },
             partition_idle_seconds: None,
+            dispatch: DispatchOptions::default(),
             backoff: match flags & HAS_BACKOFF {
                 0 => None,
                 _ => Some(Backoff {
@@ -224,6 +240,7 @@ mod tests {
             max_deliveries: 4,
             max_backlog: BacklogLimit { messages: 5, bytes: 6 },
             partition_idle_seconds: None,
+            dispatch: DispatchOptions::default(),
         };
         check(policy, &[3, 4, 5, 6, 7, 8, 0xd0, 0x0f, 9]);
         check(QueuePolicy::default(), &[0; 4]);

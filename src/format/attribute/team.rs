@@ -2,6 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::dispatch::DispatchOptions;
 use super::policy::QueuePolicy;
 use super::{Attribute, Key, Owner};
 use crate::format::wire::{Reader, put_varint, put_varint_text};
@@ -94,11 +95,11 @@ pub(crate) struct Field {
 }
 
 macro_rules! fields {
-    ($($name:literal $part:ident.$field:ident,)*) => {
+    ($($name:literal $($path:ident).+,)*) => {
         &[$(Field {
             name: $name,
-            copy: |from, to| to.$part.$field.clone_from(&from.$part.$field),
-            differs: |one, other| one.$part.$field != other.$part.$field,
+            copy: |from, to| to$(.$path)+.clone_from(&from$(.$path)+),
+            differs: |one, other| one$(.$path)+ != other$(.$path)+,
         }),*]
     };
 }
@@ -129,6 +130,9 @@ const FIELDS: &[Field] = fields! {
     "maxDeliveries" extensions.max_deliveries,
     "maxBacklog" extensions.max_backlog,
     "partitionIdleSeconds" extensions.partition_idle_seconds,
+    "autoPartitions" extensions.dispatch.auto_partitions,
+    "windowBufferMax" extensions.dispatch.window_max_seconds,
+    "retryDelayEnforced" extensions.dispatch.enforces_retry_delay,
 };
 
 /// Some options, with their values.
@@ -153,13 +157,15 @@ impl Forced {
         self.fields().any(|field| field.name == name)
     }
 
-    /// Adds the options with which a client could suspend a forced age limit.
+    /// Adds the options with which a client could suspend a forced age limit or retry delay.
     pub(crate) fn with_implied(&self) -> Forced {
         let mut values = self.values.clone();
         let expires = values.base.retention_seconds > 0 || values.base.completed_retention_seconds > 0;
         values.base.retention_enabled |= expires && !self.contains("retentionEnabled");
         Forced::new(values, |name| {
-            self.contains(name) || (expires && matches!(name, "retentionEnabled" | "retentionSinkHold"))
+            self.contains(name)
+                || (name == "retryDelayEnforced" && self.contains("retryDelay"))
+                || (expires && matches!(name, "retentionEnabled" | "retentionSinkHold"))
         })
     }
 }
@@ -198,6 +204,7 @@ impl Attribute for TeamPolicy {
         }
         put_varint(out, self.forced.mask.into());
         options::encode(base, out);
+        extensions.dispatch.encode(out);
         extensions.encode(out);
     }
 
@@ -216,7 +223,9 @@ impl Attribute for TeamPolicy {
             return Err(reader.field("forced options", mask.into()));
         }
         let base = options::decode(&mut reader)?;
-        let extensions = QueuePolicy { partition_idle_seconds, ..QueuePolicy::decode(reader.rest())? };
+        let dispatch = DispatchOptions::read(&mut reader)?;
+        let extensions =
+            QueuePolicy { partition_idle_seconds, dispatch, ..QueuePolicy::decode(reader.rest())? };
         let forced = Forced { mask, values: AllOptions { base, extensions } };
         Ok(TeamPolicy { name, patterns, priority, forced, quotas })
     }

@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 use smol_str::{SmolStr, format_smolstr};
 
 pub(crate) use self::event::{Event, EventKind, Events};
-use super::ledger::{Delivery, Evidence, Operation, Place};
+use super::ledger::{Delivery, Evidence, Operation, Place, Settlement};
 use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
 
 /// A `completed` ack arrived without evidence. The end of this lease makes the effect indeterminate.
@@ -60,6 +60,9 @@ pub(crate) const POSTPONED: Note<[u64; 4]> = Note::new("\0postponed");
 pub(crate) const UNRESOLVED_CALL: Note<[u64; 2]> = Note::new("\0unresolved_call");
 /// The claim of a lookup: the digest of its id, the log times of its start and end, and the wall time of its end.
 pub(crate) const LOOKUP: Note<[u64; 4]> = Note::new("\0lookup");
+/// When the message was acknowledged on its handoff, if a relay's attempt has reopened the operation since. The value is 1 if
+/// that happened in the review queue.
+pub(crate) const HANDOFF_ACK: Note<[u64; 1]> = Note::new("\0handoff_ack");
 /// A lookup found nothing after this many attempts.
 pub(crate) const RECHECK: Note<[u64; 1]> = Note::new("\0recheck");
 
@@ -123,6 +126,18 @@ pub(crate) fn is_reserved(source: &str) -> bool {
 /// The reported results that contradict the record, oldest first.
 pub(crate) fn contrary_results(operation: &Operation) -> impl Iterator<Item = &Evidence> {
     operation.anomalies.iter().filter(|entry| !is_reserved(&entry.source))
+}
+
+/// When the message of an acknowledged operation was acknowledged. A relay settles the operation again later.
+pub(crate) fn acknowledged_at(operation: &Operation) -> WallTime {
+    HANDOFF_ACK.time(operation).unwrap_or(operation.times.settled)
+}
+
+/// The settlement that a relay's attempt has suspended, now or earlier.
+pub(crate) fn handoff_settlement(operation: &Operation) -> Option<Settlement> {
+    HANDOFF_ACK
+        .get(operation)
+        .map(|[by_lane]| if by_lane == 0 { Settlement::Acknowledged } else { Settlement::ByLane })
 }
 
 /// The delivery whose acknowledgement settled the operation.

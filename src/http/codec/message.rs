@@ -5,6 +5,7 @@ use serde_json::value::RawValue;
 use crate::format::entry::TransactionId;
 use crate::service::Error;
 use crate::service::batch::{Item, PushBatch};
+use crate::service::headers::{self, Headers};
 use crate::service::inflight::account::{refund, reserve};
 use crate::service::json::scan::Scanner;
 use crate::service::json::{
@@ -22,6 +23,8 @@ envelope!(
         "partition" partition: Option<Text<'a>>,
         /// Any JSON value.
         "payload" payload: &'a RawValue [required],
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
         /// The deduplication key within the partition. The default is a new UUID.
         "transactionId" transaction_id: Option<Text<'a>>,
         /// A UUID, stored only by transactions. Any other value is ignored.
@@ -54,6 +57,7 @@ impl Message<'_> {
             id: None,
             trace: self.trace.filter(|_| traces).and_then(trace_id),
             payload: payload.get(),
+            headers: headers::sent(self.headers),
         })
     }
 }
@@ -116,7 +120,7 @@ fn scan_items<'a>(body: &'a [u8], depth: u32, mut each: impl FnMut(Item<'a>) -> 
 }
 
 fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
-    let [mut queue, mut partition, mut transaction_id, mut payload, mut trace] = [None; 5];
+    let [mut queue, mut partition, mut transaction_id, mut payload, mut trace, mut headers] = [None; 6];
     scanner.object(|scanner| {
         let earlier = match () {
             () if scanner.key("queue") => queue.replace(scanner.string()?),
@@ -124,6 +128,7 @@ fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
             () if scanner.key("transactionId") => transaction_id.replace(scanner.nullable_string()?),
             () if scanner.key("payload") => payload.replace(scanner.value(depth)?),
             () if scanner.key("traceId") => trace.replace(scanner.value(depth)?),
+            () if scanner.key("headers") => headers.replace(scanner.value(depth)?),
             _ => return None,
         };
         earlier.is_none().then_some(())
@@ -135,6 +140,7 @@ fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
         id: None,
         trace: None,
         payload: payload?,
+        headers: headers.unwrap_or_default(),
     })
 }
 
@@ -181,7 +187,7 @@ mod tests {
     use crate::service::json::scan::tests::edits;
 
     const PUSHES: [&str; 2] = [
-        r#"{"items":[{"queue":"q","partition":"p","transactionId":"t","payload":{"a":[1]},"traceId":null}]}"#,
+        r#"{"items":[{"queue":"q","partition":"p","transactionId":"t","payload":{"a":[1]},"traceId":null,"headers":{"h":""}}]}"#,
         r#"{ "items": [ {"payload": null, "queue": "é", "partition": null}, {"queue": "", "payload": "\n"} ] }"#,
     ];
 

@@ -13,6 +13,7 @@ use crate::format::entry::Entry;
 use crate::http::wire::ApiError;
 use crate::http::wire::body::Answer;
 use crate::service::Service;
+use crate::service::headers::put_headers;
 use crate::service::inflight::Charge;
 use crate::service::inflight::account::grow;
 use crate::service::json::{put_json, put_payload, put_text, text_bytes};
@@ -72,8 +73,8 @@ pub(crate) fn page_bytes<'a>(pieces: impl Iterator<Item = &'a Piece> + Clone, co
 
 /// Makes sure that a message fits in a response, with `extra` bytes of fields. Escapes can make it exceed its estimate.
 #[inline]
-pub(crate) fn reserve_entry(out: &mut Vec<u8>, entry: &Entry<'_>, extra: usize) {
-    let (id, rest) = (&*entry.transaction_id, entry.payload.len() + extra + 256);
+pub(crate) fn reserve_entry(out: &mut Vec<u8>, entry: &read::Message<'_>, extra: usize) {
+    let (id, rest) = (&*entry.transaction_id, entry.payload.len() + entry.headers.len() + extra + 256);
     if out.capacity() - out.len() < rest + 6 * id.len() {
         grow(out, rest + text_bytes(id));
     }
@@ -91,7 +92,7 @@ pub(crate) struct Stored {
 pub(crate) fn rows(
     keys: &Keyring,
     (piece, loaded): &Loaded,
-    mut each: impl FnMut(u64, Option<&Entry<'_>>, Stored),
+    mut each: impl FnMut(u64, Option<&read::Message<'_>>, Stored),
 ) {
     let mut decryptor = keys.decryptor();
     let mut next = piece.first.0;
@@ -100,7 +101,8 @@ pub(crate) fn rows(
         let _ = read::stored_entries(piece, bytes, |offset, entry| {
             let payload = decryptor.payload(entry.id, entry.payload);
             let stored = Stored { key: KeyId::of_payload(entry.payload), error: payload.err() };
-            each(offset, Some(&Entry { payload: payload.unwrap_or_default(), ..entry.clone() }), stored);
+            let decrypted = Entry { payload: payload.unwrap_or_default(), ..entry.clone() };
+            read::Message::open(&decrypted, |message| each(offset, Some(message), stored));
             next = offset + 1;
         });
     }
@@ -123,6 +125,22 @@ pub(crate) fn put_row(out: &mut Vec<u8>, fields: &impl Serialize, keys: &[&str],
         put_payload(out, payload.unwrap_or_default());
     }
     out.push(b'}');
+}
+
+/// Like [`put_row`], with the payload and the headers of a message.
+pub(crate) fn put_message(
+    out: &mut Vec<u8>,
+    fields: &impl Serialize,
+    keys: &[&str],
+    message: Option<&read::Message<'_>>,
+) {
+    put_row(out, fields, keys, message.map(|message| message.payload));
+    if let Some(message) = message.filter(|message| !message.headers.is_empty()) {
+        out.pop();
+        grow(out, message.headers.len() + 16);
+        put_headers(out, message.headers);
+        out.push(b'}');
+    }
 }
 
 /// Closes the array of rows, and completes the page with these fields.

@@ -13,6 +13,7 @@ use super::messages::{ListedMessageFields, MessageDetailFields, MessagePageInfo,
 use super::queue::{PopFailure, TransactionOutcome};
 use super::timers::TimerResult;
 use crate::service::evidence::model::{OperationState, Progress, StepResponse, StepResult};
+use crate::service::headers::Headers;
 use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
 /// Delivered messages. `partition` and `partitionId` are those of the first one.
@@ -47,6 +48,8 @@ pub(crate) struct DeliveredMessage {
     trace_id: Option<String>,
     /// The payload.
     data: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Headers>,
     /// The authenticated subject that pushed the message.
     producer_sub: Option<String>,
     created_at: Timestamp,
@@ -228,6 +231,8 @@ pub(crate) struct FetchedRecord {
     /// The subject of the producer's token.
     producer_sub: Option<String>,
     payload: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Headers>,
     /// When it was stored.
     ts: ExactTimestamp,
 }
@@ -247,6 +252,8 @@ pub(crate) struct DeadLetter {
     fields: DeadLetterFields<'static>,
     /// The payload.
     data: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Headers>,
 }
 
 /// A page of messages, newest first.
@@ -264,6 +271,8 @@ pub(crate) struct ListedMessage {
     fields: ListedMessageFields<'static>,
     data: Value,
     payload: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Headers>,
 }
 
 /// A stored message and each consumer group's progress with it. `data` and `payload` are equal.
@@ -273,6 +282,8 @@ pub(crate) struct MessageDetail {
     fields: MessageDetailFields<'static>,
     data: Value,
     payload: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Headers>,
 }
 
 /// A page of traces, oldest first.

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 use crate::broker::state::rows::Row;
 use crate::broker::timers::duplicates::Collision;
@@ -11,8 +12,10 @@ use crate::broker::timers::query::Pending;
 use crate::broker::timers::schedule::TimerOutcome;
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
+use crate::format::headers::split_headers;
 use crate::format::timer::Timer;
 use crate::service::Error;
+use crate::service::headers::Headers;
 use crate::service::json::given;
 use crate::service::json::schema::ExactTimestamp;
 use crate::service::timers::TimerOperation;
@@ -167,6 +170,10 @@ pub(crate) struct TimerPeek<'a> {
     /// The stored bytes in base64. For an encrypted queue they are ciphertext.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
+    /// For an encrypted queue they are a part of the ciphertext instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Headers>")]
+    headers: Option<&'a RawValue>,
     #[serde(flatten)]
     details: Option<TimerDetails<'a>>,
 }
@@ -174,8 +181,10 @@ pub(crate) struct TimerPeek<'a> {
 impl<'a> TimerPeek<'a> {
     pub(crate) fn new(queue: &'a str, timer_key: &'a str, row: Option<TimerRow<'a>>) -> TimerPeek<'a> {
         let details = row.map(|row| row.details);
-        let payload = details.as_ref().map(|details| STANDARD.encode(details.payload));
-        TimerPeek { found: details.is_some(), queue, timer_key, payload, details }
+        let (headers, payload) = details.as_ref().map(|details| split_headers(details.payload)).unzip();
+        let headers = headers.and_then(|json| serde_json::from_slice(json).ok());
+        let payload = payload.map(|bytes| STANDARD.encode(bytes));
+        TimerPeek { found: details.is_some(), queue, timer_key, payload, headers, details }
     }
 }
 

@@ -16,7 +16,8 @@ const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;
 
 const EXAMPLE: &str = r#"{"operations":[{"op":"schedule","queue":"reminders","timerKey":"order-4711","partition":"eu",
-    "delayMs":900000,"txn":"remind-4711","payload":"eyJvcmRlciI6NDcxMX0=","payloadZstd":false,"encrypted":false}]}"#;
+    "delayMs":900000,"txn":"remind-4711","payload":"eyJvcmRlciI6NDcxMX0=","payloadZstd":false,"encrypted":false,
+    "headers":{"tenant":"acme"}}]}"#;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![

@@ -184,8 +184,9 @@ fn time_unit(key: &str) -> Option<(Duration, &'static str)> {
     if matches!(key, "minPopWaitTime" | "retryDelay") {
         return Some((Duration::from_millis(1), "milliseconds"));
     }
-    (key.ends_with("Seconds") || matches!(key, "leaseTime" | "delayedProcessing" | "windowBuffer" | "ttl"))
-        .then_some((Duration::from_secs(1), "seconds"))
+    (key.ends_with("Seconds")
+        || matches!(key, "leaseTime" | "delayedProcessing" | "windowBuffer" | "windowBufferMax" | "ttl"))
+    .then_some((Duration::from_secs(1), "seconds"))
 }
 
 /// A JSON integer, or a duration with units converted to `unit`.

@@ -1,4 +1,4 @@
-//! The JSON form of `retryBackoff`, `retryScope`, `maxDeliveries`, `maxBacklog` and `partitionIdleSeconds`.
+//! The JSON form of the queue options that Comb adds to the protocol.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -10,17 +10,24 @@ use super::{Fields, QueueSettings, whole_units, wrong};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::config::parse;
-use crate::format::attribute::policy::{BacklogLimit, Backoff, QueuePolicy, RetryScope};
+use crate::format::attribute::policy::{BacklogLimit, Backoff, MAX_DELAY_MS, QueuePolicy, RetryScope};
 use crate::service::Error;
 use crate::service::json::schema::to_value;
 use crate::service::json::{Object, envelope, parse as parse_json};
 use crate::types::QueueOptions;
 
-pub(super) const NAMES: [&str; 5] =
-    ["retryBackoff", "retryScope", "maxDeliveries", "maxBacklog", "partitionIdleSeconds"];
+pub(super) const NAMES: [&str; 8] = [
+    "retryBackoff",
+    "retryScope",
+    "maxDeliveries",
+    "maxBacklog",
+    "partitionIdleSeconds",
+    "autoPartitions",
+    "windowBufferMax",
+    "retryDelayEnforced",
+];
 
-/// Maximum delay of a redelivery: seven days.
-const MAX_DELAY_MS: u32 = 604_800_000;
+const AUTO_PARTITIONS_MAX: u32 = 65_536;
 
 envelope!(
     /// The options that are objects, at the top level of a body or in its `options`.
@@ -143,6 +150,13 @@ impl Fields {
                 Patch::Keep => Patch::Keep,
                 Patch::Reset => Patch::Reset,
                 Patch::Set(seconds) => Patch::Set(Some(seconds)),
+            },
+            auto_partitions: self.range("autoPartitions", 0, AUTO_PARTITIONS_MAX)?,
+            window_max_seconds: self.range("windowBufferMax", 0, i32::MAX as u32)?,
+            enforces_retry_delay: match (self.flag("retryDelayEnforced")?, self.number("retryDelay")?) {
+                (Patch::Keep | Patch::Reset, Patch::Set(ms)) => Patch::Set(ms > 0),
+                (Patch::Keep, Patch::Reset) => Patch::Reset,
+                (flag, _) => flag,
             },
         })
     }

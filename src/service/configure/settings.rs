@@ -12,8 +12,7 @@ use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
 use crate::service::json::schema::NumberOrDuration;
 use crate::types::QueueOptions;
 
-/// The options of a queue. `retryBackoff`, `retryScope`, `maxDeliveries`, `maxBacklog` and `partitionIdleSeconds`
-/// appear only when in use.
+/// The options of a queue. Those that are not required appear only when in use.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueSettings<'a> {
@@ -50,7 +49,7 @@ pub(crate) struct QueueSettings<'a> {
     min_pop_wait_time: u32,
     /// Stored for compatibility; has no effect.
     priority: i64,
-    /// Stored for compatibility; has no effect.
+    /// Milliseconds before a redelivery after a `failed` ack, if a request has set it and there is no `retryBackoff`.
     retry_delay: i64,
     /// Stored for compatibility; has no effect.
     ttl: i64,
@@ -77,6 +76,16 @@ pub(crate) struct QueueSettings<'a> {
     /// days. 0 never removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_idle_seconds: Option<u32>,
+    /// Messages without a partition are spread over this many, by their transaction id. 0 keeps them in `Default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(max = 65_536))]
+    auto_partitions: Option<u32>,
+    /// `windowBuffer` ends when the oldest waiting message is this many seconds old. 0 is unlimited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    window_buffer_max: Option<u32>,
+    /// Whether `retryDelay` applies. Setting `retryDelay` turns it on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_delay_enforced: Option<bool>,
 }
 
 /// The delay before a redelivery after a `failed` ack.
@@ -162,6 +171,9 @@ impl<'a> QueueSettings<'a> {
                 bytes: limit(policy.max_backlog.bytes),
             }),
             partition_idle_seconds: policy.partition_idle_seconds,
+            auto_partitions: Some(policy.dispatch.auto_partitions).filter(|count| *count > 0),
+            window_buffer_max: Some(policy.dispatch.window_max_seconds).filter(|seconds| *seconds > 0),
+            retry_delay_enforced: policy.dispatch.enforces_retry_delay.then_some(true),
         }
     }
 }

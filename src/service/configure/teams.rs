@@ -61,7 +61,7 @@ impl From<&TeamPolicy> for Policy {
             // The settings of a queue leave out what is switched off.
             let off = match field.name {
                 "retryScope" => json!("batch"),
-                "maxDeliveries" => json!(0),
+                "maxDeliveries" | "autoPartitions" | "windowBufferMax" => json!(0),
                 _ => json!(false),
             };
             (field.name.to_owned(), values.remove(field.name).unwrap_or(off))

@@ -1,7 +1,7 @@
 //! Warnings about queue options that have no effect, or that defeat each other.
 
 use crate::encryption::Keyring;
-use crate::format::attribute::policy::{Backoff, QueuePolicy, RetryScope};
+use crate::format::attribute::policy::{Backoff, MAX_DELAY_MS, QueuePolicy, RetryScope};
 use crate::types::QueueOptions;
 
 /// One sentence per problem, naming the remedy.
@@ -22,11 +22,6 @@ fn inert(options: &QueueOptions) -> Vec<String> {
     let default = QueueOptions::configured();
     [
         ("maxSize", options.max_size != default.max_size, "maxBacklog to limit the queue"),
-        (
-            "retryDelay",
-            options.retry_delay_ms != default.retry_delay_ms,
-            "retryBackoff, or retryAfterMs on a nack",
-        ),
         (
             "ttl",
             options.ttl_seconds != default.ttl_seconds,
@@ -56,7 +51,16 @@ fn hold_seconds(options: &QueueOptions) -> u32 {
 fn overridden(options: &QueueOptions, policy: &QueuePolicy) -> impl Iterator<Item = &'static str> {
     let (enabled, all, completed) =
         (options.retention_enabled, options.retention_seconds, options.completed_retention_seconds);
+    let (dispatch, delay_ms) = (policy.dispatch, options.retry_delay_ms);
+    let has_own_delay = delay_ms > 0 && delay_ms != QueueOptions::configured().retry_delay_ms;
     [
+        (has_own_delay && policy.backoff.is_some(), "retryDelay has no effect while retryBackoff is set; remove one of them"),
+        (
+            has_own_delay && policy.backoff.is_none() && !dispatch.enforces_retry_delay,
+            "retryDelay is stored but not enforced; set it again (in a cluster, once every member is upgraded), or use retryBackoff",
+        ),
+        (dispatch.enforces_retry_delay && delay_ms > MAX_DELAY_MS.into(), "retryDelay is limited to 7 days; its unit is milliseconds"),
+        (dispatch.window_max_seconds > 0 && options.window_buffer_seconds == 0, "windowBufferMax has no effect until windowBuffer is set"),
         (!enabled && all > 0, "retentionSeconds has no effect until retentionEnabled is true"),
         (!enabled && completed > 0, "completedRetentionSeconds has no effect until retentionEnabled is true"),
         (enabled && all == 0 && completed == 0, "retentionEnabled has no effect; set retentionSeconds or completedRetentionSeconds"),
@@ -108,11 +112,20 @@ fn expiring(options: &QueueOptions, policy: &QueuePolicy) -> Vec<String> {
     let Some((seconds, limit)) = limits.into_iter().filter(|(seconds, _)| *seconds > 0).min() else {
         return Vec::new();
     };
-    let backoff_ms = policy.backoff.map_or(0, |backoff| total_backoff_ms(&backoff, options.retry_limit));
+    let last_retry = match policy.backoff {
+        Some(_) => "retryBackoff allows their last retry",
+        None => "retryDelay allows their last retry",
+    };
+    let backoff_ms = policy
+        .effective_backoff(options)
+        .map_or(0, |backoff| total_backoff_ms(&backoff, options.retry_limit));
     [
         (options.delayed_processing_seconds >= seconds, "delayedProcessing makes them visible"),
-        (options.window_buffer_seconds >= seconds, "windowBuffer makes them visible"),
-        (backoff_ms >= u64::from(seconds) * 1000, "retryBackoff allows their last retry"),
+        (
+            policy.dispatch.capped_window(options.window_buffer_seconds) >= seconds,
+            "windowBuffer makes them visible",
+        ),
+        (backoff_ms >= u64::from(seconds) * 1000, last_retry),
         (retention > seconds, "retentionSeconds is reached"),
         (options.max_wait_seconds > seconds, "maxWaitTimeSeconds is reached"),
         (if_enabled(options.completed_retention_seconds) > seconds, "completedRetentionSeconds is reached"),

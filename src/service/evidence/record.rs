@@ -121,7 +121,11 @@ pub(super) fn ack_attempted(report: &OperationReport) -> Option<Timestamp> {
     let operation = &report.view.operation;
     let is_derivable =
         operation.settlement == Settlement::Acknowledged && operation.times.received >= report.history_since;
-    note::ACK_ATTEMPT.time(operation).or(is_derivable.then_some(operation.times.settled)).and_then(time)
+    note::ACK_ATTEMPT
+        .time(operation)
+        .or(note::HANDOFF_ACK.time(operation))
+        .or(is_derivable.then_some(operation.times.settled))
+        .and_then(time)
 }
 
 /// Whether an earlier version of Comb may have filled in the contract's source for the client.

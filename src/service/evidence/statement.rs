@@ -63,7 +63,9 @@ pub(crate) fn compose(view: &OperationView, report: Option<&OperationReport>) ->
             handoff: operation.handoff.as_deref().map(str::to_owned),
             evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
             local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
-            acknowledged_at: is_acknowledged(operation).then(|| time(operation.times.settled)).flatten(),
+            acknowledged_at: (is_acknowledged(operation) || note::HANDOFF_ACK.is_on(operation))
+                .then(|| time(note::acknowledged_at(operation)))
+                .flatten(),
             ack_attempted_at: report.and_then(ack_attempted),
             schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),
             result_ids: result_ids(operation).into_iter().map(str::to_owned).collect(),
@@ -138,7 +140,7 @@ fn complete(name: &str, view: &OperationView) -> String {
             handoff.as_deref().unwrap_or_default()
         ),
     };
-    let settled = at(operation.times.settled);
+    let settled = at(note::acknowledged_at(operation));
     let delivery = note::acknowledged_delivery(operation).map_or_else(String::new, |delivery| {
         format!(
             " for delivery {} of message {} in partition {}",
@@ -150,8 +152,10 @@ fn complete(name: &str, view: &OperationView) -> String {
         Settlement::ByLane => format!("its message had been set aside, and was settled by that at {settled}"),
         // Of what was acknowledged for its handoff, evidence may come later.
         _ => {
-            let is_later =
-                operation.evidence.as_ref().is_some_and(|known| known.recorded > operation.times.settled);
+            let is_later = operation
+                .evidence
+                .as_ref()
+                .is_some_and(|known| known.recorded > note::acknowledged_at(operation));
             let then = if is_later { "" } else { "then " };
             format!("the broker {then}confirmed the acknowledgement{delivery} at {settled}")
         }
@@ -235,6 +239,9 @@ fn missing(view: &OperationView) -> Vec<String> {
     }
     match operation.settlement {
         Settlement::Acknowledged | Settlement::ByLane => {}
+        Settlement::Open if note::HANDOFF_ACK.is_on(operation) => {
+            missing.push("its relay has not finished".to_owned())
+        }
         Settlement::Open => missing.push("no acknowledgement is confirmed".to_owned()),
         Settlement::Intended => missing.push("the acknowledgement waits for a message below it".to_owned()),
         Settlement::Terminal => missing.push(with_reason("it was given up")),

@@ -130,7 +130,9 @@ async fn inert_and_conflicting_options_get_a_warning_that_names_the_remedy() {
     let daemon = Daemon::shared();
     for (options, remedy) in [
         (json!({"maxSize": 4}), "maxBacklog"),
-        (json!({"retryDelay": 5000}), "retryBackoff"),
+        (json!({"retryDelay": 5000, "retryBackoff": {}}), "retryBackoff"),
+        (json!({"retryDelay": 5000, "retryDelayEnforced": false}), "set it again"),
+        (json!({"windowBufferMax": 5}), "until windowBuffer"),
         (json!({"ttl": 60}), "maxWaitTimeSeconds"),
         (json!({"priority": 1}), "separate queue"),
         (json!({"retentionSeconds": 60}), "retentionEnabled"),

@@ -82,10 +82,17 @@ impl Conflicts {
             let has_advanced = entries.iter().any(|entry| !entry.records.is_empty());
             for ((item, offset, differs), entry) in page.into_iter().zip(entries) {
                 match entry.records.first() {
-                    Some(stored) => *differs = Some(!is_same_json(stored.payload.get(), &item.payload)),
+                    Some(stored) if stored.transaction_id == item.transaction_id => {
+                        *differs = Some(!is_same_json(stored.payload.get(), &item.payload))
+                    }
                     // The response was full.
                     None if has_advanced && entry.error.is_none() => unread.push((item, offset, differs)),
-                    None => {}
+                    // With autoPartitions, the offset can belong to another partition.
+                    _ if item.partition.starts_with(comb::types::DEFAULT_PARTITION) => {
+                        let stored = fetch::routed_payload(client, &item.queue, &item.transaction_id, offset);
+                        *differs = stored.map(|stored| !is_same_json(stored.get(), &item.payload));
+                    }
+                    _ => {}
                 }
             }
         }

@@ -8,6 +8,7 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::headers::{self, Headers};
 use crate::inside::Inside;
 use crate::live::{Client, Route};
 use crate::output::warn;
@@ -22,6 +23,7 @@ pub(crate) struct Item {
     pub(crate) partition: String,
     pub(crate) transaction_id: String,
     pub(crate) payload: String,
+    pub(crate) headers: Headers,
     /// Set if an earlier message has the same transaction id. Such an item is sent alone, and keeps this message id.
     pub(crate) repeat_id: Option<String>,
     /// An earlier line has the same transaction id and another payload, and neither says that they are two messages.
@@ -32,11 +34,20 @@ pub(crate) struct Item {
 
 impl Item {
     pub(crate) fn bytes(&self) -> usize {
-        self.queue.len() + self.partition.len() + self.transaction_id.len() + self.payload.len() + 64
+        let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len() + 6).sum();
+        headers
+            + self.queue.len()
+            + self.partition.len()
+            + self.transaction_id.len()
+            + self.payload.len()
+            + 64
     }
 
     fn to_push(&self) -> Push {
-        Push::raw(&self.queue, &self.payload).partition(&self.partition).transaction_id(&self.transaction_id)
+        let push = Push::raw(&self.queue, &self.payload)
+            .partition(&self.partition)
+            .transaction_id(&self.transaction_id);
+        self.headers.iter().fold(push, |push, (name, value)| push.header(name, value))
     }
 
     fn to_json(&self) -> String {
@@ -45,6 +56,7 @@ impl Item {
         if let Some((item, id)) = item.as_object_mut().zip(self.repeat_id.as_deref()) {
             item.insert("messageId".to_owned(), id.into());
         }
+        headers::add(&mut item, &self.headers);
         crate::export::with_raw(&item, "payload", &self.payload)
     }
 }

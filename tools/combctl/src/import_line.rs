@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+use crate::headers::Headers;
 
 /// A line of `export` or `peek --json`. Other fields are rejected.
 #[derive(Debug, Deserialize)]
@@ -17,6 +18,7 @@ pub(crate) struct Line<'a> {
     #[serde(borrow, default, deserialize_with = "present")]
     payload: Option<&'a RawValue>,
     pub(crate) encrypted_payload: Option<Value>,
+    pub(crate) headers: Option<Headers>,
     offset: Option<u64>,
     pub(crate) message_id: Option<String>,
     #[serde(default)]

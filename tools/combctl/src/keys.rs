@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
+use crate::headers::{self, Headers};
 use crate::output::Output;
 use crate::table::Table;
 
@@ -59,20 +60,23 @@ pub(crate) fn encrypted_field(payload: &[u8]) -> Option<Value> {
         .map(|key| json!({"keyId": key.to_string(), "base64": STANDARD.encode(payload)}))
 }
 
-/// The payload in an `encryptedPayload` field.
+/// The headers and the payload in an `encryptedPayload` field.
 pub(crate) fn decrypt_field(
     keys: &Keyring,
     field: &Value,
     message_id: Option<&str>,
-) -> Result<String, Failure> {
+) -> Result<(Headers, String), Failure> {
     let invalid =
         || Failure::Plain("encryptedPayload or messageId is invalid; do not edit these fields".into());
     let stored = field.get("base64").and_then(|text| STANDARD.decode(text.as_str()?).ok());
     let stored = stored.filter(|stored| KeyId::of_payload(stored).is_some()).ok_or_else(invalid)?;
     let id = message_id.and_then(|id| uuid::Uuid::try_parse(id).ok()).ok_or_else(invalid)?;
-    match keys.decryptor().payload(MessageId(id.as_u128()), &stored)? {
-        [] => Ok("null".to_owned()),
-        payload => Ok(serde_json::from_slice::<&RawValue>(payload).map_err(|_| invalid())?.get().to_owned()),
+    match headers::split(keys.decryptor().payload(MessageId(id.as_u128()), &stored)?) {
+        (headers, []) => Ok((headers, "null".to_owned())),
+        (headers, payload) => Ok((
+            headers,
+            serde_json::from_slice::<&RawValue>(payload).map_err(|_| invalid())?.get().to_owned(),
+        )),
     }
 }
 

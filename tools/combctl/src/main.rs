@@ -27,6 +27,7 @@ mod evidence;
 mod export;
 mod failure;
 mod groups;
+mod headers;
 mod history;
 mod import_line;
 mod index;

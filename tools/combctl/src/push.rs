@@ -22,6 +22,7 @@ use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
 use crate::export::{ProgressFile, Selection, each_message};
 use crate::failure::Failure;
+use crate::headers::Headers;
 use crate::import_line::Line;
 use crate::inside::Inside;
 use crate::keys::{KeySource, decrypt_field};
@@ -122,9 +123,11 @@ impl<'a> Pusher<'a> {
         })
     }
 
-    /// The plaintext of a line that goes to `queue`.
-    fn payload(&mut self, line: &Line<'_>, queue: &str) -> Result<String, Failure> {
-        let Some(field) = &line.encrypted_payload else { return Ok(line.payload().to_owned()) };
+    /// The plaintext headers and payload of a line that goes to `queue`.
+    fn payload(&mut self, line: &Line<'_>, queue: &str) -> Result<(Headers, String), Failure> {
+        let Some(field) = &line.encrypted_payload else {
+            return Ok((line.headers.clone().unwrap_or_default(), line.payload().to_owned()));
+        };
         let payload = decrypt_field(&self.keys, field, line.message_id.as_deref())?;
         if self.decrypted_into.insert(queue.to_owned()) {
             match &self.destination {
@@ -142,13 +145,14 @@ impl<'a> Pusher<'a> {
     fn add(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<(), Failure> {
         let (queue, unit) = (self.target.into.as_ref().unwrap_or(&line.queue), self.unit);
         let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
+        let (headers, payload) =
+            self.payload(line, queue).map_err(|error| Failure::Plain(format!("{unit} {place}: {error}")))?;
         let item = Item {
             queue: queue.clone(),
             partition: line.partition().to_owned(),
             transaction_id: line.transaction_id.clone(),
-            payload: self
-                .payload(line, queue)
-                .map_err(|error| Failure::Plain(format!("{unit} {place}: {error}")))?,
+            payload,
+            headers,
             repeat_id: keeps_id.then(|| line.identity()),
             is_ambiguous: is_repeat && !keeps_id,
             place,

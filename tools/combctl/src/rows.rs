@@ -39,7 +39,9 @@ fn timer_payload<'a>(row: &RowRecord<'a>, fields: &mut Value) -> Option<&'a [u8]
     add(fields, "partition", timer.partition.into());
     add(fields, "transactionId", (*entry.transaction_id).into());
     add(fields, "messageId", entry.id.text().into());
-    Some(entry.payload)
+    let (headers, payload) = crate::headers::split(entry.payload);
+    crate::headers::add(fields, &headers);
+    Some(payload)
 }
 
 /// The kind of a record, and its fields as a JSON object. Binary keys and values are in base64.

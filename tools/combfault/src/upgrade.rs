@@ -111,6 +111,7 @@ impl Upgrade<'_> {
         }
         let (status, response) = self.configure(0).await;
         assert_eq!((status, &response["options"]["partitionIdleSeconds"]), (200, &json!(3600)), "{response}");
+        assert_eq!(self.push_with_headers().await, 201);
         self.work("the version is committed").await;
     }
 
@@ -217,6 +218,13 @@ impl Upgrade<'_> {
         (response.status.as_u16(), response.json())
     }
 
+    /// A released member would deliver stored headers as a part of the payload.
+    async fn push_with_headers(&self) -> u16 {
+        let body = json!({"items": [{"queue": "upgrade", "payload": 1, "headers": {"a": "b"}}]});
+        let send = async || self.cluster.nodes[0].try_post("/api/v1/push", &body).await;
+        eventually(async || send().await.filter(|response| response.status != 503)).await.status.as_u16()
+    }
+
     /// An upgraded leader knows each member's version, and rejects the request through every node.
     async fn expect_rejection(&self, leader: usize, versions: [u64; 3]) {
         let informed = async || {
@@ -230,6 +238,7 @@ impl Upgrade<'_> {
             let (status, response) = self.configure(node).await;
             assert_eq!((status, &response["code"]), (409, &json!("cluster_upgrade_pending")), "{response}");
         }
+        assert_eq!(self.push_with_headers().await, 409);
         // The worker libraries decide with this request whether they can use the newer steps.
         let list = async || self.cluster.nodes[leader].try_get("/api/v1/operations?awaiting=recheck").await;
         let response = eventually(async || list().await.filter(|response| response.status != 503)).await;

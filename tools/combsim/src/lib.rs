@@ -17,6 +17,7 @@ pub mod payload;
 pub mod policies;
 pub mod process;
 pub mod profile;
+pub mod spread;
 pub mod state;
 pub mod tour;
 pub mod world;

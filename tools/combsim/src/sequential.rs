@@ -118,6 +118,10 @@ impl<O> Sequential<O> {
 
     /// A pop of random size.
     pub(crate) fn pop(&mut self, group: &str) -> Result<PopReply, Failure> {
+        self.pop_as(group, false)
+    }
+
+    pub(crate) fn pop_as(&mut self, group: &str, auto_ack: bool) -> Result<PopReply, Failure> {
         let (ticket, presence) = self.process.handle.pop_identity();
         let pop = Pop {
             ticket,
@@ -130,7 +134,7 @@ impl<O> Sequential<O> {
             start: StartRequest::All,
             open: Open::default(),
             conflation: false,
-            auto_ack: false,
+            auto_ack,
             wait_us: 0,
             looks: 0,
         };

@@ -28,12 +28,14 @@ const BLOCKING_THREADS: usize = 2;
 const STEPS_MAX: u32 = 10_000;
 
 /// The variables of a script, and where responses have their values.
-const VARIABLES: [(&str, &str); 6] = [
+const VARIABLES: [(&str, &str); 8] = [
     ("$PARTITION", "/messages/0/partitionId"),
     ("$LEASE", "/messages/0/leaseId"),
     ("$OPERATION", "/messages/0/operation/id"),
     ("$TOKEN", "/messages/0/operation/ownerToken"),
     ("$FENCE", "/messages/0/operation/fence"),
+    ("$RELAY_TOKEN", "/ownerToken"),
+    ("$RELAY_FENCE", "/fence"),
     ("$QUERY", "/query_id"),
 ];
 
@@ -82,7 +84,7 @@ impl Tour {
                 break response;
             }
             is_repeated = true;
-            if route.starts_with("GET pop") {
+            if route.starts_with("GET pop") || (route.contains("operations/") && route.ends_with("/claim")) {
                 self.wait(61)?; // its lease may have survived
             }
         };

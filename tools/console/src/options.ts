@@ -21,10 +21,14 @@ export const OPTION_SECTIONS: Record<string, Record<string, Option>> = {
     dedupWindowSeconds: { kind: "seconds", hint: "How long a transaction id counts as a duplicate" },
     delayedProcessing: { kind: "seconds", hint: "Time before a message can be delivered" },
     windowBuffer: { kind: "seconds", hint: "Time without a push before delivery" },
+    windowBufferMax: { kind: "seconds", hint: "Maximum wait under windowBuffer; 0 is unlimited" },
+    autoPartitions: { kind: "number", hint: "Spreads messages without a partition, which lose their order" },
   },
   Failures: {
     retryLimit: { kind: "number", hint: "Redeliveries before a failure is dead-lettered" },
     retryScope: { kind: ["batch", "message"], hint: "What retryLimit counts" },
+    retryDelay: { kind: "milliseconds", hint: "Constant delay after a failure, if enforced" },
+    retryDelayEnforced: { kind: FLAG, hint: "Changing retryDelay turns it on" },
     retryBackoff: {
       hint: "Delay after a failure",
       fields: {

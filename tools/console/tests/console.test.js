@@ -158,10 +158,12 @@ test("a queue is created, configured, pushed to and deleted", async () => {
   await click("Push message");
   await field("Payload (JSON)").fill(payload);
   await field("Transaction id").fill("exact");
+  await field("Headers").fill('{"<b>":"x"}');
   await confirm("Push", "Pushed a message");
   await follow("Browse messages");
   await follow("exact");
   assert.equal((await field("Payload").innerText()).replace(/\s/g, ""), payload);
+  assert.deepEqual(JSON.parse(await field("Headers").innerText()), { "<b>": "x" });
 
   await follow("jobs");
   await click("Delete queue");

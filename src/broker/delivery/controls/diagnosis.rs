@@ -6,6 +6,7 @@ use super::status::{ROWS_PER_STEP, stored_controls};
 use super::throttle::Hold;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ready::{Visibility, evaluate};
+use crate::broker::evidence::extend::taken_at;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -18,7 +19,7 @@ use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Gate;
 use crate::format::delta::CursorState;
 use crate::index::Lookup;
-use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
+use crate::types::{DEFAULT_PARTITION, LeaseId, Offset, OperationId, PartitionId, WallTime};
 
 /// A message that has failed or expired this often is stuck.
 const STUCK_DELIVERIES: u32 = 5;
@@ -31,6 +32,12 @@ const ABSENT_SECONDS: u64 = 60;
 
 /// A group counts as rate-limited for this long after a claim was denied.
 const LIMITED_SECONDS: u64 = 2;
+
+/// The backlog of `Default` from which idle workers are reported.
+const SERIALIZED_MESSAGES: u64 = 10;
+
+/// A pop this close to the start of a lease may be the one that took it.
+const SAME_POP_US: u64 = 10_000;
 
 /// What a partition is waiting for. `docs/CONTROLS.md` describes each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
@@ -184,6 +191,31 @@ impl Dispatcher {
             operation: state.ledger.at(group.id, id, cursor.next).map(|operation| operation.id).or(parked),
             is_stuck: recorded.is_some_and(|history| is_stuck(cx, partition, group, history)),
         })
+    }
+
+    /// The messages that wait in `Default` while one worker holds it and others are idle, if `autoPartitions` would help.
+    pub(in crate::broker) fn serialized_backlog(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        queue: &Queue,
+        group: &Group,
+    ) -> Option<u64> {
+        // A leased partition is in memory.
+        let id = queue.partitions.get(&cx.state.partitions, DEFAULT_PARTITION)?;
+        let lease = live_lease(&cx.state.cursors.get(&(id, group.id))?, cx.now)?;
+        let backlog = cx.state.partitions.get(&id)?.next.0.saturating_sub(lease.end.next().0);
+        // Workers that do not use long polls show themselves by a later pop that leased nothing.
+        let recent_us = cx.view().age_us(taken_at(lease.id)).min(ABSENT_SECONDS * 1_000_000);
+        let has_empty_pop = group.holders == 1
+            && self
+                .last_open_pop(group.id)
+                .is_some_and(|time| time.plus_us(recent_us) > cx.now.plus_us(SAME_POP_US));
+        (backlog >= SERIALIZED_MESSAGES
+            && (has_empty_pop || self.parked.others(queue, &group.name) > 0)
+            && !group.conflating
+            && cx.state.dispatch_options(queue.id).auto_partitions == 0
+            && stored_controls(cx, queue.id, &group.name).is_empty())
+        .then_some(backlog)
     }
 
     fn why_unclaimed(&mut self, cx: &Staging<'_, impl Journal>, queue: &Queue, group: &Group) -> Reason {

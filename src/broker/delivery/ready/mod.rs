@@ -95,20 +95,23 @@ pub(in crate::broker) fn evaluate(
         return Visibility::Never;
     }
     let (delay, window) = (queue.options.delayed_processing_seconds, queue.options.window_buffer_seconds);
-    let mut from = LogTime(0);
-    if delay > 0 {
-        match state.runs(partition, cursor.next).next() {
-            Some(Ok(run)) => from = state.age.deadline(run.logged, run.created, u64::from(delay) * 1_000_000),
+    let after =
+        |logged, created, seconds: u32| state.age.deadline(logged, created, u64::from(seconds) * 1_000_000);
+    let mut from =
+        if window > 0 { after(partition.last_logged, partition.last_created, window) } else { LogTime(0) };
+    let window_max = if from > now { state.dispatch_options(queue.id).window_max_seconds } else { 0 };
+    if delay > 0 || window_max > 0 {
+        let oldest = match state.runs(partition, cursor.next).next() {
+            Some(Ok(run)) => run,
             Some(Err(lookup)) => return Visibility::Unknown(lookup),
             None => return Visibility::Never,
+        };
+        if window_max > 0 {
+            from = from.min(after(oldest.logged, oldest.created, window_max));
         }
-    }
-    if window > 0 {
-        from = from.max(state.age.deadline(
-            partition.last_logged,
-            partition.last_created,
-            u64::from(window) * 1_000_000,
-        ));
+        if delay > 0 {
+            from = from.max(after(oldest.logged, oldest.created, delay));
+        }
     }
     if from <= now { Visibility::Now } else { Visibility::At(from) }
 }

@@ -3,13 +3,14 @@
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::settings::PolicyPatch;
+use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
 use crate::broker::protocol::step::{Block, Caller};
 use crate::broker::protocol::{
     AckCall, BrokerError, Configure, GroupChange, Patch, SeekTo, Transaction, TransactionAck,
 };
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+use crate::broker::queue::queues::configure;
 use crate::broker::queue::tasks::ConfigureQueue;
 use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::runtime::compat::work::{Step, Work};
@@ -373,4 +374,57 @@ fn a_scoped_replay_does_not_keep_an_expired_value_deliverable() {
     bench.replay_to_group();
     bench.pass_ms(501);
     assert!(bench.drain(&Pop { conflation: true, ..named("latest", pop("q")) }).is_empty());
+}
+
+#[test]
+fn a_retry_delay_applies_only_if_it_is_enforced_and_there_is_no_backoff() {
+    for (is_enforced, backoff, delays) in
+        [(true, None, [1000, 1000]), (true, Some(BACKOFF), [100, 200]), (false, None, [0, 0])]
+    {
+        let mut bench = queue(&["a"], |policy| {
+            (policy.enforces_retry_delay, policy.backoff) = (Patch::Set(is_enforced), Patch::Set(backoff))
+        });
+        let mut reply = bench.pop(pop("q"));
+        for ms in delays {
+            bench.ack(&reply, "a", Failed);
+            reply = if ms == 0 { bench.pop(pop("q")) } else { bench.pop_after_ms(ms) };
+            assert_eq!(spans(&reply), span("p", 0, 0));
+        }
+    }
+}
+
+#[test]
+fn a_window_ends_when_the_oldest_waiting_message_reaches_its_maximum() {
+    let mut bench = queue(&["a"], |policy| policy.window_max_seconds = Patch::Set(3));
+    bench.options("q", |change| change.options.window_buffer_seconds = Patch::Set(2));
+    for first in [0, 15] {
+        for _ in 0..14 {
+            bench.pass_ms(200);
+            bench.push("q", "p", 1);
+            assert!(bench.spans(pop("q")).is_empty());
+        }
+        let reply = bench.pop_after_ms(200);
+        assert_eq!(spans(&reply), span("p", first, first + 14));
+        bench.complete(GROUP, &reply);
+        bench.push("q", "p", 1);
+    }
+    let policy = PolicyPatch { window_max_seconds: Patch::Set(1), ..PolicyPatch::default() };
+    bench.run_task(ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, policy));
+    assert_eq!(spans(&bench.pop_after_ms(1000)), span("p", 30, 30));
+}
+
+#[test]
+fn a_cluster_with_older_members_accepts_a_retry_delay_and_does_not_spread_pushes() {
+    let (mut bench, mut defaults) = (Bench::new(), QueueDefaults::default());
+    bench.core.state.set_format_version(3);
+    defaults.policy.dispatch.auto_partitions = 8;
+    bench.core.set_queue_defaults(defaults);
+    bench.push("q", "Default", 2);
+    assert_eq!(bench.spans(pop("q")), span("Default", 0, 1));
+    let change = Configure { queue: "q".to_owned(), ..Configure::default() };
+    let mut policy = PolicyPatch { enforces_retry_delay: Patch::Set(true), ..PolicyPatch::default() };
+    let changed = bench.core.with(|cx, _| configure(cx, &change, &policy));
+    assert!(changed.is_ok_and(|changed| !changed.after.1.dispatch.enforces_retry_delay));
+    policy.auto_partitions = Patch::Set(8);
+    assert!(bench.core.with(|cx, _| configure(cx, &change, &policy)).is_err());
 }

@@ -319,7 +319,9 @@ impl World {
         }
         let (Some(before), Some(refusal)) = (before, verdict.refusal) else { return };
         let same = (before.fence, before.settlement, &before.evidence, before.attempts);
-        let ended = before.settlement == Settlement::Intended && after.settlement == Settlement::Open;
+        let is_contested = before.handoff.is_some() && after.effect == Effect::Unknown;
+        let ended = (before.settlement == Settlement::Intended || is_contested)
+            && after.settlement == Settlement::Open;
         assert!(
             same == (after.fence, after.settlement, &after.evidence, after.attempts) || ended,
             "{refusal:?} to {request:?} changed {before:?} to {after:?}"

@@ -13,7 +13,7 @@ use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letter
 use crate::broker::queue::backpressure::admit_pushes;
 use crate::broker::queue::growth::admit_growth;
 use crate::broker::queue::metering::count_push;
-use crate::broker::queue::push::{plan_push, refuse_names, stage_push};
+use crate::broker::queue::push::{need_partitions, plan_push, refuse_names, stage_push};
 use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
@@ -130,7 +130,7 @@ pub(in crate::broker) fn replay_letter(
     if let Some(error) = refuse_names(cx, std::slice::from_ref(group)) {
         return Err(error.into());
     }
-    cx.state.need_named([(&*group.queue, &*group.partition)])?;
+    need_partitions(cx, [group])?;
     let plan = plan_push(cx, group);
     if !plan.asked.is_empty() {
         return Err(Block::Index(plan.asked).into());

@@ -5,7 +5,7 @@
 
 use std::slice;
 
-use super::{admit, plan_push, plan_unseen, probe, refuse_names, store};
+use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
@@ -42,18 +42,19 @@ impl Task for CombinedPush {
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results } = self;
+        pushes.iter_mut().skip(results.len()).for_each(|push| routing::route_single(cx, push));
         let rest = pushes.get(results.len()..).unwrap_or_default();
         let are_admitted =
             !cx.backlogs.has_limits && refuse_names(cx, rest).is_none() && admit_if_ample(cx, rest).is_some();
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {
             if probes.len() == 0 {
-                probes = probe::probe(cx.state, cx.now, rest).into_iter();
+                probes = probe::probe(cx, rest).into_iter();
             }
             let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
             let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
                 if unseen.is_none() {
-                    super::need_partitions(cx.state, [&*push])?;
+                    super::need_partitions(cx, [&*push])?;
                 }
                 if !are_admitted {
                     admit(cx, keeper, retention, slice::from_ref(push))?;

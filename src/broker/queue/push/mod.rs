@@ -8,15 +8,19 @@
 //! - A duplicate answers the id and the offset of the message that was first.
 //! - Packed messages are stored as they came, all of a group, or as entries.
 //!
-//! Must not: look at entries beyond their lengths.
+//! Must not: look at payloads.
 
 pub(crate) mod combined;
 mod probe;
+pub(in crate::broker) mod routing;
 pub(crate) mod spare;
+
+use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
 
 use self::probe::Unseen;
+use self::routing::{Routes, messages};
 use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_push;
@@ -25,6 +29,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
@@ -36,7 +41,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::Lookup;
-use crate::types::{IdHash, MessageId, Offset, PartitionId, name_bytes};
+use crate::types::{DEFAULT_PARTITION, IdHash, MessageId, Offset, PartitionId, name_bytes};
 
 /// Partitions that a push appends to before it lets other requests run.
 const PARTITIONS_PER_STEP: usize = 1024;
@@ -45,6 +50,8 @@ const PARTITIONS_PER_STEP: usize = 1024;
 #[derive(Debug)]
 pub struct PushWork {
     pub(in crate::broker) groups: Vec<PushGroup>,
+    /// `None` stores the groups in the partitions that they name.
+    pub(super) routes: Option<Routes>,
     checked: bool,
     reservation: Option<Reservation>,
     memory: Option<Promise>,
@@ -60,6 +67,7 @@ impl PushWork {
         PushWork {
             verdicts: Vec::with_capacity(groups.len()),
             groups,
+            routes: Some(Routes::default()),
             checked: false,
             reservation: None,
             memory: None,
@@ -135,9 +143,12 @@ pub(in crate::broker) fn push(
     retention: &mut Retention,
     work: &mut PushWork,
 ) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
+    if let Some(routes) = work.routes.as_mut().filter(|_| !work.checked) {
+        routes.apply(cx, &mut work.groups);
+    }
     cx.encrypt_overtaken(work.groups.iter_mut().skip(work.verdicts.len()).take(PARTITIONS_PER_STEP))?;
     need_partitions(
-        cx.state,
+        cx,
         work.groups.iter().skip(work.verdicts.len()).take(if work.checked {
             PARTITIONS_PER_STEP
         } else {
@@ -157,7 +168,7 @@ pub(in crate::broker) fn push(
             return Err(Block::Yield.into());
         }
         if probes.len() == 0 {
-            probes = probe::probe(cx.state, cx.now, rest).into_iter();
+            probes = probe::probe(cx, rest).into_iter();
         }
         let unseen = probes.next().flatten().and_then(|unseen| plan_unseen(cx.state, group, unseen));
         let mut plan = unseen.unwrap_or_else(|| plan_push(cx, group));
@@ -180,16 +191,31 @@ pub(in crate::broker) fn push(
     count_push(cx, &work.groups, &work.verdicts); // what was stored stays after an error
     (work.reservation, work.memory) = (None, None);
     work.quotas.clear();
-    outcome.map(|()| std::mem::take(&mut work.verdicts))
+    outcome.map(|()| work.routes.take().unwrap_or_default().restore(std::mem::take(&mut work.verdicts)))
 }
 
-/// Suspends the task until the partitions of these pushes are in memory or known to be new.
+/// Suspends the task until the partitions of these pushes, and their siblings, are in memory or known to be new.
 #[inline]
 pub(in crate::broker) fn need_partitions<'a>(
-    state: &State,
+    cx: &Staging<'_, impl Journal>,
     pushes: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<(), Block> {
-    state.need_named(pushes.into_iter().map(|push| (&*push.queue, &*push.partition)))
+    let mut others = BTreeSet::new();
+    // Without partition tables, the iterator does not run.
+    let own = cx.state.need_named(pushes.into_iter().map(|push| {
+        if push.partition.starts_with(DEFAULT_PARTITION)
+            && let Some(queue) = cx.state.queue_named(&push.queue)
+            && let Some(siblings) = Siblings::of(cx, queue, &push.partition)
+        {
+            let sent = messages(push).filter(|(item, _)| !item.minted && item.repeat_of.is_none());
+            others.extend(sent.flat_map(|(_, entry)| siblings.names(entry)).map(|name| (&*push.queue, name)));
+        }
+        (&*push.queue, &*push.partition)
+    }));
+    if others.is_empty() {
+        return own;
+    }
+    own.and(cx.state.need_named(others.iter().map(|(queue, name)| (*queue, name.as_str()))))
 }
 
 /// Checks a whole request against all limits. Returns its share of the quotas and backlogs, and the memory that it adds.
@@ -304,8 +330,8 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
             && queue.is_some_and(|queue| queue.groups.values().any(|group| ledger.contract(*group).is_some()))
     };
     // Only duplicates need this walk over the consumer groups.
-    let contracted =
-        std::cell::LazyCell::new(|| partition.map(|partition| partition.id).filter(|_| is_contracted()));
+    let is_contracted = std::cell::LazyCell::new(is_contracted);
+    let siblings = queue.and_then(|queue| Siblings::of(cx, queue, &group.partition));
     let mut plan = PushPlan {
         verdicts: Vec::with_capacity(group.items.len()),
         partition: partition.map(|partition| partition.id),
@@ -325,32 +351,35 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         Some(partition) => cx.state.index.may_know(partition.id, hashes, since),
         None => Vec::new(),
     };
-    let mut start = 0;
-    for (index, item) in group.items.iter().enumerate() {
-        let bytes = u64::from(item.end - start);
-        start = item.end;
+    for (index, (item, entry)) in messages(group).enumerate() {
         let first =
             item.repeat_of.and_then(|first| plan.verdicts.get(usize::try_from(first).unwrap_or(usize::MAX)));
         let current = plan.partition.filter(|_| known.get(index) == Some(&true));
         let original = match first {
-            Some(first) => Some((first.id, first.offset)),
-            None if !item.minted && (current.is_some() || predecessors.is_some()) => {
+            Some(first) => Some((first.contracted.or(plan.partition), first.id, first.offset)),
+            None if !item.minted && (current.is_some() || predecessors.is_some() || siblings.is_some()) => {
                 let removed = predecessors.iter().flat_map(|removed| removed.since(since));
                 let hit =
                     cx.find_in_any(current.into_iter().chain(removed), item.hash, since, &mut plan.asked);
+                let hit = hit.map(|hit| (plan.partition, hit)).or_else(|| {
+                    let (holder, hit) = siblings?.find(cx, (entry, item.hash), since, &mut plan.asked)?;
+                    Some((Some(holder), hit))
+                });
                 if hit.is_some() && plan.stored.is_none() {
                     plan.stored = Some(index);
                 }
-                hit.map(|hit| (hit.id, hit.offset))
+                hit.map(|(holder, hit)| (holder, hit.id, hit.offset))
             }
             None => None,
         };
         plan.verdicts.push(match original {
-            Some((id, offset)) => PushVerdict { id, offset, duplicate: true, contracted: *contracted },
+            Some((holder, id, offset)) => {
+                PushVerdict { id, offset, duplicate: true, contracted: holder.filter(|_| *is_contracted) }
+            }
             None => {
                 let offset = Offset(base.0 + plan.fresh as u64);
                 plan.fresh += 1;
-                plan.bytes += bytes;
+                plan.bytes += entry.len() as u64;
                 PushVerdict { id: item.id, offset, duplicate: false, contracted: None }
             }
         });
@@ -372,12 +401,7 @@ pub(super) fn stage_push(
     }
     let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(plan.fresh);
     let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(plan.fresh);
-    let mut rest = group.entries.as_slice();
-    let mut start = 0;
-    for (item, verdict) in group.items.iter().zip(&verdicts) {
-        let bytes = usize::try_from(item.end - start).expect("a group is in memory");
-        let (entry, behind) = rest.split_at_checked(bytes).expect("ends lie within the entries");
-        (rest, start) = (behind, item.end);
+    for ((item, entry), verdict) in messages(group).zip(&verdicts) {
         if !verdict.duplicate {
             entries.push(entry);
             ids.push((item.hash, item.id));

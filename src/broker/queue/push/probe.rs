@@ -4,10 +4,12 @@
 //! for all partitions, so that the misses overlap instead of following each other.
 
 use crate::broker::protocol::PushGroup;
-use crate::broker::state::State;
+use crate::broker::rules::auto_partitions::Siblings;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
-use crate::types::{LogTime, Offset, PartitionId};
+use crate::types::{Offset, PartitionId};
 
 /// Maximum partitions that are probed together: their table entries must stay in the cache until they are used.
 const PARTITIONS_MAX: usize = 128;
@@ -22,7 +24,8 @@ pub(super) struct Unseen {
 
 /// Probes the first batches, as far as they belong to one queue. `None` means that a batch needs the full check. The
 /// result is empty if there is nothing to gain.
-pub(super) fn probe(state: &State, now: LogTime, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
+pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
+    let (state, now) = (&*cx.state, cx.now);
     let batches = batches.get(..PARTITIONS_MAX).unwrap_or(batches);
     let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()
     else {
@@ -38,7 +41,9 @@ pub(super) fn probe(state: &State, now: LogTime, batches: &[PushGroup]) -> Vec<O
     let verified = partitions.iter().zip(batches).map(|(partition, batch)| {
         let partition =
             partition.filter(|partition| partition.name == batch.partition && !is_successor(partition.id))?;
-        Some(Unseen { partition: partition.id, next: partition.next })
+        Siblings::of(cx, queue, &batch.partition)
+            .is_none()
+            .then_some(Unseen { partition: partition.id, next: partition.next })
     });
     let mut probes: Vec<Option<Unseen>> = verified.collect();
     for partition in partitions.iter().flatten() {

@@ -35,6 +35,8 @@ const FLAG_SHORT: u8 = 2;
 const FLAG_IDS: u8 = 4;
 /// Flag: groups of stored frames.
 const FLAG_FRAMES: u8 = 8;
+/// Flag: headers before each payload.
+const FLAG_HEADERS: u8 = 32;
 
 /// A binary body, by its first four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! u32 claims, then per claim:  u64 partitionId | text partition | u64 first | u64 last | u32 deliveryAttempt | u32 records
 //! per record: u64 first offset | i64 created in us | u32 count | u8 codec | u32 len | count frames
 //! per frame:  u32 len | u8 flags | 16 bytes id | [16 bytes trace id, flag 1] | text transactionId
-//!             | [text producer, flag 2] | payload
+//!             | [text producer, flag 2] | [text headers, flag 8] | payload
 //! ```
 //!
 //! A record is what a claim takes of one run. Where that is most of a run that its client compressed, it is the whole run
@@ -17,6 +17,7 @@ use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::protocol::pop::{Claim, Piece, PopReply};
 use crate::encryption::Keyring;
 use crate::format::entry::Entry;
+use crate::format::packed::FRAME_HEADERS;
 use crate::service::{Error, read};
 use crate::types::{Offset, PartitionId};
 
@@ -34,6 +35,14 @@ const FRAME_PRODUCER: u8 = 2;
 /// Bytes of a frame beside its texts and its payload, rounded up, to reserve once.
 const FRAME_BYTES: usize = 64;
 
+/// How stored messages become frames.
+#[derive(Clone, Copy)]
+pub(crate) struct Framing<'a> {
+    pub(crate) keys: &'a Keyring,
+    /// The client asked for headers. Other clients would take them for a part of the payload.
+    pub(crate) headers: bool,
+}
+
 /// The body of an answer with messages. `head` is a JSON object of what the answer says beside them (`autopilot`, and
 /// whatever else a JSON answer has next to `messages`), if it says anything. `delivered` gets what stands where, or nothing where messages
 /// go out as their client packed them: what is not known of one could be said of another with the same transaction id.
@@ -41,7 +50,7 @@ const FRAME_BYTES: usize = 64;
 /// # Errors
 /// 500 that names what is damaged or does not fit.
 pub(crate) fn answer(
-    keys: &Keyring,
+    framing: Framing<'_>,
     queue: &str,
     group: &str,
     reply: &PopReply,
@@ -78,7 +87,7 @@ pub(crate) fn answer(
     for claim in &reply.claims {
         put_claim(&mut out, claim)?;
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
-            is_all_known &= put_record(keys, &mut out, piece, bytes, claim.partition, delivered)?;
+            is_all_known &= put_record(framing, &mut out, piece, bytes, claim.partition, delivered)?;
         }
     }
     if !is_all_known {
@@ -102,7 +111,7 @@ fn put_claim(out: &mut Vec<u8>, claim: &Claim) -> Result<(), Error> {
 
 /// Whether its messages are among those delivered.
 fn put_record(
-    keys: &Keyring,
+    framing: Framing<'_>,
     out: &mut Vec<u8>,
     piece: &Piece,
     bytes: &[u8],
@@ -127,10 +136,10 @@ fn put_record(
     let record = out.len();
     put_u32(out, 0);
     let mut fits = Ok(());
-    read::entries(keys, piece, bytes, |offset, entry| {
+    read::entries(framing.keys, piece, bytes, |offset, entry| {
         delivered.push((partition, entry.hash, Offset(offset)));
         if fits.is_ok() {
-            fits = put_frame(out, entry);
+            fits = put_frame(out, entry, if framing.headers { entry.headers } else { &[] });
         }
     })?;
     fits?;
@@ -138,11 +147,12 @@ fn put_record(
     Ok(true)
 }
 
-fn put_frame(out: &mut Vec<u8>, entry: &Entry<'_>) -> Result<(), Error> {
+fn put_frame(out: &mut Vec<u8>, entry: &Entry<'_>, headers: &[u8]) -> Result<(), Error> {
     let frame = out.len();
     put_u32(out, 0);
     let flags = if entry.trace.is_some() { FRAME_TRACE } else { 0 }
-        | if entry.producer.is_some() { FRAME_PRODUCER } else { 0 };
+        | if entry.producer.is_some() { FRAME_PRODUCER } else { 0 }
+        | if headers.is_empty() { 0 } else { FRAME_HEADERS };
     out.push(flags);
     out.extend_from_slice(&entry.id.0.to_be_bytes());
     if let Some(trace) = entry.trace {
@@ -151,6 +161,9 @@ fn put_frame(out: &mut Vec<u8>, entry: &Entry<'_>) -> Result<(), Error> {
     put_text(out, &entry.transaction_id)?;
     if let Some(producer) = entry.producer {
         put_text(out, producer)?;
+    }
+    if !headers.is_empty() {
+        put_text(out, &String::from_utf8_lossy(headers))?;
     }
     out.extend_from_slice(entry.payload);
     set_length(out, frame)

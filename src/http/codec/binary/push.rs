@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::reader::Reader;
 use super::room::Room;
 use super::section::{Form, Section};
-use super::{FLAG_FRAMES, FLAG_IDS, FLAG_SHORT, FLAG_ZSTD, known_flags};
+use super::{FLAG_FRAMES, FLAG_HEADERS, FLAG_IDS, FLAG_SHORT, FLAG_ZSTD, known_flags};
 use crate::format::zstd_frame::{Inflater, declared};
 use crate::http::wire::ApiError;
 
@@ -26,10 +26,11 @@ impl<'l> Push<'l> {
         let bad = |text: &str| ApiError::bad_body(format!("bad push body: {text}"));
         let mut reader = Reader::new(bytes);
         let flags = reader.take(4).and_then(|_| reader.u8()).ok_or_else(|| bad("flags are cut off"))?;
-        let flags = known_flags(flags, FLAG_ZSTD | FLAG_SHORT | FLAG_IDS | FLAG_FRAMES, "push")?;
+        let flags =
+            known_flags(flags, FLAG_ZSTD | FLAG_SHORT | FLAG_IDS | FLAG_FRAMES | FLAG_HEADERS, "push")?;
         // Frames always carry their transaction ids, so beside them the flag for it says nothing new.
         let form = match flags & FLAG_FRAMES {
-            0 => Form::Plain { ids: flags & FLAG_IDS != 0 },
+            0 => Form::Plain { ids: flags & FLAG_IDS != 0, headers: flags & FLAG_HEADERS != 0 },
             _ => Form::Framed,
         };
         let section = match flags & FLAG_ZSTD {

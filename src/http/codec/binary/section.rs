@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! u32 groups, then per group: text queue | text partition | u32 n | messages
-//! plain:  n x ([text transactionId] | u32 len | payload)
-//! framed: u32 len | one zstd frame of n x (u32 body_len | u8 0 | 16 bytes id | text transactionId | payload)
+//! plain:  n x ([text transactionId] | [text headers] | u32 len | payload)
+//! framed: u32 len | one zstd frame of n x (u32 body_len | u8 flags | 16 bytes id | text transactionId
+//!         | [text headers, flag 8] | payload)
 //! ```
 //!
 //! `read` walks all of it and checks every length, takes room for what it found, and inflates; `each` hands out the
@@ -16,7 +17,7 @@ use bytes::Bytes;
 
 use super::reader::Reader;
 use super::room::Room;
-use crate::format::packed::Framed;
+use crate::format::packed::{FRAME_HEADERS, Framed};
 use crate::format::zstd_frame::{Inflater, declared};
 use crate::http::wire::ApiError;
 use crate::service::Error;
@@ -31,7 +32,7 @@ const FRAME_MIN_BYTES: u64 = 4 + 1 + 16 + 2 + 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// One after the other, each with its transaction id or none with one.
-    Plain { ids: bool },
+    Plain { ids: bool, headers: bool },
     /// As frames with message ids, each group compressed.
     Framed,
 }
@@ -63,6 +64,7 @@ struct Head<'a> {
 struct Parts<'a> {
     id: Option<MessageId>,
     transaction_id: &'a str,
+    headers: Option<&'a str>,
     payload: &'a [u8],
 }
 
@@ -126,18 +128,21 @@ impl<'l> Section<'l> {
             for message in 0..head.messages {
                 let in_message = |text: String| in_group(&format!("items[{message}]: {text}"));
                 let parts = match self.form {
-                    Form::Plain { ids } => plain(&mut reader, ids),
+                    Form::Plain { ids, headers } => plain(&mut reader, ids, headers),
                     Form::Framed => framed(&mut frames),
                 }
                 .map_err(in_message)?;
                 let payload = document(parts.payload, self.payload_depth).map_err(in_message)?;
-                says_all &= !parts.transaction_id.is_empty() && payload.len() == parts.payload.len();
+                says_all &= parts.headers.is_none()
+                    && !parts.transaction_id.is_empty()
+                    && payload.len() == parts.payload.len();
                 let item = Item {
                     queue: head.queue,
                     partition: head.partition,
                     transaction_id: parts.transaction_id,
                     id: parts.id,
                     trace: None,
+                    headers: parts.headers.unwrap_or_default(),
                     payload,
                 };
                 take(Part::Message(item), format_args!("groups[{group}]: items[{message}]"))?;
@@ -171,9 +176,10 @@ fn measure(bytes: &[u8], form: Form) -> Result<Totals, String> {
     for group in 0..groups {
         let in_group = |text: String| format!("groups[{group}]: {text}");
         let head = head(&mut reader, form).map_err(in_group)?;
-        if let Form::Plain { ids } = form {
+        if let Form::Plain { ids, headers } = form {
             for message in 0..head.messages {
-                plain(&mut reader, ids).map_err(|text| in_group(format!("items[{message}]: {text}")))?;
+                plain(&mut reader, ids, headers)
+                    .map_err(|text| in_group(format!("items[{message}]: {text}")))?;
             }
         }
         totals.messages += u64::from(head.messages);
@@ -224,16 +230,18 @@ fn head<'a>(reader: &mut Reader<'a>, form: Form) -> Result<Head<'a>, String> {
 }
 
 /// Reads a message of the plain form.
-fn plain<'a>(reader: &mut Reader<'a>, ids: bool) -> Result<Parts<'a>, String> {
+fn plain<'a>(reader: &mut Reader<'a>, ids: bool, headers: bool) -> Result<Parts<'a>, String> {
     let transaction_id = if ids { reader.text("transactionId")? } else { "" };
+    let headers = headers.then(|| reader.text("headers")).transpose()?;
     let payload = reader.bytes().ok_or("payload is cut off")?;
-    Ok(Parts { id: None, transaction_id, payload })
+    Ok(Parts { id: None, transaction_id, headers, payload })
 }
 
 /// Reads a message of the framed form.
 fn framed<'a>(frames: &mut &'a [u8]) -> Result<Parts<'a>, String> {
-    let (message, bytes) = Framed::decode(frames).map_err(|error| error.to_string())?;
+    let (message, headers, bytes) =
+        Framed::decode_with(frames, FRAME_HEADERS).map_err(|error| error.to_string())?;
     *frames = frames.get(bytes..).unwrap_or_default();
     let Framed { id, transaction_id, payload } = message;
-    Ok(Parts { id: Some(id), transaction_id, payload })
+    Ok(Parts { id: Some(id), transaction_id, headers, payload })
 }

@@ -49,7 +49,8 @@ const CONFIGURE_EXAMPLE: &str = r#"{"queue":"orders","namespace":"shop","task":"
     "maxWaitTimeSeconds":0,"encryptionEnabled":false,"minPopWaitTime":0,"priority":0,"retryDelay":1000,
     "ttl":3600,"maxSize":0,"retentionSinkHold":"","retentionSinkHoldMaxSeconds":604800,"retryScope":"message",
     "retryBackoff":{"initialMs":1000,"maxMs":60000,"multiplier":2,"jitter":0.2},"maxDeliveries":10,
-    "maxBacklog":{"messages":1000000,"bytes":"1GiB"},"partitionIdleSeconds":3600}}"#;
+    "maxBacklog":{"messages":1000000,"bytes":"1GiB"},"partitionIdleSeconds":3600,"autoPartitions":0,
+    "windowBufferMax":0,"retryDelayEnforced":false}}"#;
 
 /// Creates or changes a queue.
 async fn configure(request: &mut Request) -> Reply {

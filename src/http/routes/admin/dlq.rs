@@ -160,11 +160,11 @@ async fn list(request: &mut Request) -> Reply {
             out.push(b',');
         }
         page::rows(app.keys(), loaded, |_, entry, stored| {
-            page::put_row(
+            page::put_message(
                 &mut out,
-                &fields(row, entry, stored, links.operation_id(index)),
+                &fields(row, entry.map(|it| it.entry), stored, links.operation_id(index)),
                 &["data"],
-                entry.map(|entry| entry.payload),
+                entry,
             );
         });
     }

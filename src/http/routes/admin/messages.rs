@@ -133,11 +133,11 @@ async fn list(request: &mut Request) -> Reply {
         let mut rows: Vec<Vec<u8>> = Vec::new();
         page::rows(app.keys(), loaded, |offset, entry, stored| {
             let mut row = Vec::new();
-            page::put_row(
+            page::put_message(
                 &mut row,
-                &fields(slice, Offset(offset), entry, stored),
+                &fields(slice, Offset(offset), entry.map(|it| it.entry), stored),
                 &PAYLOAD,
-                entry.map(|entry| entry.payload),
+                entry,
             );
             rows.push(row);
         });
@@ -285,10 +285,15 @@ pub(super) async fn put_found(
     let base = if found.piece.run.partition == partition { found.piece.run.base } else { found.offset };
     for loaded in &loaded {
         page::rows(app.keys(), loaded, |_, entry, stored| {
-            let listed =
-                listed(found_fields(partition, found), &found.standing, (base, found.offset), entry, stored);
+            let listed = listed(
+                found_fields(partition, found),
+                &found.standing,
+                (base, found.offset),
+                entry.map(|it| it.entry),
+                stored,
+            );
             let fields = ListedMessageFields { progress: progress.take(), ..listed };
-            page::put_row(out, &fields, &PAYLOAD, entry.map(|entry| entry.payload));
+            page::put_message(out, &fields, &PAYLOAD, entry);
         });
     }
     Ok(mode_of(found))
@@ -320,7 +325,7 @@ async fn detail(request: &mut Request) -> Reply {
         read::stored_entries(&piece, &bytes, |_, entry| stored.key = KeyId::of_payload(entry.payload))?;
         read::entries(app.keys(), &piece, &bytes, |_, entry| {
             fields.message.entry = EntryFields::new(entry, stored.key);
-            page::put_row(&mut out, &fields, &PAYLOAD, Some(entry.payload));
+            page::put_message(&mut out, &fields, &PAYLOAD, Some(entry));
         })?;
     }
     Ok(page::respond(out, room))

@@ -12,6 +12,7 @@ use crate::http::codec::response::{Reply, json_response, json_status, json_value
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::wire::body::Answer;
 use crate::service::Error;
+use crate::service::headers::{self, Headers};
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::json::{ITEM_BYTES, Items, Text, envelope, given, put_json, text_bytes};
 use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
@@ -79,8 +80,13 @@ envelope!(
     EphemeralPushItem {
         /// Any JSON value.
         "payload" payload: &'a RawValue [required],
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
     }
 );
+
+/// Encloses the headers at the start of a queued payload. It does not occur in JSON.
+const HEADERS_MARK: &str = "\0";
 
 /// The result of an ephemeral push.
 #[derive(Serialize, JsonSchema)]
@@ -96,7 +102,14 @@ async fn push(request: &mut Request) -> Reply {
     let queue = checked_queue(app, given(&body.queue), partition, None)?;
     let mut payloads = Vec::new();
     for (index, item) in batch("messages", body.messages.as_ref())?.iter().enumerate() {
-        payloads.push(required(format_args!("messages[{index}].payload"), item.payload)?.get().into());
+        let payload = required(format_args!("messages[{index}].payload"), item.payload)?.get();
+        let headers = headers::compact(headers::sent(item.headers), format_args!("messages[{index}]"))?;
+        payloads.push(match headers.is_empty() {
+            true => payload.into(),
+            false => {
+                [HEADERS_MARK, &String::from_utf8_lossy(&headers), HEADERS_MARK, payload].concat().into()
+            }
+        });
     }
     let pushed = payloads.len();
     app.ephemeral.get(app)?.push(queue, partition.unwrap_or(DEFAULT_PARTITION), payloads).await?;
@@ -136,6 +149,9 @@ struct EphemeralMessage<'a> {
     id: String,
     partition: &'a str,
     payload: &'a RawValue,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Headers>")]
+    headers: Option<&'a RawValue>,
     /// Deliveries to this group, including this one.
     attempts: u64,
 }
@@ -163,11 +179,17 @@ async fn pop(request: &mut Request) -> Reply {
         .map(|message| message.payload.len() + 2 * text_bytes(&message.partition) + ENVELOPE_BYTES);
     let bytes = sizes.sum::<usize>();
     let permit = app.room_for_done((bytes + delivered.len() * ITEM_BYTES) as u64).await;
-    let messages = delivered.iter().map(|message| EphemeralMessage {
-        id: ephemeral.message_id(message),
-        partition: &message.partition,
-        payload: serde_json::from_str(&message.payload).expect("the push validated the payload"),
-        attempts: message.attempts,
+    let messages = delivered.iter().map(|message| {
+        let parts = message.payload.strip_prefix(HEADERS_MARK).and_then(|rest| rest.split_once(HEADERS_MARK));
+        let (headers, payload) = parts.unzip();
+        let raw = |json| serde_json::from_str(json).expect("the push validated it");
+        EphemeralMessage {
+            id: ephemeral.message_id(message),
+            partition: &message.partition,
+            payload: raw(payload.unwrap_or(&message.payload)),
+            headers: headers.map(raw),
+            attempts: message.attempts,
+        }
     });
     let mut body = Vec::with_capacity(bytes);
     put_json(&mut body, &EphemeralPopResponse { queue, messages: messages.collect() });

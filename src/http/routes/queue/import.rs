@@ -7,6 +7,7 @@ use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::batch::Item;
+use crate::service::headers::{self, Headers};
 use crate::service::json::{Text, envelope, given, parse_borrowed};
 use crate::service::names::uuid;
 use crate::service::push::PushVerdict;
@@ -26,7 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const IMPORT_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
-    "messageId":"0193aaaa-0000-7000-8000-000000000002"}"#;
+    "headers":{"tenant":"acme"},"messageId":"0193aaaa-0000-7000-8000-000000000002"}"#;
 
 envelope!(
     /// An exported message.
@@ -41,6 +42,8 @@ envelope!(
         "messageId" message_id: Option<Text<'a>> [required] => {"format": "uuid"},
         /// Any JSON value.
         "payload" payload: &'a RawValue [required],
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
     }
 );
 
@@ -59,6 +62,7 @@ async fn import(request: &mut Request) -> Reply {
         transaction_id: given(&body.transaction_id).ok_or_else(|| required("transactionId"))?,
         id: Some(id),
         trace: None,
+        headers: headers::sent(body.headers),
         payload: body.payload.ok_or_else(|| required("payload"))?.get(),
     };
     let imported = app.import(item).await?;

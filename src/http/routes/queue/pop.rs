@@ -23,6 +23,7 @@ use crate::http::model::rendered::PopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::http::wire::body::Answer;
 use crate::service::evidence::admission::Operations;
+use crate::service::headers::put_headers;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
 };
@@ -71,10 +72,10 @@ pub(super) fn routes() -> Vec<Route> {
 
 const DISCOVER_EXAMPLE: &str = "namespace=shop&task=billing&batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing\
                         &leaseSeconds=30&autoAck=false&commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now\
-                        &frames=false&autopilot=true&conflation=false&reserve=false";
+                        &frames=false&headers=false&autopilot=true&conflation=false&reserve=false";
 
 const POP_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30&autoAck=false\
-                   &commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now&frames=false&autopilot=true\
+                   &commitOnDelivery=false&subscriptionMode=all&subscriptionFrom=now&frames=false&headers=false&autopilot=true\
                    &conflation=false&reserve=false";
 
 parameters!(PopQuery<'a> {
@@ -109,6 +110,8 @@ parameters!(DeliveryQuery {
     "commitOnDelivery" commit_on_delivery: bool,
     /// Respond in the binary form where possible.
     "frames" frames: bool,
+    /// With `frames`: the client can read frames that have headers. JSON always has them.
+    "headers" headers: bool,
 });
 
 parameters!(DiscoveryQuery {
@@ -128,6 +131,8 @@ pub(super) struct Asked {
     client_timeout_ms: u32,
     /// Respond in the binary form.
     pub(super) frames: bool,
+    /// Include headers in the binary form.
+    headers: bool,
 }
 
 impl Asked {
@@ -148,6 +153,7 @@ impl Asked {
             ),
             pop: PopRequest::new(target, params, limits)?,
             frames: delivery.frames,
+            headers: delivery.headers,
         })
     }
 
@@ -175,8 +181,15 @@ impl Asked {
         let is_plain =
             !reply.conflation.is_said() && reply.claims.iter().all(|claim| claim.contract.is_none());
         if self.frames && is_plain {
-            let body =
-                binary::pop::answer(keys, queue, group, reply, loaded, head(reply).as_deref(), delivered)?;
+            let body = binary::pop::answer(
+                binary::pop::Framing { keys, headers: self.headers },
+                queue,
+                group,
+                reply,
+                loaded,
+                head(reply).as_deref(),
+                delivered,
+            )?;
             return Ok((body, binary::POP_CONTENT_TYPE));
         }
         Ok((answer(keys, queue, group, reply, loaded, operations, delivered)?, "application/json"))
@@ -311,6 +324,7 @@ fn answer(
                 }
                 out.extend_from_slice(b",\"data\":");
                 put_payload(&mut out, entry.payload);
+                put_headers(&mut out, entry.headers);
                 out.extend_from_slice(b",\"producerSub\":");
                 put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"createdAt\":");

@@ -31,7 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const PUSH_EXAMPLE: &str = r#"{"items":[{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
-    "traceId":"0193aaaa-0000-4000-8000-000000000001"}]}"#;
+    "headers":{"tenant":"acme"},"traceId":"0193aaaa-0000-4000-8000-000000000001"}]}"#;
 
 /// A body that is at least so long goes once its messages are encoded: they may wait for the disk for long.
 const LONG_BYTES: usize = 256 << 10;

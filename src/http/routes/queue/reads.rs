@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Limits;
-use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::response::{Reply, json_value};
@@ -14,6 +13,7 @@ use crate::http::model::queue::{
 use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::wire::conn::Closed;
+use crate::service::headers::put_headers;
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::inflight::account::keep_only;
 use crate::service::json::schema::ExactTimestamp;
@@ -271,7 +271,7 @@ fn fetched(
                 continue;
             }
             let stored = exact_time(piece.run.created);
-            let mut put = |offset, entry: &Entry<'_>| {
+            let mut put = |offset, entry: &read::Message<'_>| {
                 page::reserve_entry(&mut out, entry, entry.producer.map_or(0, text_bytes));
                 if !std::mem::take(&mut first) {
                     out.push(b',');
@@ -286,6 +286,7 @@ fn fetched(
                 put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"payload\":");
                 put_payload(&mut out, entry.payload);
+                put_headers(&mut out, entry.headers);
                 out.extend_from_slice(b",\"ts\":");
                 put_text(&mut out, &stored);
                 out.push(b'}');

@@ -20,6 +20,7 @@ use crate::service::batch::{Place, results_bytes};
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
+use crate::service::headers::Headers;
 use crate::service::inflight::account::{grow, reserve};
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{
@@ -48,7 +49,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const TRANSACTION_EXAMPLE: &str = r#"{"operations":[{"type":"push","items":[{"queue":"invoices","partition":"eu","payload":{"order":4711},
-    "transactionId":"invoice-4711","traceId":"0193aaaa-0000-4000-8000-000000000001"}]},{"type":"ack",
+    "transactionId":"invoice-4711","headers":{"tenant":"acme"},"traceId":"0193aaaa-0000-4000-8000-000000000001"}]},{"type":"ack",
     "transactionId":"order-4711","partitionId":"17","leaseId":"0193aaaa-0000-7000-8000-000000000001",
     "consumerGroup":"billing","status":"completed","error":null}],
     "requiredLeases":["0193aaaa-0000-7000-8000-000000000001"]}"#;
@@ -84,6 +85,8 @@ envelope!(
         "partition" partition: Option<Text<'a>>,
         /// Any JSON value.
         "payload" payload: &'a RawValue,
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
         /// A UUID, stored only by transactions. Any other value is ignored.
         "traceId" trace: &'a RawValue,
         /// The message's transaction id.
@@ -141,6 +144,7 @@ impl<'a> TransactionOperation<'a> {
                     payload: self.payload,
                     transaction_id: self.transaction_id,
                     trace: self.trace,
+                    headers: self.headers,
                 }],
             })),
             Some("ack") => Ok(Step::Ack(

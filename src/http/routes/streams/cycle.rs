@@ -13,6 +13,7 @@ use crate::service::batch::{Item, PushBatch};
 use crate::service::evidence::differing::differing;
 use crate::service::evidence::model::StepResult;
 use crate::service::evidence::steps::{EvidenceStep, requests, result};
+use crate::service::headers::{self, Headers};
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::uuid;
 use crate::service::push::{repeated, verdict};
@@ -92,6 +93,8 @@ envelope!(
         "payload" payload: &'a RawValue,
         /// Another name for `payload`.
         "data" data: &'a RawValue,
+        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        "headers" headers: &'a RawValue as Option<Headers>,
         /// A UUID. By default the broker generates one.
         "messageId" id: Option<Text<'a>>,
         /// The deduplication key. The default is the message id.
@@ -201,6 +204,7 @@ impl CycleRequest<'_> {
                 transaction_id: given(&message.transaction_id).unwrap_or_default(),
                 id: id.transpose()?.map(MessageId),
                 trace: None,
+                headers: headers::sent(message.headers),
                 payload: message.payload.or(message.data).ok_or_else(|| wrong("payload is required"))?.get(),
             };
             batch.put(item, format_args!("push_items[{index}]"))?;

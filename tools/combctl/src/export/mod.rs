@@ -27,6 +27,7 @@ pub(crate) use self::resume::{OutputFile, ProgressFile};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::groups::each_group;
+use crate::headers::{self, Headers};
 use crate::messages::Messages;
 use crate::output::Lines;
 use crate::progress::Progress;
@@ -94,7 +95,9 @@ impl Message<'_> {
     /// The message on one line. Its payload stays as it was pushed, but for line breaks between its parts.
     pub(crate) fn line(&self) -> String {
         let entry = self.entry;
+        let (headers, payload) = headers::split(entry.payload);
         let head = Head {
+            headers: &headers,
             queue: self.queue,
             partition: self.partition,
             offset: self.offset.0,
@@ -108,7 +111,7 @@ impl Message<'_> {
             return with_raw(&json!(head), "encryptedPayload", &field.to_string());
         }
         // What the broker keeps for itself is no JSON.
-        match std::str::from_utf8(entry.payload) {
+        match std::str::from_utf8(payload) {
             Ok(payload) if serde_json::from_str::<IgnoredAny>(payload).is_ok() => head.line(payload),
             _ => with_raw(&json!(head), "payloadBytes", &entry.payload.len().to_string()),
         }
@@ -129,6 +132,9 @@ pub(crate) struct Head<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) repeats_id: bool,
     pub(crate) transaction_id: &'a str,
+    /// After `transaction_id`, so that `mark_repeat` cannot match the name of a header.
+    #[serde(skip_serializing_if = "Headers::is_empty")]
+    pub(crate) headers: &'a Headers,
 }
 
 impl Head<'_> {

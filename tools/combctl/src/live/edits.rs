@@ -29,12 +29,15 @@ const TEXT_KEYS: [&str; 9] = [
 ];
 
 /// Keys that the daemon shows only while they are in use.
-const OPTIONAL_KEYS: [&str; 12] = [
+const OPTIONAL_KEYS: [&str; 15] = [
     "retryBackoff",
     "retryScope",
     "maxDeliveries",
     "maxBacklog",
     "partitionIdleSeconds",
+    "autoPartitions",
+    "windowBufferMax",
+    "retryDelayEnforced",
     "subscriptionIdleSeconds",
     "start",
     "schemaVersion",
@@ -86,7 +89,16 @@ impl Edits {
             || ["createdAt", "changedAt", "tier"].iter().any(|key| object.contains_key(*key));
         match object.remove(wrapper) {
             None => Ok(Some(object)),
-            Some(Value::Object(inner)) if is_shown => Ok(Some(inner)),
+            Some(Value::Object(mut inner)) if is_shown => {
+                // Every queue shows a `retryDelay`. Copying the default must not enforce it.
+                if !object.is_empty()
+                    && !inner.contains_key("retryDelayEnforced")
+                    && inner.get("retryDelay").is_some_and(is_default_delay)
+                {
+                    inner.insert("retryDelay".into(), Value::Null);
+                }
+                Ok(Some(inner))
+            }
             Some(_) => {
                 Err(input::invalid(path, format!("the file must contain only the object inside {wrapper:?}")))
             }
@@ -112,6 +124,10 @@ impl Edits {
             false => Ok(()),
         }
     }
+}
+
+pub(super) fn is_default_delay(retry_delay: &Value) -> bool {
+    *retry_delay == comb::types::QueueOptions::configured().retry_delay_ms
 }
 
 fn assign(target: &mut Map<String, Value>, current: &Value, key: &str, value: &Value) {

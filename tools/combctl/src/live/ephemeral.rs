@@ -17,6 +17,7 @@ use super::record::{self, Pages as _};
 use super::{Route, Session};
 use crate::export::with_raw;
 use crate::failure::Failure;
+use crate::headers::HeaderArgs;
 
 const LIST: &[Column] = &[
     ("QUEUE", "/queue", plain),
@@ -90,6 +91,8 @@ pub(crate) enum Command {
         queue: Queue,
         #[command(flatten)]
         payload: Document,
+        #[command(flatten)]
+        headers: HeaderArgs,
         /// Partition name.
         #[arg(short, long, default_value = "Default", value_parser = name)]
         partition: String,
@@ -137,8 +140,9 @@ impl Command {
             }
             Command::Show(queue) => queue.show(session),
             Command::Configure { queue, edits, confirm } => queue.configure(session, edits, *confirm),
-            Command::Push { queue: Queue { name }, payload, partition } => {
-                let messages = format!(r#"[{{"payload":{}}}]"#, payload.read()?);
+            Command::Push { queue: Queue { name }, payload, headers, partition } => {
+                let message = headers.added_to(json!({"headers": null}));
+                let messages = format!("[{}]", with_raw(&message, "payload", &payload.read()?));
                 let body = with_raw(&json!({"queue": name, "partition": partition}), "messages", &messages);
                 let response = client.change(Method::POST, &Route::api(&["ephemeral", "push"]), body)?;
                 print::result(*output, &response, &[format!("Pushed 1 message to ephemeral queue {name:?}.")])

@@ -1,5 +1,6 @@
 //! Reads messages by offset, which takes no lease, moves no cursor and creates nothing.
 
+use comb::types::DEFAULT_PARTITION;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -7,6 +8,7 @@ use serde_json::{Value, json};
 use super::{Client, Route};
 use crate::export::Head;
 use crate::failure::Failure;
+use crate::headers::Headers;
 
 /// Maximum entries of a request.
 pub(crate) const ENTRIES_MAX: usize = 1024;
@@ -34,11 +36,13 @@ pub(crate) struct Entry {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Record {
     pub(super) offset: u64,
-    pub(super) transaction_id: String,
+    pub(crate) transaction_id: String,
     /// Daemons up to version 0.2.0 do not send it.
     pub(super) message_id: Option<String>,
     producer_sub: Option<String>,
     pub(super) ts: String,
+    #[serde(default)]
+    pub(super) headers: Headers,
     pub(crate) payload: Box<RawValue>,
 }
 
@@ -53,6 +57,7 @@ impl Record {
             created_at: &self.ts,
             producer_sub: self.producer_sub.as_deref(),
             repeats_id: false,
+            headers: &self.headers,
         }
     }
 }
@@ -68,4 +73,28 @@ pub(crate) fn read<'a>(
     let entries: Value = places.into_iter().map(entry).collect();
     let request = json!({"entries": entries, "maxBytes": RESPONSE_BYTES});
     Ok(client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries)
+}
+
+/// The payload of the message with this transaction id and offset, if it is in an automatic partition.
+pub(crate) fn routed_payload(
+    client: &Client,
+    queue: &str,
+    transaction_id: &str,
+    offset: u64,
+) -> Option<Box<RawValue>> {
+    #[derive(Deserialize)]
+    struct Found {
+        messages: Vec<Message>,
+    }
+    #[derive(Deserialize)]
+    struct Message {
+        partition: String,
+        offset: u64,
+        payload: Box<RawValue>,
+    }
+    let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
+    let mut messages = client.get::<Found>(&route).ok()?.messages.into_iter();
+    messages
+        .find(|it| it.offset == offset && it.partition.starts_with(DEFAULT_PARTITION))
+        .map(|it| it.payload)
 }

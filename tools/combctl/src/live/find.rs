@@ -12,6 +12,7 @@ use super::{Route, Session, queues};
 use crate::failure::Failure;
 use crate::output::warn;
 
+/// The last one is shown only if the message has headers.
 const MESSAGE: &[Column] = &[
     ("transaction id", "/transactionId", plain),
     ("queue", "/queue", plain),
@@ -20,6 +21,7 @@ const MESSAGE: &[Column] = &[
     ("pushed", "/createdAt", plain),
     ("status", "/status", plain),
     ("payload", "/payload", plain),
+    ("headers", "/headers", plain),
 ];
 
 const GROUPS: &[Column] = &[
@@ -70,7 +72,7 @@ fn describe(json: &RawValue) -> String {
     let fields: std::collections::BTreeMap<String, &RawValue> =
         serde_json::from_str(json.get()).unwrap_or_default();
     let parse = |(name, json): (String, &RawValue)| match name.as_str() {
-        "payload" | "data" => (name, Value::from(print::one_line(json.get()))),
+        "payload" | "data" | "headers" => (name, Value::from(print::one_line(json.get()))),
         _ => (name, serde_json::from_str(json.get()).unwrap_or_default()),
     };
     let message: Value = fields.into_iter().map(parse).collect();
@@ -88,7 +90,8 @@ fn describe(json: &RawValue) -> String {
     } else {
         print::sparse_table(GROUPS, groups)
     };
-    print::sections(&[print::summary(MESSAGE, &message), table, letters.chain(operations).collect()])
+    let columns = MESSAGE.split_at(MESSAGE.len() - usize::from(message["headers"].is_null())).0;
+    print::sections(&[print::summary(columns, &message), table, letters.chain(operations).collect()])
 }
 
 impl Find {

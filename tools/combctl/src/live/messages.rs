@@ -127,8 +127,11 @@ impl<'a> Reader<'a> {
                 payload
             } else if self.is_json {
                 record.head(self.partitions.queue, partition).line(&payload)
-            } else {
+            } else if record.headers.is_empty() {
                 format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}")
+            } else {
+                let headers = serde_json::json!(record.headers);
+                format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}  headers {headers}")
             };
             lines.put(&escape::text(&line))?;
         }

@@ -16,6 +16,7 @@ use super::spreadsheet::{Csv, Sheet};
 use super::{Route, Session};
 use crate::export::with_raw;
 use crate::failure::Failure;
+use crate::headers::HeaderArgs;
 use crate::output::warn;
 use crate::progress::Progress;
 
@@ -54,6 +55,8 @@ pub(crate) struct Push {
     /// Take each transaction id from this payload field: a name or a JSON pointer.
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["transaction_id", "text"], value_parser = name)]
     id_field: Option<String>,
+    #[command(flatten)]
+    headers: HeaderArgs,
     /// Skip the first N messages, to resume a push that failed.
     #[arg(long, default_value_t = 0, value_name = "N")]
     skip: usize,
@@ -77,9 +80,13 @@ impl Push {
                 .try_for_each(|item| session.output.text(&(print::one_line(item) + "\n")))?;
             return Ok(true);
         }
-        if items.len() >= MANY_MESSAGES && self.partition_field.is_none() && self.partition == "Default" {
+        if items.len() >= MANY_MESSAGES
+            && self.partition_field.is_none()
+            && self.partition == "Default"
+            && !self.is_spread(session)
+        {
             warn(
-                "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them",
+                "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them, and so does the queue option autoPartitions",
             );
         }
         let partitions: BTreeSet<_> = partitions.iter().skip(self.skip).collect();
@@ -196,13 +203,21 @@ impl Push {
             let id = id_field.as_ref().map(value_of).transpose()?.or_else(|| self.transaction_id.clone());
             let partition = partition_field.as_ref().map_or_else(|| Ok(self.partition.clone()), value_of)?;
             let item = with_raw(
-                &json!({"queue": self.queue, "partition": partition, "transactionId": id}),
+                &self
+                    .headers
+                    .added_to(json!({"queue": self.queue, "partition": partition, "transactionId": id})),
                 "payload",
                 payload,
             );
             Ok((item, partition))
         };
         payloads.iter().enumerate().map(item).collect()
+    }
+
+    /// Whether the queue is known to have automatic partitions.
+    fn is_spread(&self, session: &Session) -> bool {
+        let queue = session.client.get::<Value>(&Route::api(&["resources", "queues", &self.queue]));
+        queue.is_ok_and(|queue| queue["options"]["autoPartitions"].as_u64() > Some(1))
     }
 
     /// The input's text, and its rows if it is CSV.

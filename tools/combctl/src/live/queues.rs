@@ -158,13 +158,16 @@ pub(super) fn preview_route() -> Route {
 }
 
 /// The options that the daemon shows only while they are in use, with the values that their absence stands for.
-pub(super) fn optional_options() -> [(&'static str, Value); 5] {
+pub(super) fn optional_options() -> [(&'static str, Value); 8] {
     [
         ("retryBackoff", false.into()),
         ("retryScope", "batch".into()),
         ("maxDeliveries", 0.into()),
         ("maxBacklog", false.into()),
         ("partitionIdleSeconds", "30d".into()),
+        ("autoPartitions", 0.into()),
+        ("windowBufferMax", 0.into()),
+        ("retryDelayEnforced", false.into()),
     ]
 }
 

@@ -18,6 +18,7 @@ use super::print::{self, Column, PAGE_ROWS, Paging, count, plain, rows, short, t
 use super::record::{self, Pages as _};
 use super::{Client, Route, Session};
 use crate::failure::Failure;
+use crate::headers::HeaderArgs;
 
 const OPERATIONS_PER_REQUEST: usize = 256;
 
@@ -101,6 +102,8 @@ pub(crate) struct Schedule {
     timer: Timer,
     #[command(flatten)]
     payload: Document,
+    #[command(flatten)]
+    headers: HeaderArgs,
     /// Fire after this delay.
     #[arg(long = "in", alias = "delay", value_name = "DURATION", required_unless_present = "at", value_parser = input::duration)]
     delay: Option<Duration>,
@@ -218,7 +221,8 @@ impl Schedule {
                     "txn": self.transaction_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string()),
                     "payload": STANDARD.encode(payload),
                 });
-                let result = &apply(&session.client, json!([operation]))?["results"][0];
+                let result =
+                    &apply(&session.client, json!([self.headers.added_to(operation)]))?["results"][0];
                 let description =
                     format!("Scheduled {} for {}.", timer.describe(), text(&result["deliverAt"]));
                 print::result(session.output, result, &[description])

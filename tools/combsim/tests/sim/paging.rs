@@ -45,6 +45,11 @@ fn removed_partitions() {
 }
 
 #[test]
+fn automatic_partitions() {
+    check(seeds() / 50, combsim::spread::run);
+}
+
+#[test]
 fn effects() {
     check(seeds() / 50, combsim::effects::run);
 }

@@ -147,6 +147,13 @@ fn removed_partitions_keep_their_duplicates_and_acks_across_crashes() {
 }
 
 #[test]
+fn automatic_partitions_store_each_id_once() {
+    for seed in 0..(seeds() / 100).max(10) {
+        combsim::spread::run(seed).unwrap_or_else(|failure| panic!("spread history {seed}: {failure}"));
+    }
+}
+
+#[test]
 fn the_ledger_agrees_with_the_provider_and_the_application() {
     let run = |seed| {
         combsim::effects::run(seed).unwrap_or_else(|failure| panic!("effects history {seed}: {failure}"))

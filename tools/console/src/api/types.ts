@@ -191,6 +191,7 @@ export interface Message {
   status: string;
   offset?: number;
   producerSub: string | null;
+  headers?: Record<string, string>;
   errorMessage?: string | null;
   consumerGroups?: MessageGroup[];
   operations?: { group: string; operationId: string; state: string }[];

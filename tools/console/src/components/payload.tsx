@@ -46,7 +46,7 @@ const indent = (json: string) =>
     ? json.slice(0, MAX_CHARACTERS)
     : applyEdits(json, format(json, undefined, { insertSpaces: true, tabSize: 2 }));
 
-export function Payload({ source }: { source: string | null }) {
+export function Payload({ source, headers }: { source: string | null; headers?: Record<string, string> }) {
   const text = useMemo(() => visible(indent(source?.replaceAll("\r", "") ?? "")), [source]);
   if (source === null) return <Notice tone="bad">The payload cannot be read. The daemon's log has the cause.</Notice>;
   return (
@@ -61,6 +61,14 @@ export function Payload({ source }: { source: string | null }) {
         <Copy text={source} />
         <Download name="payload.json" text={source} />
       </div>
+      {headers && (
+        <>
+          <h3>Headers</h3>
+          <pre tabIndex={0} aria-label="Headers">
+            {visible(JSON.stringify(headers, null, 2))}
+          </pre>
+        </>
+      )}
     </div>
   );
 }

@@ -59,18 +59,30 @@ export function EditOptions({
   );
 }
 
-export function PushMessage({ queue, partition, source }: { queue: string; partition?: string; source?: string }) {
-  const run = async ({ payload = "", partition, transactionId }: Values) => {
-    try {
-      JSON.parse(payload);
-    } catch (error) {
-      throw new Error(`The payload is not valid JSON. ${String(error)}`);
-    }
+function parsed(what: string, json: string): unknown {
+  try {
+    return JSON.parse(json);
+  } catch (error) {
+    throw new Error(`The ${what} is not valid JSON. ${String(error)}`);
+  }
+}
+
+interface Draft {
+  queue: string;
+  partition?: string;
+  source?: string;
+  headers?: Record<string, string>;
+}
+
+export function PushMessage({ queue, partition, source, headers }: Draft) {
+  const run = async ({ payload = "", partition, transactionId, headers }: Values) => {
+    parsed("payload", payload);
     // The payload is inserted as text, which keeps large numbers exact.
     const fields = JSON.stringify({
       queue,
       partition: partition || undefined,
       transactionId: transactionId || undefined,
+      headers: headers?.trim() ? parsed("headers field", headers) : undefined,
     });
     const [result] = await send<{ status: string; error?: string }[]>(
       "POST",
@@ -94,6 +106,7 @@ export function PushMessage({ queue, partition, source }: { queue: string; parti
         <Field label="Partition" name="partition" placeholder="Default" defaultValue={partition} />
         <Field label="Transaction id" name="transactionId" placeholder="Generated" />
       </div>
+      <Field label="Headers" name="headers" placeholder='{"name": "value"}' defaultValue={JSON.stringify(headers)} />
     </Confirm>
   );
 }

@@ -107,7 +107,7 @@ function Details({ letter }: { letter: DeadLetter }) {
   const { queue, consumerGroup, partition, partitionId, transactionId, operationId } = letter;
   return (
     <div class="split">
-      <Payload source={letter.source} />
+      <Payload source={letter.source} headers={letter.headers} />
       <div>
         <Facts
           of={{

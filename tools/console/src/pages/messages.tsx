@@ -80,10 +80,10 @@ function Results() {
 
 function Details({ message }: { message: Message }) {
   const can = usePermissions();
-  const { queue, partition, transactionId, source } = message;
+  const { queue, partition, transactionId, source, headers } = message;
   return (
     <div class="split">
-      <Payload source={source} />
+      <Payload source={source} headers={headers} />
       <div>
         <Facts
           of={{
@@ -102,7 +102,7 @@ function Details({ message }: { message: Message }) {
         />
         {can.push && source !== null && (
           <Action label="Push a copy">
-            <PushMessage queue={queue} partition={partition} source={source} />
+            <PushMessage queue={queue} partition={partition} source={source} headers={headers} />
           </Action>
         )}
       </div>

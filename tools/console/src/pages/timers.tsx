@@ -28,6 +28,7 @@ interface Found extends Timer {
   found: true;
   /** Base64. */
   payload: string;
+  headers?: Record<string, string>;
   payloadZstd: boolean;
   encrypted: boolean;
 }
@@ -75,7 +76,7 @@ function Details({ timer }: { timer: Found }) {
           The console cannot show it.
         </Empty>
       ) : (
-        <Payload source={decode(timer.payload)} />
+        <Payload source={decode(timer.payload)} headers={timer.headers} />
       )}
       <div>
         <Facts

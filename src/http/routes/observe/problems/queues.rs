@@ -6,7 +6,7 @@ use crate::http::App;
 use crate::problems::{Code, List, Problem};
 use crate::service::queues::FullSurvey;
 use crate::service::scrapes::{Counted, GroupHealth};
-use crate::types::LogTime;
+use crate::types::{DEFAULT_PARTITION, LogTime};
 
 pub(super) fn list(app: &App, counted: &Counted) -> List {
     let mut list = List::default();
@@ -30,6 +30,12 @@ pub(super) fn list(app: &App, counted: &Counted) -> List {
 
 fn of_group(health: &GroupHealth, now: LogTime, add: &mut impl FnMut(Problem)) {
     let GroupHealth { queue, group, .. } = health;
+    if let Some(count) = health.serialized_backlog {
+        let cause = format!(
+            "workers of group {group:?} are idle while {count} messages wait in one partition of queue {queue:?}"
+        );
+        add(Code::SinglePartition.because(cause).partition(DEFAULT_PARTITION).count(count));
+    }
     for (code, count, noun) in [
         (Code::DoubleEffect, health.failures.double_effects.recent(now), "recent double effect"),
         (Code::OperationsOverdue, health.overdue, "overdue operation"),

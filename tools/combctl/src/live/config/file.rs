@@ -45,6 +45,21 @@ fn trimmed(object: &Value) -> Table {
     members.collect()
 }
 
+/// A `retryDelay` in a file is enforced unless the file says otherwise.
+fn export_retry_delay(options: &mut Table, shown: &Value) {
+    const FLAG: &str = "retryDelayEnforced";
+    let delay = &shown["options"]["retryDelay"];
+    if delay.as_i64() <= Some(0) || !shown["forced"][FLAG].is_null() {
+        return;
+    }
+    if shown["options"][FLAG] == true {
+        options.remove(FLAG);
+        options.insert("retryDelay".into(), delay.clone());
+    } else if options.contains_key("retryDelay") {
+        options.insert(FLAG.into(), false.into());
+    }
+}
+
 fn by_group(rows: &[Value], group: &str, part: &str) -> ByGroup {
     let mut all = ByGroup::new();
     for (row, table) in
@@ -112,6 +127,7 @@ impl Config {
                 shown["forced"][key].is_null()
                     && !(RARE.contains(&key.as_str()) && shown["defaults"][key] == *value)
             });
+            export_retry_delay(options, &shown);
         }
         Ok(config)
     }

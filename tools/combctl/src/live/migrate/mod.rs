@@ -116,6 +116,7 @@ impl Migrate {
         journal.rewrite()?;
         let window = queue.options.get(DEDUP_WINDOW).and_then(Value::as_u64).unwrap_or_default();
         copy_options(queue, target, window.max(COPY_DEDUP_SECONDS), outcome)?;
+        target.keep_partitions()?;
         // All groups are registered before any moves, so that retention waits for the slowest.
         let mut positions = Vec::new();
         for group in &groups {
@@ -217,6 +218,8 @@ fn copy_options(
 ) -> Result<(), Failure> {
     let mut options = queue.options.clone();
     options.insert(DEDUP_WINDOW.into(), window.into());
+    // The source stores the default like an explicit value.
+    options.retain(|name, value| name != "retryDelay" || !super::edits::is_default_delay(value));
     match target.configure(json!(options)) {
         Err(Failure::Plain(_)) => target.configure(json!({DEDUP_WINDOW: window}))?,
         result => return result.map(drop),

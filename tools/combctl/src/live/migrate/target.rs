@@ -81,6 +81,18 @@ impl Target<'_> {
         )
     }
 
+    /// Turns `autoPartitions` off, because cursors are copied by partition and offset.
+    pub(super) fn keep_partitions(self) -> Result<(), Failure> {
+        let is_on = |response: Value| !response["options"]["autoPartitions"].is_null();
+        if is_on(self.configure(json!({}))?) && is_on(self.configure(json!({"autoPartitions": 0}))?) {
+            return Err(Failure::Plain(format!(
+                "a policy forces autoPartitions on queue {:?}; remove that option until the migration is done",
+                self.queue
+            )));
+        }
+        Ok(())
+    }
+
     /// Turns encryption on, and fails if Comb would still store plaintext.
     pub(super) fn require_encryption(self) -> Result<(), Failure> {
         let response = self.configure(json!({"encryptionEnabled": true}))?;

@@ -5,6 +5,7 @@ mod configuration;
 mod connection;
 mod controls;
 mod decisions;
+mod dispatch;
 mod memory;
 mod messages;
 mod migrate;

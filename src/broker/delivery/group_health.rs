@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use crate::broker::delivery::Dispatcher;
 use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
@@ -26,6 +27,8 @@ pub(crate) struct GroupHealth {
     /// Operations that await their local commit.
     pub(crate) uncommitted: u64,
     pub(crate) overdue: u64,
+    /// See `Dispatcher::serialized_backlog`.
+    pub(crate) serialized_backlog: Option<u64>,
 }
 
 #[derive(Default)]
@@ -38,7 +41,7 @@ pub(crate) struct ListGroupHealth {
 }
 
 impl ListGroupHealth {
-    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>, dispatcher: &Dispatcher) -> Result<(), Block> {
         let end = self.remaining.unwrap_or(usize::MAX).min(cx.state.groups.len());
         let start = *self.remaining.insert(end.saturating_sub(ROWS_PER_STEP));
         self.groups.reserve(end);
@@ -58,6 +61,7 @@ impl ListGroupHealth {
                 indeterminate: 0,
                 uncommitted: 0,
                 overdue: 0,
+                serialized_backlog: dispatcher.serialized_backlog(cx, queue, group),
             };
             self.groups.insert(*id, health);
         }
@@ -67,11 +71,15 @@ impl ListGroupHealth {
 
 impl Task for ListGroupHealth {
     type Output = (HashMap<GroupId, GroupHealth>, LogTime);
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut Dispatcher;
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        self.list_groups(cx)?;
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        self.list_groups(cx, dispatcher)?;
         let ledger = &cx.state.ledger;
         let mut waiting =
             ledger.unknown_after(self.last_unknown).chain(ledger.uncommitted_after(self.last_uncommitted));

@@ -1,0 +1,134 @@
+//! Regroups the messages that a request sends to `Default` by their automatic partitions.
+
+use hashbrown::HashMap;
+use smol_str::SmolStr;
+
+use crate::broker::protocol::{PushGroup, PushItem, PushVerdict};
+use crate::broker::rules::auto_partitions::destination;
+use crate::broker::rules::create::options_on_use;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::dispatch::{DispatchOptions, SINCE_FORMAT};
+use crate::types::{DEFAULT_PARTITION, IdHash};
+
+/// The `autoPartitions` that a queue has, or gets when a push creates it.
+#[inline]
+pub(in crate::broker) fn auto_partitions(cx: &Staging<'_, impl Journal>, queue: &str) -> u32 {
+    let is_unused = cx.state.attributes.count::<DispatchOptions>() == 0
+        && cx.defaults.policy.dispatch.auto_partitions == 0
+        && cx.teams.is_empty();
+    if is_unused || !cx.allows_format(SINCE_FORMAT) {
+        return 0;
+    }
+    let stored = cx.state.queue_named(queue).map(|queue| cx.state.dispatch_options(queue.id));
+    stored.unwrap_or_else(|| options_on_use(cx, queue).extensions.dispatch).auto_partitions
+}
+
+/// The items of a batch with their entries. The entry of a repeat is empty.
+pub(super) fn messages(batch: &PushGroup) -> impl Iterator<Item = (&PushItem, &[u8])> {
+    batch.items.iter().scan(0, |start, item| {
+        let bytes = std::mem::replace(start, item.end as usize)..item.end as usize;
+        Some((item, batch.entries.get(bytes).expect("ends lie within the entries")))
+    })
+}
+
+/// Routes a push of one message.
+#[inline]
+pub(super) fn route_single(cx: &Staging<'_, impl Journal>, push: &mut PushGroup) {
+    if push.partition == DEFAULT_PARTITION
+        && let count @ 1.. = auto_partitions(cx, &push.queue)
+    {
+        destination(DEFAULT_PARTITION, &push.entries, count).as_str().clone_into(&mut push.partition);
+    }
+}
+
+/// The index of a batch, and of an item in it.
+type Position = (usize, usize);
+
+/// Where the items of each original batch went. It is empty if the request was not regrouped.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct Routes(Vec<Vec<Position>>);
+
+impl Routes {
+    /// Regroups the batches, unless an earlier step has done so. Afterwards they still name different partitions.
+    #[inline]
+    pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_, impl Journal>, batches: &mut Vec<PushGroup>) {
+        let is_routed =
+            |batch: &PushGroup| batch.partition == DEFAULT_PARTITION && auto_partitions(cx, &batch.queue) > 0;
+        if self.0.is_empty() && batches.iter().any(is_routed) {
+            let mut regrouped = Regrouped::default();
+            self.0 = batches
+                .drain(..)
+                .map(|batch| regrouped.add(auto_partitions(cx, &batch.queue), batch))
+                .collect();
+            *batches = regrouped.batches;
+        }
+    }
+
+    /// Arranges the verdicts like the original batches.
+    #[inline]
+    pub(in crate::broker) fn restore(&self, verdicts: Vec<Vec<PushVerdict>>) -> Vec<Vec<PushVerdict>> {
+        if self.0.is_empty() {
+            return verdicts;
+        }
+        let verdict = |(batch, item): &Position| {
+            *verdicts.get(*batch).and_then(|all| all.get(*item)).expect("every item has a verdict")
+        };
+        self.0.iter().map(|positions| positions.iter().map(verdict).collect()).collect()
+    }
+}
+
+#[derive(Default)]
+struct Regrouped {
+    batches: Vec<PushGroup>,
+    by_name: HashMap<(SmolStr, SmolStr), usize>,
+    /// The first item with each transaction id in a batch.
+    seen: HashMap<(usize, IdHash), usize>,
+}
+
+impl Regrouped {
+    fn add(&mut self, count: u32, batch: PushGroup) -> Vec<Position> {
+        let mut positions: Vec<Position> = Vec::with_capacity(batch.items.len());
+        // A batch that names an automatic partition is merged with the messages that are routed there.
+        if count == 0 || !batch.partition.starts_with(DEFAULT_PARTITION) {
+            positions.extend((0..batch.items.len()).map(|item| (self.batches.len(), item)));
+            self.batches.push(batch);
+            return positions;
+        }
+        let queue = SmolStr::new(&batch.queue);
+        for (item, entry) in messages(&batch) {
+            let index = match item.repeat_of.and_then(|first| positions.get(first as usize)) {
+                Some((index, _)) => *index,
+                None => self.index_of(&queue, destination(&batch.partition, entry, count)),
+            };
+            positions.push((index, self.append(index, *item, entry)));
+        }
+        positions
+    }
+
+    fn index_of(&mut self, queue: &SmolStr, partition: SmolStr) -> usize {
+        *self.by_name.entry((queue.clone(), partition)).or_insert_with_key(|(queue, partition)| {
+            let (queue, partition) = (queue.to_string(), partition.to_string());
+            self.batches.push(PushGroup {
+                queue,
+                partition,
+                items: Vec::with_capacity(1),
+                ..PushGroup::default()
+            });
+            self.batches.len() - 1
+        })
+    }
+
+    fn append(&mut self, index: usize, item: PushItem, entry: &[u8]) -> usize {
+        let batch = self.batches.get_mut(index).expect("an index of this list");
+        let number = batch.items.len();
+        let first = *self.seen.entry((index, item.hash)).or_insert(number);
+        if first == number {
+            batch.entries.extend_from_slice(entry);
+        }
+        // A batch of that size is rejected before its items are read.
+        let end = u32::try_from(batch.entries.len()).unwrap_or(u32::MAX);
+        batch.items.push(PushItem { repeat_of: (first < number).then_some(first as u32), end, ..item });
+        number
+    }
+}

@@ -1,0 +1,146 @@
+//! Maps transaction ids to the partitions of `autoPartitions` (`docs/adr/0076`).
+//!
+//! The mapping is part of the stored format: deduplication finds a message only where an earlier build has put it.
+
+use smallvec::SmallVec;
+use smol_str::{SmolStr, format_smolstr};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::broker::staging::Staging;
+use crate::broker::state::Queue;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::Owner;
+use crate::format::attribute::dispatch::{FormerCounts, SINCE_FORMAT};
+use crate::format::entry::peek_transaction_id;
+use crate::index::{IdHit, Lookup};
+use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, PartitionId, QueueId};
+
+/// A suspended request is stored as it was routed, so a former count is kept this much longer than the window.
+const SLACK_SECONDS: u64 = 600;
+
+/// The partitions that a message moves through as their number grows, in ascending order (jump consistent hashing).
+/// With `count` partitions it belongs to the last one below `count`.
+fn jumps(entry: &[u8], count: u32) -> impl Iterator<Item = u32> {
+    let key = xxh3_64(peek_transaction_id(entry).unwrap_or_default()).to_le_bytes();
+    let next = move |index: &u32| {
+        let random = (xxh3_64_with_seed(&key, (*index).into()) >> 32) + 1;
+        u32::try_from(((u64::from(*index) + 1) << 32) / random).ok().filter(|next| *next < count)
+    };
+    std::iter::successors(Some(0), next)
+}
+
+fn name(index: u32) -> SmolStr {
+    format_smolstr!("{DEFAULT_PARTITION}-{index}")
+}
+
+/// Where an encoded message for `partition` is stored, if its queue has `count` automatic partitions.
+pub(in crate::broker) fn destination(partition: &str, entry: &[u8], count: u32) -> SmolStr {
+    match count > 0 && partition == DEFAULT_PARTITION {
+        true => name(jumps(entry, count).last().unwrap_or(0)),
+        false => partition.into(),
+    }
+}
+
+/// A queue's former counts, while messages that they placed can be in its deduplication window.
+fn former_counts(cx: &Staging<'_, impl Journal>, queue: &Queue) -> Option<FormerCounts> {
+    let seconds = u64::from(queue.options.dedup_window_seconds) + SLACK_SECONDS;
+    let former = cx.state.attributes.get::<FormerCounts>(Owner::Queue(queue.id));
+    former.copied().filter(|former| former.replaced.plus_seconds(seconds) >= cx.now)
+}
+
+/// Records that messages were placed by `count`, unless the queue still has that value.
+pub(in crate::broker) fn remember_count(cx: &mut Staging<'_, impl Journal>, queue: QueueId, count: u32) {
+    if count == 0
+        || count == cx.state.dispatch_options(queue).auto_partitions
+        || !cx.allows_format(SINCE_FORMAT)
+    {
+        return;
+    }
+    let former = cx.state.queues.get(&queue).and_then(|queue| former_counts(cx, queue));
+    let (min, max) = former.map_or((count, count), |former| (former.min.min(count), former.max.max(count)));
+    let replaced = cx.now;
+    cx.set_attribute(Owner::Queue(queue), FormerCounts { min, max, replaced });
+}
+
+/// The partitions that share their transaction ids with one partition: `Default`, and the automatic ones of a range of counts.
+#[derive(Clone, Copy)]
+pub(in crate::broker) struct Siblings<'a> {
+    queue: &'a Queue,
+    partition: &'a str,
+    min: u32,
+    max: u32,
+}
+
+impl<'a> Siblings<'a> {
+    /// `None` if the partition deduplicates by itself.
+    #[inline]
+    pub(in crate::broker) fn of(
+        cx: &Staging<'_, impl Journal>,
+        queue: &'a Queue,
+        partition: &'a str,
+    ) -> Option<Siblings<'a>> {
+        if !partition.starts_with(DEFAULT_PARTITION) || queue.options.dedup_window_seconds == 0 {
+            return None;
+        }
+        let (min, max) = match (former_counts(cx, queue), cx.state.dispatch_options(queue.id).auto_partitions)
+        {
+            (None, 0) => return None,
+            (None, count) => (count, count),
+            (Some(former), 0) => (former.min, former.max),
+            (Some(former), count) => (former.min.min(count), former.max.max(count)),
+        };
+        Some(Siblings { queue, partition, min, max })
+    }
+
+    /// The other partitions that can hold the transaction id of an encoded message. There are none if the message would
+    /// never be routed to this one.
+    pub(in crate::broker) fn names(self, entry: &[u8]) -> SmallVec<[SmolStr; 4]> {
+        let indexes: SmallVec<[u32; 16]> = jumps(entry, self.max).collect();
+        let first = indexes.iter().rposition(|index| *index < self.min).unwrap_or(0);
+        let mut names: SmallVec<[SmolStr; 4]> = indexes.into_iter().skip(first).map(name).collect();
+        names.push(SmolStr::new_static(DEFAULT_PARTITION));
+        let is_routed_here = names.iter().any(|name| name == self.partition);
+        names.retain(|name| is_routed_here && *name != self.partition);
+        names
+    }
+
+    /// Like `find_named`, in those partitions.
+    pub(in crate::broker) fn find(
+        self,
+        cx: &Staging<'_, impl Journal>,
+        (entry, hash): (&[u8], IdHash),
+        since: LogTime,
+        asked: &mut Vec<Lookup>,
+    ) -> Option<(PartitionId, IdHit)> {
+        self.names(entry).iter().find_map(|name| cx.find_named((self.queue, name), hash, since, asked))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::entry::Entry;
+    use crate::types::MessageId;
+
+    fn place(message: u128, transaction_id: &str, count: u32) -> SmolStr {
+        let (id, hash, mut entry) = (MessageId(message), IdHash(message), Vec::new());
+        Entry { id, hash, transaction_id: transaction_id.into(), trace: None, producer: None, payload: b"1" }
+            .encode(&mut entry);
+        destination(DEFAULT_PARTITION, &entry, count)
+    }
+
+    #[test]
+    fn the_mapping_is_stable_and_depends_only_on_the_transaction_id() {
+        let places = [0, 1, 16, 1024, 65_536].map(|count| place(1, "order-1", count));
+        assert_eq!(places, ["Default", "Default-0", "Default-4", "Default-82", "Default-40915"]);
+        let minted = MessageId(7).text();
+        assert_eq!(place(7, &minted, 65_536), place(8, &minted, 65_536));
+    }
+
+    #[test]
+    fn sequential_ids_are_spread_evenly() {
+        let mut counts = std::collections::BTreeMap::new();
+        (0..10_000).for_each(|id| *counts.entry(place(1, &id.to_string(), 10)).or_insert(0) += 1);
+        assert!(counts.len() == 10 && counts.values().all(|count| (880..1120).contains(count)), "{counts:?}");
+    }
+}

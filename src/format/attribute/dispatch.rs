@@ -1,0 +1,91 @@
+//! Attributes for `autoPartitions`, `windowBufferMax` and an enforced `retryDelay`.
+
+use super::Attribute;
+use crate::format::DecodeError;
+use crate::format::wire::{Reader, put_varint};
+use crate::types::LogTime;
+
+/// The format version that introduced everything in this file.
+pub(crate) const SINCE_FORMAT: u16 = 4;
+
+/// The options of a `QueuePolicy` that its released encoding has no place for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DispatchOptions {
+    pub(crate) auto_partitions: u32,
+    pub(crate) window_max_seconds: u32,
+    pub(crate) enforces_retry_delay: bool,
+}
+
+impl DispatchOptions {
+    /// The seconds for which a `windowBuffer` withholds a message that no other follows.
+    pub(crate) fn capped_window(self, window_seconds: u32) -> u32 {
+        if self.window_max_seconds > 0 { window_seconds.min(self.window_max_seconds) } else { window_seconds }
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Result<DispatchOptions, DecodeError> {
+        Ok(DispatchOptions {
+            auto_partitions: reader.varint32("automatic partitions")?,
+            window_max_seconds: reader.varint32("maximum window")?,
+            enforces_retry_delay: match reader.u8()? {
+                flags @ 2.. => return Err(reader.field("flags", flags.into())),
+                flags => flags == 1,
+            },
+        })
+    }
+}
+
+impl Attribute for DispatchOptions {
+    const KIND: u8 = 101;
+    const NAME: &'static str = "dispatchOptions";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.auto_partitions.into());
+        put_varint(out, self.window_max_seconds.into());
+        out.push(self.enforces_retry_delay.into());
+    }
+
+    fn decode(bytes: &[u8]) -> Result<DispatchOptions, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let options = DispatchOptions::read(&mut reader)?;
+        reader.end().map(|()| options)
+    }
+}
+
+/// The range of the earlier non-zero values of a queue's `autoPartitions`, and when the last of them was replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FormerCounts {
+    pub(crate) min: u32,
+    pub(crate) max: u32,
+    pub(crate) replaced: LogTime,
+}
+
+impl Attribute for FormerCounts {
+    const KIND: u8 = 102;
+    const NAME: &'static str = "formerCounts";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        [self.min.into(), self.max.into(), self.replaced.0].into_iter().for_each(|n| put_varint(out, n));
+    }
+
+    fn decode(bytes: &[u8]) -> Result<FormerCounts, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let (min, max) = (reader.varint32("minimum")?, reader.varint32("maximum")?);
+        let replaced = LogTime(reader.varint()?);
+        reader.end().map(|()| FormerCounts { min, max, replaced })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::tests::check;
+
+    #[test]
+    fn dispatch_attributes_have_a_stable_encoding() {
+        check(
+            DispatchOptions { auto_partitions: 5, window_max_seconds: 6, enforces_retry_delay: true },
+            &[5, 6, 1],
+        );
+        check(FormerCounts { min: 1, max: 2, replaced: LogTime(3) }, &[1, 2, 3]);
+    }
+}
