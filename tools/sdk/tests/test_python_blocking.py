@@ -15,6 +15,7 @@ import pytest
 from comb_worker import (
     BlockingClaim,
     BlockingClient,
+    Call,
     Claim,
     Client,
     ConfigurationError,
@@ -192,6 +193,8 @@ def billing(calls: list[Any], **options: Any) -> tuple[Worker, Any]:
     def charge(order: object, key: str) -> str:
         if order == "declined":
             raise NoEffect("declined")
+        if order == "later" and Call.current().attempt == 1:
+            raise NoEffect(retry_after=0.3)
         calls.append(order)
         return f"ch_{len(calls)}"
 
@@ -223,6 +226,9 @@ def test_work_for_an_operator_does_not_keep_a_worker_busy(daemon: Daemon, ordere
     daemon.run_until_idle(worker, lose_request("orders"))
     assert (calls, len(daemon.dead_letters("orders"))) == ([] if ordered else [2], route == "dlq")
     assert {"terminal_failure", "effect_indeterminate"} <= {each["state"] for each in daemon.operations("orders")}
+    daemon.client.push("orders", "later", partition="other")
+    daemon.run_until_idle(worker)
+    assert calls[-1:] == ["later"]
 
 
 def test_a_run_follows_a_chain_of_queues(daemon: Daemon) -> None:

@@ -95,8 +95,7 @@ def sending(pushes: Sequence[Push], url: str, stored: Sequence[Json]) -> Iterato
     attributes = _identity(first) if len(pushes) == 1 else {"messaging.batch.message_count": len(pushes)}
     attributes |= {"server.address": server.hostname, "server.port": server.port}
     queue = first.queue if all(push.queue == first.queue for push in pushes) else ""
-    kind = trace.SpanKind.CLIENT if forwards else trace.SpanKind.PRODUCER
-    with _span("send", queue, kind, attributes, _links(traced)) as span:
+    with _span("send", queue, trace.SpanKind.PRODUCER, attributes, _links(traced)) as span:
         yield _current_headers()
         if len(stored) == 1:
             span.set_attribute("messaging.message.id", stored[0]["message_id"])

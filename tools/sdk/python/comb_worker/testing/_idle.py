@@ -27,6 +27,10 @@ async def list_operations(client: Client, **query: str) -> list[Json]:
         query["after"] = page["next"]
 
 
+async def _partitions(client: Client, operation: Json) -> set[str]:
+    return {message["partition"] for message in (await client.operation(operation["id"])).get("messages", [])}
+
+
 async def _work_left(client: Client, subscription: Subscription) -> str | None:
     queue, group = subscription.options.queue, subscription.options.group
     label = f"the group {group!r} of {queue!r}"
@@ -46,10 +50,11 @@ async def _work_left(client: Client, subscription: Subscription) -> str | None:
             return f"the lookup of {label} has not resolved {', '.join(resolvable[:5])}"
         terminated = await list_operations(client, queue=queue, group=group, state="terminal_failure")
         # These wait for an operator: a parked message alone, and any other with the rest of its partition.
-        pending -= sum(each["inLane"] for each in unknown + terminated)
-        records = [await client.operation(each["id"]) for each in unknown if not each["inLane"]]
-        blocked = {message["partition"] for record in records for message in record.get("messages", [])}
+        blocked = {name for each in unknown if not each["inLane"] for name in await _partitions(client, each)}
         pending -= sum(each["pending"] for each in depth["partitions"] if each["partition"] in blocked)
+        for each in unknown + terminated:
+            if each["inLane"] and not (blocked and blocked & await _partitions(client, each)):
+                pending -= 1
     return f"{label} has {pending} pending messages" if pending > 0 else None
 
 
