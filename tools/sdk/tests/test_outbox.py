@@ -20,13 +20,14 @@ import psycopg2.extras
 import pytest
 import sqlalchemy
 from aiohttp import web
+from cluster import Cluster
 from comb_worker import Client, ConfigurationError, Unavailable, outbox
 from comb_worker.outbox._sql import Statements
 from comb_worker.testing import Daemon
 from databases import Postgres, running_postgres
 from doubles import disconnect, serve
 from opentelemetry.sdk.trace import TracerProvider
-from shop import exit_status, kill, until
+from shop import Shop, exit_status, kill, until
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -333,6 +334,21 @@ async def test_kills_of_relays_daemon_and_database(
         for relay in relays:
             kill(relay)
     assert [each for page in iter(partial(take, comb), []) for each in page] == list(range(count))
+
+
+@only_sqlite
+@pytest.mark.parametrize("language", ["python"])
+async def test_two_relays_follow_a_failover(db: Database, shop: Shop) -> None:
+    db.add(*range(300))
+    async with contextlib.AsyncExitStack() as cleanup:
+        await (cluster := Cluster(shop, cleanup)).start()
+        await shop.client.request("POST", "/api/v1/configure", {"queue": "q", "options": {"dedupWindowSeconds": 0}})
+        async with running(outbox.Relay(db.url, shop.url, batch=5)), running(outbox.Relay(db.url, shop.url, batch=7)):
+            await until(lambda: db.counts()[0] < 300)
+            await cluster.kill()
+            db.add(300)
+            await db.emptied()
+        assert [message.data for message in await shop.client.pop("q", batch=1000)] == list(range(301))
 
 
 @only_postgres
