@@ -79,7 +79,7 @@ export async function sending(
   // A relay would start a separate trace for each batch.
   if (!api || !first || (forwards && !api.trace.getActiveSpan())) return send();
   const options = {
-    kind: forwards ? api.SpanKind.CLIENT : api.SpanKind.PRODUCER,
+    kind: api.SpanKind.PRODUCER,
     attributes: pushes.length === 1 ? identity(first) : { "messaging.batch.message_count": pushes.length },
     links: pushes
       .filter(hasContext)

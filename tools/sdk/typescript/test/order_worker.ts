@@ -73,6 +73,7 @@ async function charge(order: string, key: string, call: Call): Promise<string> {
 
 const handlers = {
   plain: charge,
+  ignores_signal: async (order: string, key: string) => (await post(`charge/${order}/${key}`)).text,
   /** The request outlives the handler. */
   background: (order: string, key: string, call: Call): Promise<string> =>
     new Promise((resolve, reject) => {

@@ -1,0 +1,21 @@
+"""The TypeScript library with an older daemon. Its other tests are in ../typescript/test."""
+
+import asyncio
+
+import pytest
+from doubles import Behaviour, Proxy
+from shop import Shop, until
+
+
+@pytest.mark.parametrize("language", ["typescript"])
+async def test_an_overdue_handler_keeps_its_attempt_open_if_the_window_is_fixed(shop: Shop, proxy: Proxy) -> None:
+    proxy.outdated = "daemon"
+    shop.provider.script["a"] = [Behaviour(charge_after=None, respond_when=(respond := asyncio.Event()))]
+    await shop.push("a")
+    shop.worker(timeout=1, grace=0, concurrency=2, style="ignores_signal")
+    await until(lambda: "still running" in shop.log())
+    await asyncio.sleep(1.5)  # until after callBefore
+    await shop.reaches("a", "attempt_open")
+    respond.set()
+    assert (await shop.reaches("a"))["evidence"]["resultId"] == "ch_1"
+    assert shop.provider.calls == ["a"]
