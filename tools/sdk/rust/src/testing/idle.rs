@@ -136,7 +136,7 @@ impl Group {
                     left.push(format!("the lookup has not resolved {}", operation.id));
                 } else if operation.in_lane {
                     pending -= 1;
-                } else if is_unknown {
+                } else if is_unknown && operation.handoff.is_none() {
                     let path = format!("/api/v1/operations/{}", operation.id);
                     let Record { messages } = client.request(Method::GET, &path, ()).await?;
                     let blocked = |row: &mut Row| messages.iter().any(|each| each.partition == row.partition);
