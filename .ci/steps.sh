@@ -164,7 +164,7 @@ step_clients() {
 }
 
 step workers main build "the worker libraries"
-step_workers() { tools/sdk/test.sh -n 4; }
+step_workers() { tools/sdk/test.sh -n 8; }
 
 step workers-install main build "installation of the worker libraries, and their examples"
 step_workers-install() { tools/sdk/install-test.sh; }
