@@ -67,7 +67,8 @@ async fn an_attempt_that_outlives_its_claim_and_the_daemon_blocks_other_relays()
 
     // The late result of an earlier owner stops the next relay.
     let second = claim(&desk, &job, 600).await;
-    assert_eq!(desk.refused(&job, "confirm", json!({"resultId": "event-1"})).await, "stale_fence");
+    let late = desk.ask(job.id(), "confirm", &job.shown_with(json!({"resultId": "event-1"}))).await;
+    assert_eq!(late.json()["code"], "stale_fence");
     assert_eq!(desk.refused(&second, "attempt", json!({"attemptId": "2"})).await, "effect_unknown");
     let found = json!({"reconciler": "relay", "resultId": "event-1"});
     assert_eq!(desk.taken(job.id(), "found", &found).await["state"], "acknowledged");

@@ -403,7 +403,8 @@ fn a_window_ends_when_the_oldest_waiting_message_reaches_its_maximum() {
             bench.push("q", "p", 1);
             assert!(bench.spans(pop("q")).is_empty());
         }
-        let reply = bench.pop_after_ms(200);
+        bench.pass_ms(200);
+        let reply = bench.pop(Pop { batch: 20, ..pop("q") });
         assert_eq!(spans(&reply), span("p", first, first + 14));
         bench.complete(GROUP, &reply);
         bench.push("q", "p", 1);

@@ -33,8 +33,10 @@ async fn headers_survive_live_and_offline_exports() {
         finish(cli.command(line).env_remove("COMB_URL").arg("--data").arg(lane.api.daemon.data()), 0).out
     };
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, offline("export copy") + &offline("export secret")).unwrap();
-    offline(&format!("import {} --into restored {}", file.path().display(), keys.flag()));
+    std::fs::write(&file, offline("export copy") + &offline(&format!("export secret {}", keys.flag())))
+        .unwrap();
+    let import = format!("import {} --into restored {} --to-data", file.path().display(), keys.flag());
+    finish(cli.command(&import).arg(lane.api.daemon.data()), 0);
     lane.api.daemon.restart();
     let lines = Cli::of(&lane).text("peek restored --json");
     let headers = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["headers"].take());
