@@ -15,6 +15,7 @@ prepare() {
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+    compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
     if [ -v 'selected[aarch64]' ] && ! command -v aarch64-linux-gnu-gcc >/dev/null; then
         missing+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
     fi
@@ -163,9 +164,9 @@ step_clients() {
 }
 
 step workers main build "the worker libraries"
-step_workers() { tools/sdk/test.sh -n 4; }
+step_workers() { tools/sdk/test.sh -n 8; }
 
-step workers-install main "" "installation of the worker libraries"
+step workers-install main build "installation of the worker libraries, and their examples"
 step_workers-install() { tools/sdk/install-test.sh; }
 
 step openapi main build "conformance to the OpenAPI document"

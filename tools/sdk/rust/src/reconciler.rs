@@ -10,11 +10,12 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::call::Call;
 use crate::contract::Terms;
 use crate::error::{BoxError, Error};
 use crate::ledger::Ledger;
 use crate::message::{Action, Evidence, Operation, Outcome, time_between};
-use crate::subscription::{MAX_BACKOFF, Session, call, log_rejected};
+use crate::subscription::{MAX_BACKOFF, Session, log_rejected};
 use crate::transport::escape;
 
 pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Vec<String>, BoxError>> + Send + Sync;
@@ -61,6 +62,13 @@ pub(crate) async fn check_permission(session: &Session, owner: &str) -> Result<(
     Err(Error::Configuration(format!(
         "a lookup needs a token that may reconcile; use `combctl token --reconcile{flag}`"
     )))
+}
+
+/// Whether the record has a sign of the effect that an empty lookup cannot refute.
+pub(crate) fn may_exist_unseen(operation: &Operation) -> bool {
+    operation.attempt.is_none()
+        || !operation.anomalies.is_empty()
+        || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
 }
 
 /// The lookups of one operation.
@@ -172,7 +180,8 @@ impl Reconciler<'_> {
     pub(crate) async fn look(&self, operation: &Operation) -> Option<Vec<Evidence>> {
         let found = async {
             let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
-            let results = call(self.terms.timeout, lookup).await??.into_iter().take(MAX_RESULTS);
+            let results = Call::new(None, self.terms.timeout).run(lookup).await;
+            let results = results.map_err(|aborted| aborted.reason)??.into_iter().take(MAX_RESULTS);
             results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
         };
         let found: Result<_, BoxError> = found.await;
@@ -253,8 +262,6 @@ impl Reconciler<'_> {
         // A daemon with claims checks the provider's window itself.
         let lifetime = self.terms.key_lifetime.filter(|_| !claims);
         let age = time_between(&attempt.opened_at, &jiff::Timestamp::now().to_string());
-        !operation.anomalies.is_empty()
-            || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
-            || lifetime.is_some_and(|lifetime| age > Some(lifetime))
+        may_exist_unseen(operation) || lifetime.is_some_and(|lifetime| age > Some(lifetime))
     }
 }

@@ -1,0 +1,166 @@
+//! Runs a worker until the daemon has no more work for it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use reqwest::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::fault::{Fault, TestRun};
+use crate::ledger::Page;
+use crate::message::Operation;
+use crate::reconciler::may_exist_unseen;
+use crate::subscription::Subscription;
+use crate::transport::{escape, segment};
+use crate::worker::Worker;
+
+const INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
+    worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
+    for consumer in &mut worker.consumers {
+        consumer.subscription.options.backoff = Some(Duration::ZERO);
+    }
+    for effect in &mut worker.effects {
+        effect.subscription.options.backoff = Some(Duration::ZERO);
+        effect.pause_after = 0;
+        effect.requirements.grace = Some(Duration::ZERO);
+        effect.requirements.timeout = effect.requirements.timeout.min(call_timeout);
+        if let Some(fields) = effect.requirements.fields.as_object_mut() {
+            fields.remove("attemptMaxSeconds");
+        }
+    }
+}
+
+pub(super) async fn run(mut worker: Worker, faults: Vec<Fault>, limit: Duration) -> Result<(), Error> {
+    let (test, client) = (Arc::new(TestRun::default()), worker.client.clone());
+    test.faults().extend(faults);
+    worker.test = Some(Arc::clone(&test));
+    let consumers = worker.consumers.iter().map(|each| Group::new(&each.subscription, false));
+    let effects = worker.effects.iter().map(|each| Group::new(&each.subscription, each.lookup.is_some()));
+    let groups: Vec<Group> = consumers.chain(effects).collect();
+
+    let (mut left, mut waited) = (vec!["it has not started".to_owned()], Ok(Ok(())));
+    let idle = async { waited = timeout(limit, until_idle(&client, &test, &groups, &mut left)).await };
+    let stopped = worker.run_until(idle).await;
+    waited
+        .map_err(|_| Error::Test(format!("the worker is not idle after {limit:?}: {}", left.join("; "))))??;
+    stopped?;
+    match test.faults().as_slice() {
+        [] => Ok(()),
+        unused => Err(Error::Test(format!("{unused:?} never fired; push a message for each fault"))),
+    }
+}
+
+/// Keeps a description of the remaining work in `left`.
+async fn until_idle(
+    client: &Client,
+    test: &TestRun,
+    groups: &[Group],
+    left: &mut Vec<String>,
+) -> Result<(), Error> {
+    while !test.has_started.load(SeqCst) {
+        sleep(INTERVAL / 10).await;
+    }
+    // One check can miss a batch on its way to the worker, so two must agree, with no batch between them.
+    let mut previous = None;
+    loop {
+        let (reported, mut found) = (test.batches_reported.load(SeqCst), Vec::new());
+        for group in groups {
+            found.extend(group.work_left(client).await?);
+        }
+        if test.batches_started.load(SeqCst) != reported {
+            found.push("a batch is in progress".to_owned());
+        }
+        if found.is_empty() && previous == Some(reported) {
+            return Ok(());
+        }
+        (previous, *left) = (found.is_empty().then_some(reported), found);
+        sleep(INTERVAL).await;
+    }
+}
+
+#[derive(Deserialize)]
+struct Depth {
+    pending: i64,
+    partitions: Vec<Row>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    #[serde(default)]
+    messages: Vec<Row>,
+}
+
+#[derive(Deserialize)]
+struct Row {
+    partition: Option<String>,
+    #[serde(default)]
+    pending: i64,
+}
+
+struct Group {
+    queue: String,
+    name: String,
+    has_lookup: bool,
+}
+
+impl Group {
+    fn new(Subscription { queue, group, .. }: &Subscription, has_lookup: bool) -> Group {
+        let name = if group.is_empty() { "__QUEUE_MODE__" } else { group };
+        Group { queue: queue.clone(), name: name.to_owned(), has_lookup }
+    }
+
+    async fn work_left(&self, client: &Client) -> Result<Vec<String>, Error> {
+        let (queue, group) = (segment(&self.queue)?, escape(&self.name));
+        let path = format!("/api/v1/resources/queues/{queue}/depth?group={group}");
+        let Depth { mut pending, mut partitions } = match client.request(Method::GET, &path, ()).await {
+            Err(error) if error.status() == Some(404) => return Ok(Vec::new()),
+            depth => depth?,
+        };
+        let mut left = Vec::new();
+        for state in ["effect_indeterminate", "terminal_failure"] {
+            let query = format!("queue={queue}&group={group}&state={state}");
+            for operation in operations::<Operation>(client, &query).await? {
+                let is_unknown = state == "effect_indeterminate";
+                // The depth includes what waits for an operator: a parked message, or a blocked partition.
+                if is_unknown
+                    && self.has_lookup
+                    && (operation.may_be_running() || !may_exist_unseen(&operation))
+                {
+                    left.push(format!("the lookup has not resolved {}", operation.id));
+                } else if operation.in_lane {
+                    pending -= 1;
+                } else if is_unknown && operation.handoff.is_none() {
+                    let path = format!("/api/v1/operations/{}", operation.id);
+                    let Record { messages } = client.request(Method::GET, &path, ()).await?;
+                    let blocked = |row: &mut Row| messages.iter().any(|each| each.partition == row.partition);
+                    pending -= partitions.extract_if(.., blocked).map(|row| row.pending).sum::<i64>();
+                }
+            }
+        }
+        left.truncate(5);
+        if pending > 0 {
+            left.push(format!(
+                "the group {:?} of {:?} has {pending} pending messages",
+                self.name, self.queue
+            ));
+        }
+        Ok(left)
+    }
+}
+
+pub(super) async fn operations<T: DeserializeOwned>(client: &Client, query: &str) -> Result<Vec<T>, Error> {
+    let (mut all, mut next) = (Vec::new(), Some(query.to_owned()));
+    while let Some(page) = next {
+        let page: Page<T> = client.request(Method::GET, &format!("/api/v1/operations?{page}"), ()).await?;
+        all.extend(page.operations);
+        next = page.next.map(|after| format!("{query}&after={}", escape(&after)));
+    }
+    Ok(all)
+}
