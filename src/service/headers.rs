@@ -1,7 +1,6 @@
 //! Validates the headers of a pushed message, and renders stored ones.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{Deserializer as _, Error as _, MapAccess, Visitor};
@@ -10,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::error::clip;
 use super::json::put_text;
+use super::json::schema::inline_schema;
 use super::{Error, ErrorKind};
 
 const HEADERS_MAX: usize = 64;
@@ -20,7 +20,14 @@ const BYTES_MAX: usize = 8192;
 const SENT_BYTES_MAX: usize = 8 * BYTES_MAX;
 
 /// The type under which schemas describe headers.
-pub(crate) type Headers = BTreeMap<String, String>;
+pub(crate) enum Headers {}
+
+inline_schema!(Headers, {
+    "type": "object",
+    "maxProperties": HEADERS_MAX,
+    "propertyNames": {"minLength": 1, "maxLength": NAME_BYTES_MAX},
+    "additionalProperties": {"type": "string"},
+});
 
 /// The JSON text of a request's `headers` field, or an empty text.
 pub(crate) fn sent(field: Option<&RawValue>) -> &str {
