@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
 """Instructions per message of two builds of combd, counted by Callgrind.
 
-Usage: instructions.py BEFORE AFTER
+Usage: instructions.py [--profiles DIR] BEFORE AFTER
 
-Each build gets the same requests in the same order from one client, with messages of 256 bytes. The count includes every thread, and so
-also timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind and optimized builds.
+Each build gets the same requests in the same order from one client, with messages of 256 bytes. The storage thread is also counted alone.
+Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind and optimized builds.
 """
 
 import argparse
 import http.client
 import json
+import shutil
 import socket
 import subprocess
 import tempfile
@@ -81,12 +82,17 @@ def connect(port: int, daemon: subprocess.Popen[bytes]) -> Client:
     raise SystemExit("combd did not start")
 
 
-def measure(combd: Path) -> dict[str, float]:
-    """Run every load against one daemon."""
+def total(profile: Path) -> int:
+    """Return the instructions in one thread's profile."""
+    return next(int(line.split()[1]) for line in profile.read_text().splitlines() if line.startswith("totals:"))
+
+
+def measure(combd: Path, keep: Path | None) -> dict[str, tuple[float, float]]:
+    """Run every load against one daemon, and return the counts of all threads and of the storage thread."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with tempfile.TemporaryDirectory() as home:
-        valgrind = ["valgrind", "--quiet", "--tool=callgrind", f"--callgrind-out-file={home}/count"]
+        valgrind = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={home}/count"]
         flags = [f"--data={home}/data", f"--port={port}", "--io-backend=threads", "--io-spin-us=0", "--log-filter=error"]
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
@@ -95,8 +101,12 @@ def measure(combd: Path) -> dict[str, float]:
                     subprocess.run(["callgrind_control", "--zero", str(daemon.pid)], check=True, capture_output=True)
                     messages = load(client)
                     subprocess.run(["callgrind_control", "--dump", str(daemon.pid)], check=True, capture_output=True)
-                    lines = Path(f"{home}/count.{number}").read_text().splitlines()
-                    results[name] = next(int(line.split()[1]) for line in lines if line.startswith("totals:")) / messages
+                    threads = list(Path(home).glob(f"count.{number}-*"))
+                    storage = max(threads, key=lambda profile: profile.read_text().count("comb::broker::state"))
+                    results[name] = sum(map(total, threads)) / messages, total(storage) / messages
+                    if keep:
+                        keep.mkdir(parents=True, exist_ok=True)
+                        shutil.copy(storage, keep / f"callgrind.out.{number}")
                 return results
             finally:
                 daemon.kill()
@@ -107,11 +117,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("before", type=Path)
     parser.add_argument("after", type=Path)
+    parser.add_argument("--profiles", type=Path, help="keep the profiles of AFTER's storage thread in this directory")
     arguments = parser.parse_args()
-    before, after = measure(arguments.before), measure(arguments.after)
-    print("| load | before | after | change |\n|---|---:|---:|---:|")
+    before, after = measure(arguments.before, None), measure(arguments.after, arguments.profiles)
+    print("| load | all threads, before | after | ratio | storage thread, before | after | ratio |\n|---|" + "---:|" * 6)
     for name in LOADS:
-        print(f"| {name} | {before[name]:,.0f} | {after[name]:,.0f} | {after[name] / before[name] - 1:+.1%} |")
+        cells = (f"{old:,.0f} | {new:,.0f} | {new / old:.2f}" for old, new in zip(before[name], after[name], strict=True))
+        print(f"| {name} | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":
