@@ -45,7 +45,7 @@ impl Service {
     /// Queues the pushes of several requests at once. Those without a result were not stored.
     pub(crate) fn push_combined(
         &self,
-        pushes: Vec<PushGroup>,
+        pushes: CombinedPush,
     ) -> impl Future<Output = Result<CombinedPush, Error>> + use<> {
         let storing = self.handle().and_then(|handle| Ok(handle.push_combined(pushes)?));
         let (service, began) = (self.clone(), Instant::now());

@@ -38,6 +38,10 @@ tasks! {
             self.groups.iter().map(|group| group.items.len()).sum()
         }
 
+        fn is_quick(&self) -> bool {
+            self.is_quick
+        }
+
         fn is_light(&self) -> bool {
             self.groups.iter().map(|group| group.entries.len()).sum::<usize>() <= LIGHT_BYTES
         }

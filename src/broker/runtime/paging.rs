@@ -216,7 +216,7 @@ impl<R: Ring> Storage<R> {
     pub(super) fn finish_partition_loads(&mut self) {
         for (job, failure) in self.pager.finish_batch(&mut self.core.state, self.core.now) {
             match failure {
-                None => self.carry_on(job),
+                None => self.resumed.push_back(job),
                 Some(error) => self.fail_job(job, BrokerError::IndexUnreadable(error).into()),
             }
         }

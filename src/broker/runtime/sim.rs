@@ -16,6 +16,7 @@ use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
 use crate::broker::query::segments::FindSegment;
+use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::staging::task::STEPPED;
 pub use crate::engine::compression::Compressor;
 use crate::engine::compression::Mode;
@@ -39,7 +40,7 @@ pub async fn push_combined(
     handle: &Handle,
     pushes: Vec<PushGroup>,
 ) -> Result<Vec<Result<Option<PushVerdict>, BrokerError>>, BrokerError> {
-    let stored = handle.push_combined(pushes)?.await.map_err(RequestError::released)?;
+    let stored = handle.push_combined(CombinedPush::new(pushes))?.await.map_err(RequestError::released)?;
     Ok(stored.results.into_iter().map(|result| result.map_err(RequestError::released)).collect())
 }
 

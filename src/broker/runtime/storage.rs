@@ -18,7 +18,7 @@ use super::paging::{Pager, Pins};
 use super::remote::{AwaitingFetch, obstacle};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
-use super::task_queue::Queued;
+use super::task_queue::{Arrivals, Queued};
 use super::timeline::TimelineRecorder;
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
@@ -48,7 +48,7 @@ const LOAD_BYTES_MAX: u64 = 64 << 20;
 /// Tasks taken between two looks at the disk.
 const TASKS_PER_STEP: usize = 4096;
 
-/// Maximum time for new tasks in one step: each is bounded, but many expensive ones can arrive together.
+/// Maximum time for one kind of tasks in a step: each is bounded, but many expensive ones can arrive together.
 const TASKS_US: u64 = 1000;
 
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
@@ -124,7 +124,7 @@ pub struct Storage<R: Ring> {
     pub(super) space: Space,
     pub(super) looks: Looks,
     pub(super) accountant: Accountant,
-    tasks: mpsc::Receiver<Queued>,
+    tasks: Arrivals,
     channels: Channels,
     pub(super) status: Arc<Status>,
     pub(super) completions: Completions,
@@ -249,10 +249,7 @@ impl<R: Ring> Storage<R> {
             self.carry_on(job);
         }
         self.handle_signals();
-        for _ in 0..RESUMED_PER_STEP {
-            let Some(job) = self.resumed.pop_front() else { break };
-            self.carry_on(job);
-        }
+        self.resume();
         if !stopping {
             let before = self.core.state.swept_entries();
             self.core.sweep();
@@ -367,18 +364,41 @@ impl<R: Ring> Storage<R> {
     /// Takes tasks while the open group has room; whether all that came were taken.
     fn take_tasks(&mut self) -> bool {
         let are_forwarded = self.channels.forward(&self.status.tasks);
-        let end_us = self.step_us() + TASKS_US;
-        for taken in 0..TASKS_PER_STEP {
-            if taken > 0 && self.step_us() >= end_us {
-                break;
-            }
-            if !self.blocked.is_empty() || !self.core.journal.takes_more() {
-                break;
-            }
-            let Ok(entry) = self.tasks.try_recv() else { break };
-            self.start(entry);
+        if !self.take_for_a_while(Arrivals::take) {
+            self.take_for_a_while(Arrivals::take_quick);
         }
         are_forwarded && self.tasks.is_empty()
+    }
+
+    /// Returns whether the tasks or the room ran out before the time.
+    fn take_for_a_while(&mut self, take: fn(&mut Arrivals) -> Option<Queued>) -> bool {
+        let end_us = self.step_us() + TASKS_US;
+        for _ in 0..TASKS_PER_STEP {
+            if !self.blocked.is_empty() || !self.core.journal.takes_more() {
+                return true;
+            }
+            let Some(entry) = take(&mut self.tasks) else { return true };
+            self.start(entry);
+            if self.step_us() >= end_us {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Continues tasks whose wait has ended.
+    fn resume(&mut self) {
+        if self.resumed.is_empty() {
+            return;
+        }
+        let end_us = self.step_us() + TASKS_US;
+        for _ in 0..RESUMED_PER_STEP {
+            let Some(job) = self.resumed.pop_front() else { break };
+            self.carry_on(job);
+            if self.step_us() >= end_us {
+                break;
+            }
+        }
     }
 
     fn start(&mut self, entry: Queued) {
@@ -709,7 +729,7 @@ impl<R: Ring> Storage<R> {
         let jobs = jobs.chain(self.remote.jobs.drain(..).map(|(job, _)| job));
         let started: BTreeMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
-        let queued = std::iter::from_fn(|| self.tasks.try_recv().ok().or_else(|| self.channels.receive()));
+        let queued = std::iter::from_fn(|| self.tasks.take().or_else(|| self.channels.receive()));
         let unfinished = started.into_values().chain(queued).map(|entry| entry.task);
         for mut task in self.completions.abandon().into_iter().chain(unfinished) {
             task.fail(BrokerError::OutcomeUnknown(cause.to_owned()).into());

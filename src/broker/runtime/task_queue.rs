@@ -1,4 +1,6 @@
-//! The bounded queue that carries tasks to the storage thread.
+//! The bounded queues that carry tasks to the storage thread.
+//!
+//! Pushes of one message have a queue of their own, so that they do not wait behind other clients' batches.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,21 +29,62 @@ impl From<AnyTask> for Queued {
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
 #[derive(Debug, Default)]
 pub(super) struct TaskQueue {
-    sender: Mutex<Option<mpsc::Sender<Queued>>>,
+    senders: Mutex<Option<Senders>>,
     pub(super) relay: Relay,
     /// Asks the storage thread to release its free memory.
     pub(super) release_memory: AtomicBool,
 }
 
 impl TaskQueue {
-    pub(super) fn open(&self, capacity: usize) -> mpsc::Receiver<Queued> {
-        let (sender, receiver) = mpsc::channel(capacity);
-        *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
-        receiver
+    pub(super) fn open(&self, capacity: usize) -> Arrivals {
+        let (main, quick) = (mpsc::channel(capacity), mpsc::channel(capacity));
+        *self.senders.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Senders { main: main.0, quick: quick.0 });
+        Arrivals { main: main.1, quick: quick.1, was_quick: false }
     }
 
-    pub(super) fn sender(&self) -> Option<mpsc::Sender<Queued>> {
-        self.sender.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn senders(&self) -> Option<Senders> {
+        self.senders.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Senders {
+    pub(super) main: mpsc::Sender<Queued>,
+    pub(super) quick: mpsc::Sender<Queued>,
+}
+
+/// The receiving ends.
+pub(super) struct Arrivals<T = Queued> {
+    main: mpsc::Receiver<T>,
+    quick: mpsc::Receiver<T>,
+    was_quick: bool,
+}
+
+impl<T> Arrivals<T> {
+    /// The queues take turns, so that neither can fill every commit.
+    pub(super) fn take(&mut self) -> Option<T> {
+        match self.was_quick {
+            true => self.take_main().or_else(|| self.take_quick()),
+            false => self.take_quick().or_else(|| self.take_main()),
+        }
+    }
+
+    pub(super) fn take_quick(&mut self) -> Option<T> {
+        self.quick.try_recv().ok().inspect(|_| self.was_quick = true)
+    }
+
+    fn take_main(&mut self) -> Option<T> {
+        self.main.try_recv().ok().inspect(|_| self.was_quick = false)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.main.is_empty() && self.quick.is_empty()
+    }
+
+    pub(super) fn close(&mut self) {
+        self.main.close();
+        self.quick.close();
     }
 }
 
@@ -55,4 +98,21 @@ pub(super) fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), BrokerE
 
 pub(super) fn no_storage() -> BrokerError {
     BrokerError::Starting("the storage thread is not running".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queues_take_turns_and_each_keeps_its_order() {
+        let [main, quick] = [1..5, 11..14].map(|mut tasks| {
+            let (sender, receiver) = mpsc::channel(8);
+            assert!(tasks.all(|task| enqueue(&sender, task).is_ok()));
+            receiver
+        });
+        let mut arrivals = Arrivals { main, quick, was_quick: false };
+        assert_eq!(arrivals.take_quick(), Some(11));
+        assert_eq!(std::iter::from_fn(|| arrivals.take()).collect::<Vec<_>>(), [1, 12, 2, 13, 3, 4]);
+    }
 }

@@ -54,6 +54,11 @@ pub(crate) trait Task: Send + 'static {
         1
     }
 
+    /// Whether it may start before tasks that were queued earlier.
+    fn is_quick(&self) -> bool {
+        false
+    }
+
     /// Whether the finished task is small enough to return to its caller's thread, where freeing it is cheaper.
     fn is_light(&self) -> bool {
         false
@@ -201,6 +206,9 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
     /// Replaces the result, if there is one.
     fn fail(&mut self, error: RequestError) -> Progress;
     fn is_read_only(&self) -> bool;
+    fn is_quick(&self) -> bool {
+        false
+    }
     /// Whether a failure would reach nobody.
     fn is_background(&self) -> bool {
         false
@@ -227,6 +235,10 @@ impl<T: Task> ErasedCall for Call<T> {
 
     fn is_read_only(&self) -> bool {
         T::READ_ONLY
+    }
+
+    fn is_quick(&self) -> bool {
+        self.task.as_ref().is_some_and(T::is_quick)
     }
 
     fn is_background(&self) -> bool {

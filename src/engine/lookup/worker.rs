@@ -1,5 +1,6 @@
 //! The lookup thread: resolves batches of lookups against index files.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use crate::types::{FileNumber, LogId, Offset, PartitionId};
 
 /// Idle time after which mapped pages are released.
 const IDLE: Duration = Duration::from_secs(2);
+
+/// A batch of at most this many id searches interrupts other work: a push waits for it.
+const URGENT_MAX: usize = 8;
 
 /// Why a lookup has no result.
 #[derive(Debug, thiserror::Error)]
@@ -64,12 +68,44 @@ impl<F: Fs> LookupWorker<F> {
 
     /// Answers until the other end is gone.
     pub fn run(mut self, asks: &mpsc::Receiver<Ask>, answers: &mpsc::Sender<LookedUp>, waker: &Waker) {
-        while let Some(ask) = self.receive(asks) {
-            if let Some(looked_up) = self.work(ask) {
-                if answers.send(looked_up).is_err() {
-                    return;
+        let send = |looked_up| answers.send(looked_up).map(|()| waker.wake());
+        let mut later = VecDeque::new();
+        while let Some(ask) = later.pop_front().or_else(|| self.receive(asks)) {
+            let between =
+                &mut |worker: &mut Self| worker.take_urgent(asks, &mut later, &|answer| drop(send(answer)));
+            if self.work_with(ask, between).is_some_and(|looked_up| send(looked_up).is_err()) {
+                return;
+            }
+        }
+    }
+
+    /// Answers the urgent requests that have arrived, and moves the others to `later`.
+    fn take_urgent(
+        &mut self,
+        asks: &mpsc::Receiver<Ask>,
+        later: &mut VecDeque<Ask>,
+        send: &dyn Fn(LookedUp),
+    ) {
+        // Callers of the released `run` may rely on the order of the answers.
+        if !self.joins_runs {
+            return;
+        }
+        let is_urgent = |lookups: &[Lookup]| {
+            lookups.len() <= URGENT_MAX && lookups.iter().all(|it| matches!(it, Lookup::Find { .. }))
+        };
+        // Those that arrive meanwhile wait, so that the interrupted batch advances.
+        let arrived: Vec<_> = asks.try_iter().collect();
+        for ask in arrived {
+            match ask {
+                Ask::Look { key, lookups } if is_urgent(&lookups) => {
+                    send(LookedUp::Index(key, self.answer_all(&lookups, &mut |_| {})))
                 }
-                waker.wake();
+                // Now for the requests that overtake it, and again after those that precede it.
+                Ask::Forget(segment) => {
+                    self.files.close(segment);
+                    later.push_back(ask);
+                }
+                _ => later.push_back(ask),
             }
         }
     }
@@ -86,8 +122,18 @@ impl<F: Fs> LookupWorker<F> {
 
     /// Does what is asked.
     pub fn work(&mut self, ask: Ask) -> Option<LookedUp> {
+        self.work_with(ask, &mut |_| {})
+    }
+
+    /// `between` is called before each lookup.
+    fn work_with(&mut self, ask: Ask, between: &mut dyn FnMut(&mut Self)) -> Option<LookedUp> {
         match ask {
-            Ask::Look { key, lookups } => Some(LookedUp::Index(key, self.answer_all(&lookups))),
+            Ask::Look { key, lookups } => {
+                self.rebuilds.clear();
+                let answers = self.answer_all(&lookups, between);
+                self.files.finish_batch();
+                Some(LookedUp::Index(key, answers))
+            }
             Ask::Unpack { key, message } => Some(LookedUp::Entry(key, message.entry())),
             Ask::Forget(segment) => {
                 self.files.close(segment);
@@ -96,11 +142,11 @@ impl<F: Fs> LookupWorker<F> {
         }
     }
 
-    fn answer_all(&mut self, mut lookups: &[Lookup]) -> Vec<Answer> {
-        self.rebuilds.clear();
+    fn answer_all(&mut self, mut lookups: &[Lookup], between: &mut dyn FnMut(&mut Self)) -> Vec<Answer> {
         self.meters.steps.lookups.add(lookups.len() as u64);
         let (mut answers, mut runs) = (Vec::new(), Vec::new());
         while let Some(&lookup) = lookups.split_off_first() {
+            between(self);
             let found = match lookup {
                 Lookup::Runs { segment, partition, from } => {
                     runs.clear();
@@ -126,7 +172,6 @@ impl<F: Fs> LookupWorker<F> {
             };
             answers.push((lookup, found));
         }
-        self.files.finish_batch();
         answers
     }
 
@@ -202,4 +247,31 @@ impl<F: Fs> LookupWorker<F> {
 fn run_of(segment: FileNumber, row: &RunRow) -> Run {
     let &RunRow { base, count, bytes, packing, created, logged, position, .. } = row;
     Run { base, count, bytes, packing, created, logged, place: Place { segment, position: position.into() } }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::io::OsFs;
+    use crate::types::IdHash;
+
+    #[test]
+    fn a_short_search_overtakes_long_batches() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut worker = LookupWorker::new(OsFs::buffered(), Layout::new(directory.path()), LogId(1));
+        worker.serve_storage(&Arc::default(), 4);
+        let ((ask, asks), (answer, answers)) = (mpsc::channel(), mpsc::channel());
+        let find = Lookup::Find { segment: FileNumber(1), partition: PartitionId(1), hash: IdHash(1) };
+        for (key, count) in [(1, 50), (2, 9), (3, 2)] {
+            ask.send(Ask::Look { key, lookups: vec![find; count] }).unwrap();
+        }
+        drop(ask);
+        worker.run(&asks, &answer, &Waker::new().unwrap());
+        let sizes = answers.try_iter().map(|answer| match answer {
+            LookedUp::Index(key, answers) => (key, answers.len()),
+            LookedUp::Entry(..) => unreachable!(),
+        });
+        assert_eq!(sizes.collect::<Vec<_>>(), [(3, 2), (1, 50), (2, 9)]);
+    }
 }

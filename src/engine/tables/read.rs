@@ -18,6 +18,9 @@ use crate::format::table::{
 };
 use crate::io::{FsFile, OpenMode, page_cache};
 
+/// Maximum device reads in flight for one batch. Commits wait behind them.
+const READS_AHEAD: usize = 32;
+
 /// A table. Its files are opened, and its index is read, on first use.
 pub(crate) struct Table {
     pub(crate) file: TableFile,
@@ -137,13 +140,15 @@ impl Table {
             keys.iter().filter_map(|key| Some((index.find(section, *key)?, *key))).collect();
         let blocks =
             located.chunk_by(|one, other| one.0 == other.0).filter_map(|keys| Some((keys.first()?.0, keys)));
-        if let Some(descriptor) = self.open(0).ok().and_then(FsFile::descriptor) {
-            blocks
-                .clone()
-                .skip(1)
-                .for_each(|(block, _)| page_cache::prefetch(descriptor, index.range(block)));
-        }
+        let descriptor = self.open(0).ok().and_then(FsFile::descriptor);
+        let (mut ahead, mut window) = (blocks.clone().skip(1), READS_AHEAD);
         for (block, keys) in blocks {
+            if let Some(descriptor) = descriptor {
+                ahead
+                    .by_ref()
+                    .take(std::mem::replace(&mut window, 1))
+                    .for_each(|(block, _)| page_cache::prefetch(descriptor, index.range(block)));
+            }
             let mut entries = self.read(index.range(block)).map(Entries::new);
             for (_, key) in keys {
                 while let Ok(open) = &mut entries {

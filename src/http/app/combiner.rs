@@ -3,6 +3,7 @@
 //! They are parsed in one loop, stored by one task and rendered in one loop, which costs far less than doing each in its own
 //! connection's task. Whatever is unusual about a push returns it, unstored, to the ordinary handler.
 
+use std::pin::pin;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -128,16 +129,31 @@ fn submit(app: &App, waiting: Vec<Waiting>) -> impl Future<Output = ()> + use<> 
     let mut callers = Vec::with_capacity(pushes.len());
     for (Waiting { outcome, .. }, transaction_id) in waiting.into_iter().zip(transaction_ids) {
         match transaction_id {
-            Some(transaction_id) => callers.push((transaction_id, outcome)),
+            Some(transaction_id) => callers.push((transaction_id, Some(outcome))),
             None => drop(outcome.send(Ok(None))),
         }
     }
-    let storing = (!pushes.is_empty()).then(|| app.push_combined(pushes));
+    let (sender, untouched) = oneshot::channel();
+    let task = CombinedPush { untouched: Some(sender), ..CombinedPush::new(pushes) };
+    let storing = (!callers.is_empty()).then(|| app.push_combined(task));
     async move {
         let Some(storing) = storing else { return };
-        match storing.await {
+        let mut storing = pin!(storing);
+        let stored = tokio::select! {
+            biased;
+            stored = &mut storing => stored,
+            Ok(indexes) = untouched => {
+                let outcomes = indexes.into_iter().filter_map(|at| callers.get_mut(at)?.1.take());
+                outcomes.for_each(|outcome| drop(outcome.send(Ok(None))));
+                storing.await
+            }
+        };
+        match stored {
             Ok(stored) => respond(stored, callers),
-            Err(error) => callers.into_iter().for_each(|(_, outcome)| drop(outcome.send(Err(error.clone())))),
+            Err(error) => callers
+                .into_iter()
+                .filter_map(|(_, outcome)| outcome)
+                .for_each(|outcome| drop(outcome.send(Err(error.clone())))),
         }
     }
 }
@@ -160,7 +176,7 @@ fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'sta
     (pushes, ids)
 }
 
-fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sender<Outcome>)>) {
+fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, Option<oneshot::Sender<Outcome>>)>) {
     // The bodies share one allocation.
     let mut out = Vec::with_capacity(callers.len() * (RESULT_BYTES + 64));
     let results = stored.pushes.iter().zip(&stored.results).zip(&callers);
@@ -176,7 +192,10 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, oneshot::Sende
     let mut results = stored.results.into_iter();
     for (_, outcome) in callers {
         let body = ranges.next().flatten().map(|range| bodies.slice(range));
-        drop(outcome.send(results.next().transpose().map(|_| body).map_err(Error::from)));
+        let result = results.next().transpose().map(|_| body).map_err(Error::from);
+        if let Some(outcome) = outcome {
+            drop(outcome.send(result));
+        }
     }
     spare::give(stored.pushes);
 }

@@ -5,6 +5,8 @@
 
 use std::slice;
 
+use tokio::sync::oneshot;
+
 use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -23,11 +25,13 @@ pub(crate) struct CombinedPush {
     pub(crate) pushes: Vec<PushGroup>,
     /// `Ok(None)` if the push was left untouched.
     pub(crate) results: Vec<Result<Option<PushVerdict>, RequestError>>,
+    /// Gets the indexes of the untouched pushes, if there are any, without waiting for the commit of the others.
+    pub(crate) untouched: Option<oneshot::Sender<Vec<usize>>>,
 }
 
 impl CombinedPush {
     pub(crate) fn new(pushes: Vec<PushGroup>) -> CombinedPush {
-        CombinedPush { results: Vec::with_capacity(pushes.len()), pushes }
+        CombinedPush { results: Vec::with_capacity(pushes.len()), pushes, untouched: None }
     }
 }
 
@@ -41,7 +45,7 @@ impl Task for CombinedPush {
         cx: &mut Staging<'_, impl Journal>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<CombinedPush, Interrupt> {
-        let CombinedPush { pushes, results } = self;
+        let CombinedPush { pushes, results, untouched } = self;
         pushes.iter_mut().skip(results.len()).for_each(|push| routing::route_single(cx, push));
         let rest = pushes.get(results.len()..).unwrap_or_default();
         let are_admitted =
@@ -84,6 +88,11 @@ impl Task for CombinedPush {
                 Err(Interrupt::Failed(error)) => Err(error),
                 Err(Interrupt::Blocked(_) | Interrupt::Parked) => Ok(None),
             });
+        }
+        let indexes: Vec<_> =
+            (0..results.len()).filter(|at| matches!(results.get(*at), Some(Ok(None)))).collect();
+        if let Some(untouched) = untouched.take_if(|_| !indexes.is_empty()) {
+            drop(untouched.send(indexes));
         }
         Ok(std::mem::take(self))
     }

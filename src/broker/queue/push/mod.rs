@@ -52,6 +52,7 @@ pub struct PushWork {
     pub(in crate::broker) groups: Vec<PushGroup>,
     /// `None` stores the groups in the partitions that they name.
     pub(super) routes: Option<Routes>,
+    pub(super) is_quick: bool,
     checked: bool,
     reservation: Option<Reservation>,
     memory: Option<Promise>,
@@ -68,11 +69,18 @@ impl PushWork {
             verdicts: Vec::with_capacity(groups.len()),
             groups,
             routes: Some(Routes::default()),
+            is_quick: false,
             checked: false,
             reservation: None,
             memory: None,
             quotas: Vec::new(),
         }
+    }
+
+    /// Like `new`, for a caller that has no other request in the queue, so that this one may overtake.
+    pub(in crate::broker) fn independent(groups: Vec<PushGroup>) -> PushWork {
+        let is_quick = matches!(groups.as_slice(), [group] if group.items.len() == 1);
+        PushWork { is_quick, ..PushWork::new(groups) }
     }
 }
 

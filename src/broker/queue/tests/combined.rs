@@ -41,7 +41,7 @@ fn results_equal_those_of_ordinary_pushes_in_the_same_order() {
                     |[queue, partition, id]: &[String; 3]| bench.group_named(queue, partition, &[1], &[id]);
                 names.iter().map(push).collect::<Vec<_>>()
             });
-            let CombinedPush { pushes, results } = combined.run_task(CombinedPush::new(pushes));
+            let CombinedPush { pushes, results, .. } = combined.run_task(CombinedPush::new(pushes));
             let mut rest = Vec::new();
             for ((push, result), copy) in pushes.into_iter().zip(results).zip(copies) {
                 let Some(verdict) = result.unwrap() else {
@@ -98,7 +98,9 @@ fn an_unusual_push_does_not_affect_the_others() {
     let long = "p".repeat(1 << 16);
     let pushes =
         [("p", "1"), ("p", "1"), (&long, "2"), ("p", "3")].map(|(at, id)| message(&mut bench, at, id));
-    let task = bench.run_task(CombinedPush::new(pushes.into()));
+    let (sender, mut untouched) = tokio::sync::oneshot::channel();
+    let task = bench.run_task(CombinedPush { untouched: Some(sender), ..CombinedPush::new(pushes.into()) });
+    assert_eq!(untouched.try_recv(), Ok(vec![1]));
     assert_eq!(shape(&task), [Some((0, false)), None, None, Some((1, false))]);
     assert_eq!(task.results[1], Ok(None), "the caller must compare the payloads");
     assert!(matches!(task.results[2], Err(RequestError::Broker(BrokerError::NameTooLong { .. }))));

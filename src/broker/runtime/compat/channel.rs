@@ -113,7 +113,9 @@ impl Channels {
     /// Moves the commands that were sent without a handle to the task queue. Returns whether all fit.
     pub(in crate::broker::runtime) fn forward(&mut self, tasks: &TaskQueue) -> bool {
         while !self.requests.is_empty() {
-            let Some(Ok(permit)) = tasks.sender().map(mpsc::Sender::try_reserve_owned) else { return false };
+            let Some(Ok(permit)) = tasks.senders().map(|it| it.main.try_reserve_owned()) else {
+                return false;
+            };
             let Some(entry) = self.receive() else { return false };
             permit.send(entry);
         }

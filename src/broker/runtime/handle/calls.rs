@@ -21,7 +21,7 @@ use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesO
 impl Handle {
     /// Runs a push. Its permissions must have been checked.
     pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl Pending<Vec<Vec<PushVerdict>>> {
-        self.run_as(None, PushWork::new(groups))
+        self.run_as(None, PushWork::independent(groups))
     }
 
     /// Whether `push_combined` is available.
@@ -32,13 +32,13 @@ impl Handle {
     /// Like `store`, for several requests. It wakes the storage thread now.
     pub(crate) fn push_combined(
         &self,
-        pushes: Vec<PushGroup>,
+        task: CombinedPush,
     ) -> Result<impl Pending<CombinedPush> + use<>, BrokerError> {
         self.check_phase(false)?;
-        let requests = u32::try_from(pushes.len()).unwrap_or(u32::MAX);
+        let requests = u32::try_from(task.pushes.len()).unwrap_or(u32::MAX);
         let (handle, (sender, receiver)) = (self.clone(), oneshot::channel());
-        let task = Call::boxed(CombinedPush::new(pushes), Some(sender));
-        enqueue(self.queue().ok_or_else(no_storage)?, task.into())?;
+        let task = Call::boxed(task, Some(sender));
+        enqueue(&self.senders().ok_or_else(no_storage)?.quick, task.into())?;
         self.relay().announce_combined(requests, &self.inner.waker);
         Ok(async move { receiver.await.map_err(|_| handle.dropped())? })
     }

@@ -16,7 +16,7 @@ pub(crate) use super::compat::channel::Answers;
 use super::compat::channel::Request;
 use super::compat::custom::Forwarded;
 use super::status::{Phase, Status};
-use super::task_queue::{Queued, enqueue};
+use super::task_queue::{Queued, Senders, enqueue};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::protocol::{BrokerError, RequestError};
@@ -37,7 +37,7 @@ pub struct Handle {
 }
 
 struct Inner {
-    tasks: OnceLock<mpsc::Sender<Queued>>,
+    tasks: OnceLock<Senders>,
     requests: mpsc::Sender<Request>,
     waker: Waker,
     status: Arc<Status>,
@@ -145,8 +145,12 @@ impl Handle {
 
     /// The task queue. There is none if a program serves released commands instead of the storage thread.
     pub(super) fn queue(&self) -> Option<&mpsc::Sender<Queued>> {
+        self.senders().map(|senders| &senders.main)
+    }
+
+    fn senders(&self) -> Option<&Senders> {
         let Inner { tasks, status, .. } = &*self.inner;
-        tasks.get().or_else(|| status.tasks.sender().map(|sender| tasks.get_or_init(|| sender)))
+        tasks.get().or_else(|| status.tasks.senders().map(|sender| tasks.get_or_init(|| sender)))
     }
 
     pub(crate) fn runs_tasks(&self) -> bool {
@@ -177,8 +181,8 @@ impl Handle {
     }
 
     fn submit(&self, entry: Queued, weight: usize) -> Result<Option<Forwarded>, BrokerError> {
-        let Some(queue) = self.queue() else { return self.forward(entry).map(Some) };
-        enqueue(queue, entry)?;
+        let Some(senders) = self.senders() else { return self.forward(entry).map(Some) };
+        enqueue(if entry.task.is_quick() { &senders.quick } else { &senders.main }, entry)?;
         self.announce(u32::try_from(weight.max(1)).unwrap_or(u32::MAX));
         Ok(None)
     }
