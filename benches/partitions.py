@@ -20,6 +20,8 @@ from stalls import samples_through, start_probe, window
 LIMIT = 512 << 20
 PAYLOAD = 80
 SEEDS = count(1)
+# A restarted daemon loads its Bloom filters in the background. Only the scenario `capacity` includes that.
+SETTLING_SECONDS = 3
 
 
 def probed(daemon: Daemon, work: Callable[[], Json]) -> Json:
@@ -103,6 +105,7 @@ class Scenarios:
         if page_cache:
             for table in (measured.home / "data").rglob("*.tab"):
                 table.read_bytes()
+        time.sleep(SETTLING_SECONDS)
         return interleave(
             self.options.rounds,
             baseline=partial(pipeline, baseline, partitions),
