@@ -587,6 +587,9 @@ impl<R: Ring> Storage<R> {
                     self.remote.missed_at(job.fetches);
                     self.await_fetch(job, remote, cause);
                 }
+                None if self.step_us() >= TASKS_US && !job.entry.task.is_quick() => {
+                    self.resumed.push_back(job)
+                }
                 None => self.carry_on(job),
                 // What was asked for moved on meanwhile: decide again.
                 Some(_) if job.dropped_since(&self.core.state) => self.carry_on(job),

@@ -206,8 +206,13 @@ impl State {
     /// Returns the writer of a table when its rows are complete.
     fn continue_pass(&mut self, now: LogTime) -> Option<Writer> {
         let mut pass = self.store.flush.pass?;
-        let ids: Vec<_> =
-            self.store.changed.after(pass.after).take_while(|id| *id < pass.end).take(BATCH).collect();
+        let ids: Vec<_> = self
+            .store
+            .changed
+            .after(pass.after)
+            .take_while(|id| *id < pass.end)
+            .take(self.store.per_step())
+            .collect();
         let step_end = self.store.flush.rows.bytes.len() + 128 * BATCH;
         pass.is_complete = ids.is_empty();
         for id in ids {

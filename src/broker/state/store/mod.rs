@@ -125,6 +125,8 @@ pub(in crate::broker) struct Store {
     /// Candidates for eviction, oldest first. Those that a walk loaded do not displace the others.
     cached: VecDeque<PartitionId>,
     walked: VecDeque<PartitionId>,
+    /// The partitions in memory after the last step of eviction.
+    left_resident: usize,
     pub(in crate::broker) letters: letters::Letters,
     loads: loads::Loads,
     flush: flush::Flush,
@@ -191,6 +193,11 @@ impl Store {
             || self.is_loading()
             || self.checkpoints_owed > 0
             || self.due().is_some()
+    }
+
+    /// How many partitions one step stores or evicts. Every request waits for several steps.
+    fn per_step(&self) -> usize {
+        if self.limits.is_urgent { BATCH / 2 } else { BATCH / 4 }
     }
 
     /// How many partitions to load ahead.

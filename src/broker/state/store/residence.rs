@@ -181,7 +181,12 @@ impl State {
         mut release: impl FnMut(&State, &Partition) -> bool,
     ) -> bool {
         let mut has_progressed = false;
-        for _ in 0..BATCH.min(self.store.walked.len() + self.store.cached.len()) {
+        // Eviction has to keep up with the loads and pushes of a step, however many they are.
+        let growth = self.partitions.len().saturating_sub(self.store.left_resident);
+        for _ in 0..(self.store.per_step() + growth)
+            .min(BATCH)
+            .min(self.store.walked.len() + self.store.cached.len())
+        {
             let next = match self.store.walked.len() > 4 * self.store.batch() {
                 true => self.store.walked.pop_front(),
                 false if self.is_crowded() => self.store.cached.pop_front(),
@@ -205,6 +210,7 @@ impl State {
             }
             has_progressed = true;
         }
+        self.store.left_resident = self.partitions.len();
         // Deleted partitions leave their entries behind.
         if self.store.cached.len() > 2 * self.partitions.len() + BATCH {
             self.store.cached.retain(|id| self.partitions.contains_key(id));
