@@ -92,8 +92,20 @@ def measure(combd: Path, keep: Path | None) -> dict[str, tuple[float, float]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with tempfile.TemporaryDirectory() as home:
-        valgrind = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={home}/count"]
-        flags = [f"--data={home}/data", f"--port={port}", "--io-backend=threads", "--io-spin-us=0", "--log-filter=error"]
+        valgrind = [
+            "valgrind",
+            "--quiet",
+            "--tool=callgrind",
+            "--separate-threads=yes",
+            f"--callgrind-out-file={home}/count",
+        ]
+        flags = [
+            f"--data={home}/data",
+            f"--port={port}",
+            "--io-backend=threads",
+            "--io-spin-us=0",
+            "--log-filter=error",
+        ]
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
                 client, results = connect(port, daemon), {}
@@ -120,9 +132,13 @@ def main() -> None:
     parser.add_argument("--profiles", type=Path, help="keep the profiles of AFTER's storage thread in this directory")
     arguments = parser.parse_args()
     before, after = measure(arguments.before, None), measure(arguments.after, arguments.profiles)
-    print("| load | all threads, before | after | ratio | storage thread, before | after | ratio |\n|---|" + "---:|" * 6)
+    print(
+        "| load | all threads, before | after | ratio | storage thread, before | after | ratio |\n|---|" + "---:|" * 6
+    )
     for name in LOADS:
-        cells = (f"{old:,.0f} | {new:,.0f} | {new / old:.2f}" for old, new in zip(before[name], after[name], strict=True))
+        cells = (
+            f"{old:,.0f} | {new:,.0f} | {new / old:.2f}" for old, new in zip(before[name], after[name], strict=True)
+        )
         print(f"| {name} | {' | '.join(cells)} |")
 
 
