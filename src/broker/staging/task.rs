@@ -150,6 +150,9 @@ impl Progress {
 /// The sending end of the channel for a result.
 pub(in crate::broker) type Responder<T> = oneshot::Sender<Result<T, RequestError>>;
 
+/// Tells a caller something before the commit. It must promise the client nothing.
+pub(crate) type Notice<T> = oneshot::Sender<T>;
+
 /// A task, its result and the channel for it.
 pub(in crate::broker) struct Call<T: Task> {
     /// `None` after `shed`.

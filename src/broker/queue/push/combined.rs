@@ -5,8 +5,6 @@
 
 use std::slice;
 
-use tokio::sync::oneshot;
-
 use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -16,7 +14,7 @@ use crate::broker::queue::metering::count_push;
 use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Notice, Task};
 use crate::broker::state::journal::Journal;
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
@@ -26,7 +24,7 @@ pub(crate) struct CombinedPush {
     /// `Ok(None)` if the push was left untouched.
     pub(crate) results: Vec<Result<Option<PushVerdict>, RequestError>>,
     /// Gets the indexes of the untouched pushes, if there are any, without waiting for the commit of the others.
-    pub(crate) untouched: Option<oneshot::Sender<Vec<usize>>>,
+    pub(crate) untouched: Option<Notice<Vec<usize>>>,
 }
 
 impl CombinedPush {
