@@ -9,7 +9,7 @@ import signal
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from itertools import count
 
@@ -104,7 +104,9 @@ class Scenarios:
         self.limit(measured, page_cache)
         if page_cache:
             for table in (measured.home / "data").rglob("*.tab"):
-                table.read_bytes()
+                # A merge can remove it meanwhile.
+                with suppress(FileNotFoundError):
+                    table.read_bytes()
         time.sleep(SETTLING_SECONDS)
         return interleave(
             self.options.rounds,
