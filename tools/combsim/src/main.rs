@@ -250,7 +250,7 @@ fn run(seeds: std::ops::Range<u64>, hours: f64, threads: Option<usize>, bugs: Op
 
 /// Makes a failure short, prints it and keeps it.
 fn report(broken: Broken, bugs: Option<&Path>) {
-    println!("seed {} fails: {}", broken.history.seed, broken.failure);
+    println!("seed {} fails: {}", History { steps: None, ..broken.history.clone() }, broken.failure);
     let steps = broken.len();
     let short = broken.shrunk(History::run);
     println!("{steps} steps became {}: {}\n{}", short.len(), short.failure, short.history);

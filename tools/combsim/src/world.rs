@@ -646,6 +646,7 @@ impl World {
     /// Recovers twice without work between and compares; whether it was interrupted.
     fn recover_twice(&mut self, gentle: bool) -> Result<bool, Failure> {
         let mut before: Option<(u64, u64, Vec<String>)> = None;
+        let mut checkpoint = None;
         for _ in 0..2 {
             let fs = self.disk.fs();
             let layout = Layout::new(&self.profile.settings.data);
@@ -661,7 +662,12 @@ impl World {
                     recovered.machine.snapshot(&mut |delta| records.push(format!("{delta:?}")));
                     records.sort();
                     let state = (recovered.parts.last_seq.0, recovered.parts.log_time.0, records);
-                    if let Some(before) = &before {
+                    let is_same_checkpoint = checkpoint.replace(recovered.report.checkpoint) == checkpoint;
+                    if let Some(before) = &mut before {
+                        // A checkpoint can have a later time than any frame, and a read error selects the other one.
+                        if !is_same_checkpoint {
+                            before.1 = state.1;
+                        }
                         check(*before == state, Invariant::Recovery, || {
                             format!("two recoveries in a row differ:\n{before:?}\n{state:?}")
                         })?;
