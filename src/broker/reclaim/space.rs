@@ -335,9 +335,8 @@ impl Space {
             }
             // The same if it was sealed by the number of its partitions.
             let runs = cx.state.index.runs_of(number) * live / segment.messages().max(1);
-            let has_many = |parts: u64| {
-                cx.state.store.is_used() && runs * parts >= cx.state.store.limits.resident as u64
-            };
+            let seals_early = cx.state.store.is_used() || (cx.state.is_crowded() && cx.state.can_page());
+            let has_many = |parts: u64| seals_early && runs * parts >= cx.state.store.limits.resident as u64;
             let is_dense =
                 |parts: u64| is_ids || has_many(parts) || segment.live_peak_bytes() * parts >= rows_max;
             let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes && !is_dense(SPARSE);
