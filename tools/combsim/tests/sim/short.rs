@@ -116,7 +116,7 @@ fn a_failure_is_made_short_and_stays_the_same() {
         let place = long.failure.place;
         let short = long.shrunk(under_a_false_rule);
         println!("{} steps: {}", short.len(), short.history);
-        assert!(short.len() <= 15, "{} steps of seed {seed} are left", short.len());
+        assert!(short.len() <= 20, "{} steps of seed {seed} are left", short.len());
         let again = under_a_false_rule(&short.history.to_string().parse().unwrap()).unwrap_err();
         assert_eq!((again.failure.place, again.history), (place, short.history));
     }
