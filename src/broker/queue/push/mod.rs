@@ -341,7 +341,7 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
     let is_contracted = std::cell::LazyCell::new(is_contracted);
     let siblings = queue.and_then(|queue| Siblings::of(cx, queue, &group.partition));
     let mut plan = PushPlan {
-        verdicts: Vec::new(),
+        verdicts: Vec::with_capacity(group.items.len()),
         partition: partition.map(|partition| partition.id),
         predecessors: None,
         base,
@@ -359,16 +359,6 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         Some(partition) => cx.state.index.may_know(partition.id, hashes, since),
         None => Vec::new(),
     };
-    if let Some(partition) = plan.partition
-        && predecessors.is_none()
-        && siblings.is_none()
-        && plan.asked.is_empty()
-        && !known.contains(&true)
-        && let Some(whole) = plan_unseen(cx.state, group, Unseen { partition, next: base })
-    {
-        return whole;
-    }
-    plan.verdicts.reserve_exact(group.items.len());
     for (index, (item, entry)) in messages(group).enumerate() {
         let first =
             item.repeat_of.and_then(|first| plan.verdicts.get(usize::try_from(first).unwrap_or(usize::MAX)));
@@ -417,18 +407,12 @@ pub(super) fn stage_push(
     if plan.fresh == 0 {
         return verdicts;
     }
-    let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::new();
+    let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(plan.fresh);
     let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(plan.fresh);
-    if let Some(all) = group.entries.get(..plan.bytes as usize).filter(|_| plan.fresh == group.items.len()) {
-        // The HTTP worker has already laid the entries out as the run needs them.
-        entries.push(all);
-        ids.extend(group.items.iter().map(|item| (item.hash, item.id)));
-    } else {
-        for ((item, entry), verdict) in messages(group).zip(&verdicts) {
-            if !verdict.duplicate {
-                entries.push(entry);
-                ids.push((item.hash, item.id));
-            }
+    for ((item, entry), verdict) in messages(group).zip(&verdicts) {
+        if !verdict.duplicate {
+            entries.push(entry);
+            ids.push((item.hash, item.id));
         }
     }
     let partition = plan.partition.unwrap_or_else(|| partition_on_use(cx, &group.queue, &group.partition));
