@@ -181,7 +181,7 @@ impl State {
         mut release: impl FnMut(&State, &Partition) -> bool,
     ) -> bool {
         let mut has_progressed = false;
-        // Eviction has to keep up with the loads and pushes of a step, however many they are.
+        // Eviction has to keep up with the loads and pushes of a step.
         let growth = self.partitions.len().saturating_sub(self.store.left_resident);
         for _ in 0..(self.store.per_step() + growth)
             .min(BATCH)
