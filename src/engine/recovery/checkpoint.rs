@@ -58,6 +58,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 }
                 Err(error) => {
                     hit(Mark::CheckpointDamaged);
+                    self.is_newest_unread |= seq == block.checkpoint && matches!(error, LoadError::Io(_));
                     tracing::error!("checkpoint {} cannot be used: {error}", path.display());
                     failure.get_or_insert(RecoveryError::Checkpoint { path, error: error.to_string() });
                 }

@@ -181,6 +181,8 @@ struct Recovery<'a, M, F: Fs> {
     checkpoint_bytes: u64,
     /// The checkpoint has supplied the spans of the segments before it.
     has_spans: bool,
+    /// Reading the newest checkpoint failed, but may succeed at the next start.
+    is_newest_unread: bool,
     checkpoints: Vec<(Seq, FileNumber)>,
     /// Last seq that is whole.
     last_seq: Seq,
@@ -234,6 +236,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             checkpoint: None,
             checkpoint_bytes: 0,
             has_spans: false,
+            is_newest_unread: false,
             checkpoints: Vec::new(),
             last_seq: Seq(0),
             log_time: LogTime(0),

@@ -344,6 +344,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             |block| {
                 block.epoch = epoch;
                 block.clean_seq = Seq(0);
+                // The log may now continue in a segment that the unread checkpoint treats as sealed.
+                if self.is_newest_unread {
+                    block.checkpoint = std::mem::take(&mut block.previous_checkpoint);
+                }
             },
         )?;
         let segments = self.open_lane(FileKind::Segment)?;
