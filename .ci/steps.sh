@@ -195,6 +195,8 @@ step_followers() {
 step deb main "build release install" "the Debian package"
 step_deb() {
     local package
+    # The unoptimized build exists already, and is enough to test the package.
+    install -t "$work/bin" "$target/debug/combload"
     package="$(tools/packaging/build-deb.sh --bin "$work/bin" --fast)"
     du -h "$package"
     tools/packaging/test-deb.sh "$package"

@@ -149,13 +149,13 @@ def usage_failures(binaries: Path) -> Iterator[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--bin", type=Path, default=ROOT / "target/debug", help="directory with combd and combctl")
+    parser.add_argument("--bin", type=Path, default=ROOT / "target/debug", help="directory with the programs")
     parser.add_argument("pages", nargs="*", type=Path, help="run only these, such as docs/TUTORIAL.md")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     binaries = arguments.bin.resolve()
-    if not all((binaries / name).is_file() for name in ("combd", "combctl")):
-        parser.error(f"{binaries} lacks combd or combctl; run `cargo build --workspace` or pass --bin")
+    if not all((binaries / name).is_file() for name in ("combd", "combctl", "combload")):
+        parser.error(f"{binaries} lacks combd, combctl or combload; run `cargo build --workspace` or pass --bin")
     failures = [] if arguments.pages else list(usage_failures(binaries))
     for page in arguments.pages or guides():
         failures += scenario_failures(page.resolve(), binaries)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Debian package into target/debian and prints its path. Needs dpkg-dev, binutils and xz-utils.
 # Usage: build-deb.sh [--bin DIRECTORY] [CARGO-DEB FLAG...]
-# --bin packages the combd and combctl in that directory instead of building them.
+# --bin packages the combd, combctl and combload in that directory instead of building them.
 . "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 
 # Without dpkg-shlibdeps, cargo-deb would omit the dependency on the C library.
@@ -12,7 +12,7 @@ if [ "${1:-}" = --bin ]; then
     binaries="$(realpath -e "${2:?--bin needs a directory}")"
     shift 2
 else
-    (cd "$root" && cargo build --profile dist --locked -p comb -p combctl)
+    (cd "$root" && cargo build --profile dist --locked -p comb -p combctl -p combload)
     binaries="$target/dist"
 fi
 cd "$root"
@@ -22,7 +22,7 @@ with_cargo_deb
 staging="$(mktemp -d)"
 trap 'rm -rf "$staging"' EXIT
 assets="$staging/release"
-install -D --strip --target-directory "$assets" "$binaries/combd" "$binaries/combctl"
+install -D --strip --target-directory "$assets" "$binaries"/{combd,combctl,combload}
 "$assets/combctl" man "$assets/man"
 gzip -9n "$assets"/man/*
 for shell in bash zsh fish; do
@@ -33,7 +33,7 @@ done
 shopt -s nullglob nocaseglob
 {
     cat src/http/routes/console/assets/licenses.txt
-    cargo tree --locked -p combctl --edges normal,no-proc-macro --no-dedupe --prefix none --format '{p} {l}' | grep -Ev '^comb(ctl)? ' | sort -u |
+    cargo tree --locked -p combctl -p combload --edges normal,no-proc-macro --no-dedupe --prefix none --format '{p} {l}' | grep -Ev '^(comb(ctl|load)? |$)' | sort -u |
         while read -r name version licence; do
             printf '\n==== %s %s: %s\n\n' "$name" "$version" "$licence"
             for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}"/{,*/}{LICEN[CS]E,NOTICE}*; do

@@ -3,7 +3,9 @@
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
 /// A partition's name has seven hexadecimal digits.
@@ -11,14 +13,14 @@ const PARTITIONS_MAX: usize = 1 << 28;
 
 /// Generate load for a queue broker and verify what it stored.
 ///
-/// Each run prints one line of JSON; `abuse` prints a table.
+/// Each run prints one line of JSON; `abuse` prints a table, and `bench` writes an HTML report.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) struct Args {
-    /// Host and port of the broker.
+    /// Host and port of the broker; not for `bench`, which starts its own.
     #[arg(long, global = true, default_value = "127.0.0.1:6632")]
     pub(crate) address: String,
-    /// Threads of the load generator.
+    /// Threads of the load generator; `bench` defaults to a quarter of the cores.
     #[arg(long, global = true, default_value_t = 1, value_parser = one_to(256))]
     pub(crate) threads: usize,
     #[command(flatten)]
@@ -28,10 +30,35 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
+impl Args {
+    /// Exits if the command line is invalid.
+    pub(crate) fn from_command_line() -> Args {
+        let matches = Args::command().get_matches();
+        let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        if matches!(args.command, Command::Bench(_)) {
+            if let Some(id) = ["address", "ca_cert", "token_file"].into_iter().find(|id| is_given(id)) {
+                let text = format!("`bench` starts its own daemon; remove --{}", id.replace('_', "-"));
+                Args::command().error(ErrorKind::ArgumentConflict, text).exit();
+            }
+            if !is_given("threads") {
+                args.threads =
+                    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
+            }
+        }
+        args
+    }
+}
+
 /// What to do.
 #[derive(Debug, Serialize, Subcommand)]
 #[serde(untagged)]
 pub(crate) enum Command {
+    /// Measure this host and one of its disks with a scratch daemon, and write an HTML report.
+    ///
+    /// It takes about three minutes, and uses no existing daemon, data or configuration. It saturates the disk and several
+    /// cores, which slows down other programs.
+    Bench(crate::bench::Bench),
     /// Push batches at full speed or at a fixed rate.
     Push(Push),
     /// Pop and acknowledge whole batches until the queue is empty.
@@ -71,6 +98,7 @@ impl Command {
     /// Its word on the command line.
     pub(crate) fn name(&self) -> &'static str {
         match self {
+            Command::Bench(_) => "bench",
             Command::Push(_) => "push",
             Command::Drain(_) => "drain",
             Command::Ack(_) => "ack",
@@ -125,7 +153,7 @@ pub(crate) struct Messages {
 }
 
 /// Options of `push`.
-#[derive(Debug, Serialize, clap::Args)]
+#[derive(Clone, Debug, Serialize, clap::Args)]
 pub(crate) struct Push {
     #[command(flatten)]
     #[serde(flatten)]
@@ -240,7 +268,7 @@ pub(crate) struct Drain {
     #[arg(long)]
     pub(crate) ack_and_pop: bool,
     /// Check for lost, repeated and misordered messages against this file, written by `push --ledger`.
-    #[arg(long, conflicts_with = "ack_and_pop")]
+    #[arg(long)]
     pub(crate) ledger: Option<PathBuf>,
     /// Stop after this many seconds even if the queue is not empty.
     #[arg(long, default_value_t = 3600.0, value_parser = seconds)]
@@ -448,7 +476,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        use clap::CommandFactory;
         Args::command().debug_assert();
     }
 

@@ -166,8 +166,32 @@ enum Mode {
 }
 
 async fn run(args: &Args, options: &Drain, mode: Mode) -> Result<Report, LoadError> {
-    let single = mode != Mode::Batches;
     let ledger = options.ledger.as_deref().map(Ledger::read).transpose()?.map(Mutex::new).map(Arc::new);
+    let (mut tally, elapsed) = consume(args, options, mode, ledger.as_ref()).await?;
+    if let Some(ledger) = ledger {
+        conclude(&ledger.lock().unwrap_or_else(PoisonError::into_inner), &mut tally);
+    }
+    Ok(tally.report(elapsed))
+}
+
+/// Drains a queue that holds only the messages of `ledger`, and leaves it to the caller to count the missing ones.
+pub(crate) async fn drain_part(
+    args: &Args,
+    options: &Drain,
+    ledger: &Arc<Mutex<Ledger>>,
+) -> Result<Report, LoadError> {
+    let (mut tally, elapsed) = consume(args, options, Mode::Batches, Some(ledger)).await?;
+    tally.errors.add("foreign", tally.counts.remove("foreign").unwrap_or(0));
+    Ok(tally.report(elapsed))
+}
+
+async fn consume(
+    args: &Args,
+    options: &Drain,
+    mode: Mode,
+    ledger: Option<&Arc<Mutex<Ledger>>>,
+) -> Result<(Tally, Duration), LoadError> {
+    let single = mode != Mode::Batches;
     let mut clients = Vec::with_capacity(options.connections);
     for _ in 0..options.connections {
         clients.push(Client::connect(&args.address).await?);
@@ -196,16 +220,11 @@ async fn run(args: &Args, options: &Drain, mode: Mode) -> Result<Report, LoadErr
             pops: pacer(options.rate.filter(|_| !single)),
             acks: single.then(|| pacer(options.rate)),
             holding: Arc::clone(&holding),
-            ledger: ledger.clone(),
+            ledger: ledger.cloned(),
         };
         workers.spawn(work.run(client));
     }
-    let mut tally = gather(workers).await?;
-    let elapsed = start.elapsed();
-    if let Some(ledger) = ledger {
-        conclude(&ledger.lock().unwrap_or_else(PoisonError::into_inner), &mut tally);
-    }
-    Ok(tally.report(elapsed))
+    Ok((gather(workers).await?, start.elapsed()))
 }
 
 struct Work {
@@ -284,10 +303,21 @@ impl Work {
                 tally.errors.other("pop_failed", "pop", &error);
             }
             let Some(Popped { messages }) = pop.filter(|pop| !pop.messages.is_empty()) else { return Ok(()) };
+            self.check(&messages, tally);
             (body, count) = (wire::ack_batch_body(&messages, group), messages.len());
         }
         tally.messages += acknowledge(client, wire::ACK_BATCH, body, count, tally).await?;
         Ok(())
+    }
+
+    /// The lease keeps other workers away from these partitions, so this is the order of delivery.
+    fn check(&self, messages: &[Message<'_>], tally: &mut Tally) {
+        if let Some(ledger) = &self.ledger {
+            let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+            for message in messages {
+                judge(&mut ledger, message, tally);
+            }
+        }
     }
 
     async fn settle(
@@ -298,13 +328,7 @@ impl Work {
         tally: &mut Tally,
     ) -> Result<(), LoadError> {
         let messages = messages(answer, tally);
-        // The lease keeps other workers away from these partitions, so this is the order of delivery.
-        if let Some(ledger) = &self.ledger {
-            let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
-            for message in &messages {
-                judge(&mut ledger, message, tally);
-            }
-        }
+        self.check(&messages, tally);
         let group = self.group.as_deref();
         if let Some(acks) = &mut self.acks {
             for message in &messages {

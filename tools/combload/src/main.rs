@@ -1,7 +1,7 @@
 //! Load generator and judge for the HTTP protocol that Comb speaks.
 //!
 //! Purpose: figures about a running broker as one JSON line per run, and the verdict whether what it accepted is
-//! still there. `abuse` alone starts brokers itself, and prints a table.
+//! still there. `abuse` and `bench` start their own brokers.
 //!
 //! Invariants:
 //! - Memory is bounded by the options: connections, batch and payload; `verify` and `pipeline` add one bit per
@@ -15,6 +15,7 @@
 mod abuse;
 mod args;
 mod bare;
+mod bench;
 mod body;
 mod client;
 mod consume;
@@ -26,6 +27,7 @@ mod pipeline;
 mod plot;
 mod push;
 mod samples;
+mod scratch;
 mod security;
 mod stats;
 mod transact;
@@ -34,7 +36,6 @@ mod wire;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use thiserror::Error;
 
 use crate::args::{Args, Command};
@@ -51,6 +52,12 @@ pub(crate) enum LoadError {
         /// What the system said.
         source: std::io::Error,
     },
+    /// The benchmark cannot start or continue.
+    #[error("{0}")]
+    Bench(String),
+    /// The benchmark got SIGINT or SIGTERM.
+    #[error("interrupted; no report was written")]
+    Interrupted,
     /// A certificate, key or token cannot be used.
     #[error("{0}")]
     Security(Box<dyn std::error::Error + Send + Sync>),
@@ -148,6 +155,7 @@ pub(crate) enum LoadError {
 async fn run(args: &Args) -> Result<bool, LoadError> {
     args.security.install().map_err(LoadError::Security)?;
     let report: Report = match &args.command {
+        Command::Bench(options) => return bench::run(options, args.threads).await,
         Command::Push(options) => push::run(args, options).await?,
         Command::Drain(options) => consume::drain(args, options).await?,
         Command::Ack(options) => consume::ack(args, options).await?,
@@ -166,7 +174,7 @@ async fn run(args: &Args) -> Result<bool, LoadError> {
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let args = Args::from_command_line();
     let runtime = if args.threads == 1 {
         tokio::runtime::Builder::new_current_thread().enable_all().build()
     } else {

@@ -12,10 +12,12 @@ use crate::args::Plot;
 
 const SIZE: (u32, u32) = (760, 380);
 
-const TEXT: (&str, u32) = ("sans-serif", 16);
+const TEXT: (&str, u32) = ("sans-serif", 19);
 
-/// Percentiles that are drawn, with their colours.
-const DRAWN: [(&str, RGBColor); 2] = [("p50", RGBColor(31, 119, 180)), ("p99", RGBColor(214, 39, 40))];
+const COLOURS: [RGBColor; 3] = [RGBColor(31, 119, 180), RGBColor(214, 39, 40), RGBColor(140, 140, 140)];
+
+/// A label, and points of messages per second and milliseconds.
+type Line = (&'static str, Vec<(f64, f64)>);
 
 /// Runs `plot`. A load that was run several times is drawn with its median.
 ///
@@ -36,7 +38,8 @@ pub(crate) fn run(options: &Plot) -> Result<(), LoadError> {
     if loads.len() < 2 {
         return Err(failed(&options.lines, &"two loads and more are needed, from runs with --rate"));
     }
-    let picture = draw(&loads).map_err(|error| failed(&options.out, &error))?;
+    let line = |name| (name, loads.iter().map(|(load, runs)| (*load as f64, median(runs, name))).collect());
+    let picture = draw(&["p50", "p99"].map(line)).map_err(|error| failed(&options.out, &error))?;
     std::fs::write(&options.out, picture).map_err(|error| failed(&options.out, &error))
 }
 
@@ -50,11 +53,14 @@ fn median(runs: &[Value], percentile: &str) -> f64 {
     all.get(all.len() / 2).map_or(0.0, |us| us / 1e3)
 }
 
-fn draw(loads: &BTreeMap<u64, Vec<Value>>) -> Result<String, Box<dyn std::error::Error + '_>> {
-    let points = |percentile| loads.iter().map(move |(load, runs)| (*load as f64, median(runs, percentile)));
-    let all = || DRAWN.iter().flat_map(|(percentile, _)| points(percentile));
+/// Draws up to three lines as SVG.
+pub(crate) fn draw(lines: &[Line]) -> Result<String, Box<dyn std::error::Error>> {
+    let all = || lines.iter().flat_map(|(_, points)| points);
     let most = all().fold((0.0, 0.0), |most: (f64, f64), at| (most.0.max(at.0), most.1.max(at.1)));
     let least = all().fold(f64::MAX, |least, at| least.min(at.1)).max(1e-3);
+    // Labels start at a power of ten, and the legend needs room above the lines.
+    let bottom = 10f64.powf(least.log10().floor());
+    let top = bottom * (most.1 / bottom).max(10.0).powf(1.4);
     let mut picture = String::new();
     {
         let area = SVGBackend::with_string(&mut picture, SIZE).into_drawing_area();
@@ -63,20 +69,21 @@ fn draw(loads: &BTreeMap<u64, Vec<Value>>) -> Result<String, Box<dyn std::error:
             .margin(12)
             .x_label_area_size(44)
             .y_label_area_size(64)
-            .build_cartesian_2d(0.0..most.0 * 1.03, (least / 1.5..most.1 * 1.5).log_scale())?;
+            .build_cartesian_2d(0.0..most.0 * 1.03, (bottom..top).log_scale())?;
         chart
             .configure_mesh()
             .light_line_style(WHITE)
             .label_style(TEXT)
             .axis_desc_style(TEXT)
+            .x_labels(8)
             .x_desc("offered load, messages/s")
             .y_desc("latency, ms")
             .x_label_formatter(&|load| format!("{load:.0}"))
             .draw()?;
-        for (percentile, colour) in DRAWN {
+        for ((label, points), colour) in lines.iter().zip(COLOURS) {
             chart
-                .draw_series(LineSeries::new(points(percentile), colour.stroke_width(2)).point_size(3))?
-                .label(percentile)
+                .draw_series(LineSeries::new(points.clone(), colour.stroke_width(2)).point_size(3))?
+                .label(*label)
                 .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
         }
         let place = SeriesLabelPosition::UpperLeft;

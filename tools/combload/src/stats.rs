@@ -60,16 +60,21 @@ impl Latency {
     }
 
     /// Percentiles, in microseconds.
-    pub(crate) fn json(&self) -> Value {
+    pub(crate) fn percentiles(&self) -> Percentiles {
         let all = self.complete();
-        json!({
-            "p50": all.value_at_quantile(0.5),
-            "p90": all.value_at_quantile(0.9),
-            "p99": all.value_at_quantile(0.99),
-            "p999": all.value_at_quantile(0.999),
-            "max": all.max(),
-        })
+        let [p50, p90, p99, p999] = [0.5, 0.9, 0.99, 0.999].map(|quantile| all.value_at_quantile(quantile));
+        Percentiles { p50, p90, p99, p999, max: all.max() }
     }
+}
+
+/// Latencies in microseconds.
+#[derive(Serialize)]
+pub(crate) struct Percentiles {
+    pub(crate) p50: u64,
+    p90: u64,
+    pub(crate) p99: u64,
+    p999: u64,
+    pub(crate) max: u64,
 }
 
 /// Decides when a worker sends, and from when its latency counts.
@@ -264,7 +269,29 @@ pub(crate) struct Report {
     elapsed: Duration,
 }
 
+/// The main figures of a run.
+#[derive(Serialize)]
+pub(crate) struct Sample {
+    pub(crate) seconds: f64,
+    pub(crate) messages: u64,
+    pub(crate) messages_per_s: f64,
+    pub(crate) latency_us: Percentiles,
+    pub(crate) errors: BTreeMap<String, u64>,
+}
+
 impl Report {
+    /// Its main figures.
+    pub(crate) fn sample(&self) -> Sample {
+        let (seconds, messages) = (self.elapsed.as_secs_f64(), self.tally.messages);
+        Sample {
+            seconds,
+            messages,
+            messages_per_s: messages as f64 / seconds.max(1e-9),
+            latency_us: self.tally.latency.percentiles(),
+            errors: self.tally.errors.by_kind.clone(),
+        }
+    }
+
     /// Whether anything went wrong.
     pub(crate) fn failed(&self) -> bool {
         self.tally.errors.any()
@@ -283,9 +310,9 @@ impl Report {
             messages_per_s: rate(tally.messages),
             requests: tally.requests,
             requests_per_s: rate(tally.requests),
-            latency_us: tally.latency.json(),
+            latency_us: tally.latency.percentiles(),
             counts: &tally.counts,
-            others: tally.others.iter().map(|(word, latency)| (*word, latency.json())).collect(),
+            others: tally.others.iter().map(|(word, latency)| (*word, latency.percentiles())).collect(),
             errors: &tally.errors.by_kind,
             conditions: conditions(),
         };
@@ -303,11 +330,11 @@ struct Line<'a, P: Serialize> {
     messages_per_s: f64,
     requests: u64,
     requests_per_s: f64,
-    latency_us: Value,
+    latency_us: Percentiles,
     #[serde(flatten)]
     counts: &'a BTreeMap<&'static str, u64>,
     #[serde(flatten)]
-    others: BTreeMap<&'static str, Value>,
+    others: BTreeMap<&'static str, Percentiles>,
     errors: &'a BTreeMap<String, u64>,
     conditions: Value,
 }

@@ -8,7 +8,7 @@ from unpacked import UNIT, directives, run
 
 
 def test_binaries_are_stripped_and_declare_their_libraries(root: Path) -> None:
-    for name in ("combd", "combctl"):
+    for name in ("combd", "combctl", "combload"):
         sections = run("readelf", "--sections", "--wide", root / "usr/bin" / name)
         assert ".symtab" not in sections and ".debug_info" not in sections
     assert "libc6 (>=" in (root / "DEBIAN/control").read_text()
@@ -18,6 +18,7 @@ def test_manuals_completions_and_licences_are_included(root: Path) -> None:
     for name, text in {
         "man/man1/combctl.1.gz": b".TH",
         "man/man1/combctl-queues.1.gz": b".TH",
+        "man/man1/combload.1.gz": b".TH",
         "man/man8/combd.8.gz": b".TH",
         "bash-completion/completions/combctl": b"complete -F",
         "fish/vendor_completions.d/combctl.fish": b"complete -c combctl",
@@ -26,6 +27,15 @@ def test_manuals_completions_and_licences_are_included(root: Path) -> None:
     }.items():
         content = (root / "usr/share" / name).read_bytes()
         assert text in (gzip.decompress(content) if name.endswith(".gz") else content), name
+
+
+def test_the_benchmark_needs_only_the_package(root: Path) -> None:
+    disk, report = root / "disk", root / "report.html"
+    disk.mkdir()
+    command = (root / "usr/bin/combload", "bench", disk, "--seconds=0.1", "--loads=drain-10x16", f"--out={report}")
+    run("env", "--ignore-environment", f"PATH={disk}", *command)
+    assert "Verified" in report.read_text()
+    assert not list(disk.iterdir())
 
 
 def test_an_upgrade_keeps_the_configuration(root: Path) -> None:

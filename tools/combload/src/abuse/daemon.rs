@@ -2,19 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-
-use hyper::StatusCode;
+use std::path::Path;
+use std::process::Command;
 
 use super::cases::Done;
 use crate::LoadError;
 use crate::args::{Abuse, Case};
-use crate::client::Client;
-
-/// Longest time until it is ready.
-const READY_MAX: Duration = Duration::from_secs(60);
+use crate::scratch::{self, Directory, failed};
 
 /// What the process takes to do anything at all.
 const WORKING_BYTES: u64 = 8 << 20;
@@ -28,19 +22,16 @@ const QUEUE_BYTES: u64 = 4 << 10;
 /// A daemon. It is killed and its directory removed when this is dropped.
 pub(super) struct Daemon {
     pub(super) address: String,
-    child: Child,
-    home: PathBuf,
+    process: scratch::Daemon,
+    home: Directory,
     settings: HashMap<String, String>,
-}
-
-fn failed(what: impl std::fmt::Display, path: &Path) -> impl FnOnce(std::io::Error) -> LoadError {
-    let text = format!("{what} {}", path.display());
-    move |source| LoadError::Daemon { text, source }
 }
 
 /// A command that starts a daemon whose disk seems to be slow: `strace` lets each sync return late. The daemon stays our
 /// child, and its system calls stay as they are but for the time. Threads make them, since io_uring makes none.
-fn slowed(binary: &Path, slow_ms: u64) -> Command {
+fn slowed(binary: &Path, slow_ms: u64) -> Result<Command, LoadError> {
+    let missing = failed("starting strace (--sync-ms 0 does without it) for", binary);
+    Command::new("strace").arg("--version").output().map_err(missing)?;
     let mut command = Command::new("strace");
     command.args(["--daemonize", "--follow-forks", "--seccomp-bpf", "--quiet=all", "--output=/dev/null"]);
     command.args([
@@ -48,19 +39,14 @@ fn slowed(binary: &Path, slow_ms: u64) -> Command {
         &format!("--inject=fdatasync,fsync:delay_exit={}", slow_ms * 1000),
     ]);
     command.arg(binary).args(["--io-backend", "threads"]);
-    command
+    Ok(command)
 }
 
 impl Daemon {
     /// Starts it on an empty directory and a free port of the loopback, and waits until it is ready. Every sync of a file
     /// takes so many milliseconds longer.
     pub(super) async fn start(options: &Abuse, slow_ms: u64) -> Result<Daemon, LoadError> {
-        let binary = &match &options.daemon {
-            Some(binary) => binary.clone(),
-            None => std::env::current_exe()
-                .map_err(failed("looking for combd beside", Path::new("combload")))?
-                .with_file_name("combd"),
-        };
+        let binary = &scratch::executable(options.daemon.as_deref())?;
         let printed = Command::new(binary)
             .arg("--print-config")
             .args(&options.flags)
@@ -74,52 +60,16 @@ impl Daemon {
         let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
         let port = port.map_err(|source| LoadError::Listen { port: 0, source })?.port();
         let parent = options.data.clone().unwrap_or_else(std::env::temp_dir);
-        let home = parent.join(format!("combload-abuse-{}-{port}", std::process::id()));
-        std::fs::create_dir_all(&home).map_err(failed("creating", &home))?;
-        let log = std::fs::File::create(home.join("log")).map_err(failed("creating the log in", &home))?;
-        let (mut command, starting) = match slow_ms {
-            0 => (Command::new(binary), "starting"),
-            _ => (slowed(binary, slow_ms), "starting strace (--sync-ms 0 does without it) for"),
-        };
-        let child = command
-            .args(&options.flags)
-            .arg("--data")
-            .arg(home.join("data"))
-            .args(["--bind", "127.0.0.1", "--port", &port.to_string()])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed("writing the log in", &home))?)
-            .stderr(log)
-            .spawn()
-            .map_err(failed(starting, binary))?;
-        let mut daemon = Daemon { address: format!("127.0.0.1:{port}"), child, home, settings };
-        daemon.wait_ready().await?;
-        Ok(daemon)
-    }
-
-    async fn wait_ready(&mut self) -> Result<(), LoadError> {
-        let begun = Instant::now();
-        while begun.elapsed() < READY_MAX {
-            if !matches!(self.child.try_wait(), Ok(None)) {
-                break;
-            }
-            if let Ok(mut client) = Client::connect(&self.address).await
-                && let Ok((StatusCode::OK, _)) = client.get("/health").await
-            {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        let log = std::fs::read_to_string(self.home.join("log")).unwrap_or_default();
-        let last = log.lines().last().unwrap_or("it logged nothing").to_owned();
-        Err(failed("waiting for", &self.home)(std::io::Error::other(last)))
-    }
-
-    fn of_process(&self, file: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/{file}", self.child.id()))
+        std::fs::create_dir_all(&parent).map_err(failed("creating", &parent))?;
+        let home = Directory::create(&parent)?;
+        let mut command = if slow_ms == 0 { Command::new(binary) } else { slowed(binary, slow_ms)? };
+        command.args(&options.flags);
+        let process = scratch::Daemon::start(command, &home, port).await?;
+        Ok(Daemon { address: process.address.clone(), process, home, settings })
     }
 
     fn status(&self, field: &str) -> Result<u64, LoadError> {
-        let path = self.of_process("status");
+        let path = self.process.proc_file("status");
         let text = std::fs::read_to_string(&path).map_err(failed("reading", &path))?;
         let line = text.lines().find_map(|line| line.strip_prefix(field));
         let kib =
@@ -141,14 +91,14 @@ impl Daemon {
 
     /// Lets the kernel begin anew with the most resident bytes.
     pub(super) fn forget_peak(&self) -> Result<(), LoadError> {
-        let path = self.of_process("clear_refs");
+        let path = self.process.proc_file("clear_refs");
         std::fs::write(&path, "5").map_err(failed("writing", &path))
     }
 
     fn setting(&self, key: &str) -> Result<u64, LoadError> {
         let text = self.settings.get(key).and_then(|text| text.parse().ok());
         text.ok_or_else(|| {
-            failed(format!("looking for {key} in the settings of"), &self.home)(std::io::Error::other(
+            failed(format!("looking for {key} in the settings of"), &self.home.path)(std::io::Error::other(
                 "it is not there",
             ))
         })
@@ -171,14 +121,6 @@ impl Daemon {
             Case::Bodies => storage + bodies + done.connections * READING_BYTES,
         };
         Ok(WORKING_BYTES + done.connections * CONNECTION_BYTES + filled)
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.home);
     }
 }
 

@@ -5,4 +5,5 @@
 mod abuse;
 mod ack_and_pop;
 mod against_a_server;
+mod bench;
 mod keyed;
