@@ -6,7 +6,7 @@ from html import escape
 # By panel title and bar label: the values of all rounds.
 Panels = dict[str, dict[str, list[float]]]
 
-COLUMNS, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW = 2, 430, 150, 200, 20
+COLUMNS, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW = 2, 440, 160, 200, 20
 
 
 def panel(title: str, bars: dict[str, list[float]], highlighted: str) -> list[str]:

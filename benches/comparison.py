@@ -12,11 +12,19 @@ RUN = RESULTS / "compare.jsonl"
 SINGLE_PUSHES = RESULTS / "single-pushes.jsonl"
 CHART = ROOT / "docs" / "comparison.svg"
 COMB, HTTP = "comb", "HTTP alone"
-QUEUES = ("queen on PostgreSQL", "redis streams", "valkey streams", "nats jetstream", "postgresql table")
+QUEUES = (
+    "queen on PostgreSQL",
+    "redis streams",
+    "valkey streams",
+    "nats jetstream",
+    "rabbitmq quorum queue",
+    "postgresql table",
+)
 TITLES = {
     "push-1x1": "single pushes, 1 connection",
     "push-1x64": "single pushes, 64 connections",
     "push-1x256": "single pushes, 256 connections",
+    "push-shared": "single pushes, 500 tasks on one client",
     "push-100x16": "push batches of 100",
     "push-100x16-binary": "push batches of 100, binary",
     "drain-100x16": "pop and ack batches of 100",
@@ -32,9 +40,9 @@ TITLES = {
     "partitions-out": "drain one message from each of 100,000 partitions",
     "restart": "restart after SIGKILL, at least 1,000,000 messages",
 }
-# These are measured for longer than the others.
-HEADLINES = ("push-100x16", "push-1x64", "drain-1x16-combined")
-CHARTED = ("push-100x16", "drain-100x16", "push-1x64", "drain-1x16-combined")
+# The README shows these whoever is ahead.
+HEADLINES = ("push-100x16", "drain-100x16", "push-shared", "push-1x64", "drain-1x16-combined")
+CHARTED = (*HEADLINES, "push-1x1")
 # The offered rate is fixed, so these are ranked by latency.
 PACED = ("pipeline-20k", "fan-out")
 
@@ -86,8 +94,9 @@ class Comparison:
         return theirs["messages_per_s"] > ours["messages_per_s"]
 
     def table(self) -> str:
-        peers = (COMB, HTTP, *QUEUES)
-        rows = [[title, *(self.cell(peer, shape) for peer in peers)] for shape, title in TITLES.items()]
+        peers = (COMB, *self.present & {HTTP}, *QUEUES)
+        shapes = [shape for shape in TITLES if any(line["shape"] == shape for line in self.lines)]
+        rows = [[TITLES[shape], *(self.cell(peer, shape) for peer in peers)] for shape in shapes]
         first, rounds = self.lines[0], len({line["round"] for line in self.lines})
         lengths = sorted({line["length_s"] for line in self.lines if "length_s" in line})
         length = f" of {' or '.join(f'{seconds:g}' for seconds in lengths)} s" if lengths else ""

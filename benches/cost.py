@@ -11,7 +11,8 @@ messages, so all are live. The device's own count has everything of this machine
 
 import argparse, json, os, re, tempfile, time
 from pathlib import Path
-from compare.compare import RELEASE, Comb
+from harness import RELEASE
+from peers import Comb
 
 LOADS = {"push 100, 16 connections": (16, 100), "push 1, 64 connections": (64, 1)}
 

@@ -11,7 +11,7 @@ a group commit. Needs `cargo build --profile dist --workspace --features comb/sy
 
 import argparse, struct, subprocess, tempfile, time
 from pathlib import Path
-from compare.compare import Comb
+from peers import Comb
 
 COUNTER = """
 #define _GNU_SOURCE

@@ -9,9 +9,10 @@ shows. Writes a line per run into `latency.jsonl` beside this script, and from t
 """
 
 import argparse, json, tempfile
-from compare.compare import HERE, Comb
+from harness import ROOT
+from peers import Comb
 
-LINES, PICTURE = HERE.parent / "latency.jsonl", HERE.parent.parent / "docs" / "latency.svg"
+LINES, PICTURE = ROOT / "benches" / "latency.jsonl", ROOT / "docs" / "latency.svg"
 
 
 def main():

@@ -12,7 +12,7 @@ Needs `cargo build --profile dist --workspace`.
 
 import argparse, statistics, tempfile, time
 from concurrent.futures import ThreadPoolExecutor
-from compare.compare import Comb
+from peers import Comb
 
 # What a kill may do to clients: they lose their connection, are told to come back, and get again what they could not acknowledge.
 KILLED = ("connection_lost", "status_503", "duplicate")

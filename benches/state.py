@@ -4,13 +4,13 @@
 The `*-queen` scenarios need that broker; `benches/compare/compare.py --install --peers 'queen*'` installs it.
 """
 
-import importlib
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Protocol
 
+import peers
 from harness import (
     PAIRED_COLUMNS,
     Benchmark,
@@ -90,7 +90,6 @@ def on_queen(options: Options, load: Load, shape: Shape, number: int) -> Json:
 @contextmanager
 def queen(options: Options) -> Iterator[Load]:
     """The broker on PostgreSQL, configured as in the comparison."""
-    peers = importlib.import_module("compare.compare")  # Untyped.
     if missing := peers.missing(peers.Queen, options):
         raise BenchmarkError(f"missing {', '.join(missing)}; see --help")
     with (
