@@ -8,14 +8,12 @@ repeat only after more than a segment. The backlog is written once, and each sid
 import json
 import os
 import random
-import re
 import shutil
 import statistics
 import time
 import uuid
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import cached_property
-from http.client import HTTPConnection
 from pathlib import Path
 
 from harness import Benchmark, Daemon, Json, Options, interleave, median_range, running, scaled
@@ -72,15 +70,6 @@ def order(rng: random.Random, number: int) -> str:
     return json.dumps(document, separators=(",", ":"))
 
 
-def gauge(daemon: Daemon, name: str) -> float:
-    with closing(HTTPConnection("127.0.0.1", daemon.port, timeout=120)) as connection:
-        connection.request("GET", "/metrics/prometheus")
-        found = re.search(rf"^queen_{name} (\S+)", connection.getresponse().read().decode(), re.MULTILINE)
-    if not found:
-        raise daemon.failure("this build does not compress")
-    return float(found[1])
-
-
 def is_sealed(path: Path) -> bool:
     return path.with_suffix(".idx").exists()
 
@@ -127,7 +116,7 @@ class Backlog:
     @cached_property
     def compressed(self) -> Daemon:
         daemon, deadline = self.copy(self.cleanup, "eager"), time.monotonic() + 900
-        while not gauge(daemon, "compressed_segments") or gauge(daemon, "compression_pending_segments"):
+        while not daemon.metric("compressed_segments") or daemon.metric("compression_pending_segments"):
             if time.monotonic() > deadline or not allocated(self.plain, sealed_only=True):
                 raise daemon.failure("the backlog was not compressed; it must fill at least one segment")
             time.sleep(0.5)
@@ -167,14 +156,14 @@ class Backlog:
 
             def side(daemon: Daemon) -> Json:
                 sample = daemon.measure("push", {**self.load, "rate": rate, "seconds": self.options.seconds})
-                return {**sample, "value": sample["p99_ms"], "compressed": gauge(daemon, "compressed_segments")}
+                return {**sample, "value": sample["p99_ms"], "compressed": daemon.metric("compressed_segments")}
 
             idle.push(**self.load, rate=rate, seconds=1)
             baseline: list[Json] = []
             while len(baseline) < self.options.rounds / 2 and time.monotonic() + self.options.seconds + 4 < due:
                 baseline.append(side(off))
             time.sleep(max(0, due - time.monotonic()))
-            before = gauge(idle, "compressed_segments")
+            before = idle.metric("compressed_segments")
             measured = [side(idle) for _ in range(self.options.rounds)]
             if measured[-1]["compressed"] == before:
                 raise idle.failure("no segment was compressed during the measurement; the machine has no spare CPU")

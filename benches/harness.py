@@ -156,6 +156,15 @@ class Daemon:
             raise self.failure(f"{method} {path}: {error}") from error
         return json.loads(content or "null")
 
+    def metric(self, name: str) -> float:
+        """The value of a metric without labels, by its name without the prefix."""
+        with closing(self._connect()) as connection:
+            connection.request("GET", "/metrics/prometheus")
+            found = re.search(rf"^queen_{name} (\S+)", connection.getresponse().read().decode(), re.MULTILINE)
+        if not found:
+            raise self.failure(f"this build has no metric queen_{name}; measure a newer one")
+        return float(found[1])
+
     def pop(self, queue: str, group: str, mode: str = "all", query: str = "batch=1") -> list[Json]:
         path = f"/api/v1/pop/queue/{queue}?consumerGroup={group}&subscriptionMode={mode}&{query}"
         response = self.call("GET", path)

@@ -19,6 +19,7 @@ import pool
 import security
 import stalls
 import state
+import steady
 import sustained
 import tiering
 import timers
@@ -29,6 +30,6 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    queues = (backlog, partitions, stalls, catchup, growth, sustained, contracts, security)
+    queues = (backlog, partitions, stalls, catchup, growth, sustained, steady, contracts, security)
     for module in (*queues, console, state, timers, pool, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)

@@ -207,6 +207,7 @@ pub struct Engine<R: Ring> {
     pub(super) compression: super::compression::Link,
     pub(crate) frame_sizes: FrameSizes,
     pub(crate) unwanted_filters: super::removal::UnwantedFilters,
+    pub(crate) extractions: super::extraction::Extractions,
     pub(crate) table_queues: super::tables::work::TableQueues,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
     pub(super) wanted: std::cell::Cell<u64>,
@@ -280,6 +281,7 @@ impl<R: Ring> Engine<R> {
             compression: Default::default(),
             frame_sizes: FrameSizes::default(),
             unwanted_filters: Default::default(),
+            extractions: Default::default(),
             table_queues: Default::default(),
             wanted: std::cell::Cell::new(0),
             replication: None,

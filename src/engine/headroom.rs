@@ -28,6 +28,10 @@ impl Headroom {
         self.free_bytes.store(bytes, Relaxed);
     }
 
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Relaxed)
+    }
+
     /// Space for two checkpoints, after which every cursor file that exists now is obsolete.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         2 * self.row_bytes.load(Relaxed)

@@ -296,6 +296,7 @@ impl<F: Fs> Maintenance<F> {
             }
             Job::Filters(replaced) => {
                 drop(replaced);
+                self.serve_extractions();
                 let has_tables = self.tend_tables();
                 match self.tend_filters() {
                     Outcome::Filtered { filters, more } => {

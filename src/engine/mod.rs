@@ -13,6 +13,7 @@ pub mod checkpoint;
 pub mod commit;
 pub(crate) mod compression;
 pub mod export;
+pub(crate) mod extraction;
 mod headroom;
 pub mod history;
 pub mod index_file;

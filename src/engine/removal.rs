@@ -24,7 +24,7 @@ use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::io::{Fs, FsFile, OpenMode, Unavailable};
 use crate::log::files::Blank;
-use crate::log::sealed::{IndexError, Sealed};
+use crate::log::sealed::IndexError;
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, Offset, Seq};
 
@@ -108,6 +108,7 @@ pub struct Removal<File> {
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,
     pub(super) tables: super::tables::work::TableWork,
+    pub(crate) extractions: super::extraction::Extractions,
     pins: Pins,
     /// Obsolete files that wait for a pin, with their sizes.
     held: Vec<(Obsolete<File>, u64)>,
@@ -130,6 +131,7 @@ impl<File> Removal<File> {
             history,
             pins,
             held: Vec::new(),
+            extractions: Default::default(),
             tables: Default::default(),
             tier: Arc::default(),
             dropped: Vec::new(),
@@ -288,7 +290,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(true)
     }
 
-    /// The next frames of a sealed segment.
+    /// The next frames of a sealed segment. Only the released `Job::Collect` uses this.
     pub(super) fn collect(&mut self, segment: FileNumber, begin: bool) -> Result<Frames, IndexFileError> {
         let path = self.layout.path(FileKind::Segment, segment);
         let walk = match self.removal.collecting.take() {
@@ -322,9 +324,7 @@ impl<F: Fs> Maintenance<F> {
 
     /// The stretches of messages that the index of a segment names.
     pub(super) fn list(&self, segment: FileNumber) -> Result<Vec<Stretch>, IndexError> {
-        let file = self.fs.open(&self.layout.index(segment), OpenMode::Read)?;
-        let sealed = Sealed::open(file, self.log, segment)?;
-        self.removal.tier.attach(sealed.content(), Wait::Never);
+        let sealed = self.open_index(segment)?;
         let mut stretches: Vec<Stretch> = Vec::new();
         sealed.each_run(&mut |run| {
             if run.bare {

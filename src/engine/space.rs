@@ -8,7 +8,7 @@ use super::commit::Engine;
 use super::maintenance::Job;
 use super::removal::Dropped;
 use crate::io::{BLOCK_BYTES, Ring};
-use crate::types::{FileNumber, Offset, PartitionId};
+use crate::types::{FileNumber, Offset, PartitionId, Seq};
 
 /// Consecutive messages of one partition in a segment: a run, or small ones that follow each other.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +69,27 @@ impl<R: Ring> Engine<R> {
     #[must_use]
     pub fn file_bytes(&self, segment: FileNumber) -> u64 {
         self.readers.get(segment).map_or(self.settings.segment_bytes, |reader| reader.file_bytes)
+    }
+
+    /// The size of new segments.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.settings.segment_bytes
+    }
+
+    /// The bytes that are left in the active segment.
+    pub(crate) fn segment_room(&self) -> u64 {
+        self.segments.active.room()
+    }
+
+    /// The free disk space beyond what is reserved.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        let headroom = &self.checkpointing.headroom;
+        headroom.free_bytes().saturating_sub(self.settings.reserve_bytes + headroom.checkpoint_bytes())
+    }
+
+    /// The seq of the commit that takes the next run, and the bytes of its runs so far.
+    pub(crate) fn open_runs(&self) -> (Seq, u64) {
+        (if self.has_open() { self.staged() } else { self.staged().next() }, self.open.message_bytes())
     }
 
     /// Has frames of a sealed segment read, from its beginning or from where the last such call ended.

@@ -1,5 +1,7 @@
 //! The memory of the index.
 
+use std::sync::Arc;
+
 use super::{Index, Segment};
 use crate::types::FileNumber;
 
@@ -40,9 +42,9 @@ impl Segment {
         unindexed_bytes(self.runs, self.messages + self.bare)
     }
 
-    /// The same for a copy of its live messages and of the ids that have already lost their messages.
-    pub(crate) fn live_peak_bytes(&self) -> u64 {
-        let (kept, all) = (self.live + self.bare, self.messages + self.bare);
+    /// The same for a copy of this many of its messages and ids.
+    pub(crate) fn peak_bytes_of(&self, kept: u64) -> u64 {
+        let all = self.messages + self.bare;
         (u128::from(self.peak_bytes()) * u128::from(kept.min(all)) / u128::from(all.max(1))) as u64
     }
 }
@@ -50,6 +52,13 @@ impl Segment {
 impl Index {
     pub(crate) fn segment(&self, number: FileNumber) -> Option<&Segment> {
         self.segments.get(&number)
+    }
+
+    /// Makes capacity for more ids in the active segment. Growing in stages would rehash a large table in one step.
+    pub(crate) fn reserve_ids(&mut self, number: FileNumber, ids: usize) {
+        if let Some(rows) = self.segments.get_mut(&number).and_then(|it| Arc::get_mut(it.rows.as_mut()?)) {
+            rows.reserve(ids);
+        }
     }
 
     pub(crate) fn memory(&self) -> IndexMemory {

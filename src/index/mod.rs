@@ -145,6 +145,8 @@ pub struct Segment {
     runs: u64,
     /// Messages without payloads in it.
     bare: u64,
+    /// Messages that compaction has moved here. An index file does not have this number.
+    moved: u64,
     /// Messages in it that a span names and that were not removed.
     live: u64,
     /// What those weighed that counted when they were looked at last. Nothing: all of it counted, as far as that is known.
@@ -190,6 +192,11 @@ impl Segment {
     /// Whether it has an index file, and serves mostly to recognize duplicates.
     fn is_finished(&self) -> bool {
         self.indexed && self.live * FINISHED_SHARE <= self.messages + self.bare
+    }
+
+    /// Whether compaction has moved messages here, and at least half as many are still live.
+    pub(crate) fn has_survivors(&self) -> bool {
+        (1..=2 * self.live).contains(&self.moved)
     }
 
     /// Ids without a message.
@@ -317,6 +324,7 @@ impl Index {
             return;
         }
         segment.messages += u64::from(run.count);
+        segment.moved += if run.form == RunForm::Moved { run.count.into() } else { 0 };
         segment.entry_bytes += u64::from(run.bytes);
         if readable {
             segment.live += u64::from(run.count);

@@ -61,6 +61,12 @@ fn fingerprint(partition: PartitionId, hash: [u64; 2]) -> u64 {
     low ^ partition.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
+fn fingerprint_of(runs: &[Row], ids: &[Id], row: u32) -> u64 {
+    ids.get(row as usize).map_or(0, |id| {
+        fingerprint(runs.get(id.run as usize).map_or(PartitionId(0), |run| run.partition), id.hash)
+    })
+}
+
 /// Number of a row; rows are messages of one segment, which has fewer than 2³² bytes.
 fn number(index: usize) -> u32 {
     u32::try_from(index).unwrap_or_else(|_| unreachable!("a segment holds fewer than 2^32 messages"))
@@ -100,6 +106,11 @@ impl SegmentRows {
         self
     }
 
+    pub(super) fn reserve(&mut self, ids: usize) {
+        self.ids.reserve(ids);
+        self.table.reserve(ids, |row| fingerprint_of(&self.runs, &self.ids, *row));
+    }
+
     /// Adds a run with the ids of its messages. The row's number.
     pub(super) fn push(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], position: u64) -> u32 {
         let row = number(self.runs.len());
@@ -131,12 +142,7 @@ impl SegmentRows {
             let previous = match self.table.find_mut(print, same) {
                 Some(newest) => std::mem::replace(newest, at) + 1,
                 None => {
-                    self.table.insert_unique(print, at, |other| {
-                        messages.get(*other as usize).map_or(0, |other| {
-                            let row = rows.get(other.run as usize);
-                            fingerprint(row.map_or(PartitionId(0), |row| row.partition), other.hash)
-                        })
-                    });
+                    self.table.insert_unique(print, at, |other| fingerprint_of(rows, messages, *other));
                     0
                 }
             };

@@ -9,6 +9,7 @@ mod run_search;
 pub(crate) use run_search::RunSearch;
 
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -102,8 +103,11 @@ impl<File: FsFile> Sealed<File> {
 
     /// Every page of a section, in order, read some at a time.
     fn scan(&self, section: Section, each: &mut EachPage<'_>) -> Result<(), IndexError> {
-        let mut page = self.info.first_page(section);
-        let end = page + self.info.pages(section);
+        let first = self.info.first_page(section);
+        self.scan_pages(first, first + self.info.pages(section), each)
+    }
+
+    fn scan_pages(&self, mut page: u32, end: u32, each: &mut EachPage<'_>) -> Result<(), IndexError> {
         while page < end {
             let pages = (end - page).min(SCAN_PAGES);
             let position = (u64::from(page) + 1) * BLOCK_BYTES as u64;
@@ -189,6 +193,23 @@ impl<File: FsFile> Sealed<File> {
             return Err(IndexError::Missing { section: Section::Runs, row: runs });
         }
         Ok(())
+    }
+
+    /// The ids in a range of rows.
+    pub(crate) fn ids(&self, mut rows: Range<u32>, mut each: impl FnMut(IdRow)) -> Result<(), IndexError> {
+        let (section, per_page) = (Section::Messages, IdRow::PER_PAGE as u32);
+        let first = self.info.first_page(section);
+        let end = first + rows.end.div_ceil(per_page).min(self.info.pages(section));
+        self.scan_pages(first + rows.start / per_page, end, &mut |page, data| {
+            for (number, row) in ((page - first) * per_page..rows.end).zip(decode_rows(page, data)?) {
+                if number == rows.start {
+                    each(row);
+                    rows.start += 1;
+                }
+            }
+            Ok(())
+        })?;
+        if rows.is_empty() { Ok(()) } else { Err(IndexError::Missing { section, row: rows.start }) }
     }
 
     /// What each message is filed under, page by page. In memory: the partitions of the runs.

@@ -14,6 +14,7 @@ pub(crate) mod evidence;
 pub mod history;
 mod policies;
 pub(crate) mod quotas;
+pub(crate) mod rewrites;
 pub(crate) mod scrub;
 mod streams;
 pub(crate) mod tables;
@@ -274,6 +275,7 @@ impl Requests {
 /// All meters of the process.
 #[derive(Debug)]
 pub struct Meters {
+    pub(crate) rewrites: rewrites::Rewrites,
     /// What happened to all queues together, deleted ones included.
     pub flow: Flow,
     /// Transactions that rolled back.
@@ -323,6 +325,7 @@ impl Default for Meters {
     fn default() -> Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
+            rewrites: Default::default(),
             tiering: tiering::TieringMeters::default(),
             clock: clock::ClockMeters::default(),
             problems: crate::problems::Board::default(),

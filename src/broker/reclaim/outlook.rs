@@ -1,14 +1,14 @@
 //! Predicts whether segments stay long enough for their compression to pay.
 
 use crate::broker::state::State;
-use crate::engine::compression::Outlook;
+use crate::engine::compression::{Outlook, Outlooks};
 use crate::engine::machine::Machine;
 use crate::types::{FileNumber, LogTime, QueueOptions};
 
 /// Messages that expire within this many seconds are not worth compressing.
 const SOON_SECONDS: u64 = 120;
 
-pub(in crate::broker) fn outlooks(state: &State, now: LogTime, segments: &[FileNumber]) -> Vec<Outlook> {
+pub(in crate::broker) fn outlooks(state: &State, now: LogTime, segments: &[FileNumber]) -> Outlooks {
     // Nothing in memory says which queues a segment has, so the longest retention counts.
     let retention = state
         .queues
@@ -25,7 +25,10 @@ pub(in crate::broker) fn outlooks(state: &State, now: LogTime, segments: &[FileN
             || expiry.is_some_and(|expiry| expiry <= now.plus_seconds(SOON_SECONDS));
         is_left.then_some(if is_leaving { Outlook::Leaving } else { Outlook::Staying })
     };
-    segments.iter().map(|number| outlook(*number).unwrap_or(Outlook::Unsuitable)).collect()
+    segments
+        .iter()
+        .map(|number| (outlook(*number).unwrap_or(Outlook::Unsuitable), state.index.live(*number)))
+        .collect()
 }
 
 /// The age at which every message of a queue is deleted.

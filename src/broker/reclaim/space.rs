@@ -1,35 +1,22 @@
-//! Space: segments that hold nothing that counts are dropped, and what counts in those that hold little moves on.
+//! Finds the segments to drop or compact, in steps that no request notices.
 //!
-//! Purpose: one segment at a time, in steps that no command notices.
-//!
-//! Invariants:
-//! - What is dropped was looked at run by run, or stretch by stretch: counters only say where to look.
-//! - Every message that counts is staged again before the record that drops its segment, so a crash in between finds
-//!   both copies and takes the later one.
-//! - An id that deduplication or an acknowledgement may still ask for is kept without its message.
+//! Invariant: a segment is dropped only after each of its runs or stretches was examined. Counters only say where to look.
 //!
 //! Must not: decide what expires (`retention`), remove files (`engine`).
 
-use std::collections::VecDeque;
-
-use bytes::Bytes;
 use hashbrown::HashMap;
 
+use super::batches::{Batches, Candidate};
+use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
+use super::liveness::{Stuck, counts, load_first};
 use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::commit::Engine;
-use crate::engine::machine::Machine;
 use crate::engine::space::{SegmentNews, Stretch};
 use crate::format::delta::Delta;
-use crate::format::run::{
-    BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare,
-};
 use crate::index::Weighed;
-use crate::index::runs::Place;
 use crate::io::{Ring, Unavailable};
-use crate::types::{FileNumber, LogTime, Offset, PartitionId};
+use crate::types::{FileNumber, LogTime};
 
 /// Time between two looks for something to do when the last one found nothing, in microseconds.
 const LOOK_US: u64 = 1_000_000;
@@ -54,12 +41,6 @@ const DEAD_MANY: u64 = 10_000;
 /// only to move them, which would bring them back.
 const BARE_MANY: u64 = 50_000;
 
-/// Bytes that one step moves, about: a fraction of a group commit.
-const MOVED_PER_STEP: u64 = 256 << 10;
-
-/// Stretches that one step checks: about 50 µs.
-const CHECKED_PER_STEP: usize = 512;
-
 /// A segment is rewritten when what counts in it takes less than one part in so many of its file.
 pub(super) const SPARSE: u64 = 4;
 
@@ -73,13 +54,11 @@ const PADDED_US: u64 = 600_000_000;
 /// For this long after the disk was full, in microseconds, a segment is compacted as soon as that frees one part in `SPARSE`.
 const SHORTAGE_US: u64 = 600_000_000;
 
-/// At most one offloaded segment is compacted in this time, in microseconds. A failed read of one is repeated after it too.
+/// On average at most one offloaded segment is compacted in this time, in microseconds. A failed read of one is repeated after it too.
 const REMOTE_US: u64 = 2_000_000;
 
-/// How long work pauses while its data is being fetched, in microseconds.
-const FETCH_US: u64 = 20_000;
-
-/// An offloaded segment is compacted when deleted partitions take one part in so many of it.
+/// An offloaded segment is compacted when deleted partitions take one part in so many of it. After a queue was deleted,
+/// such a segment, or a sparse local one with as much, does not wait for a batch.
 const DELETED: u64 = 10;
 
 /// What is being done.
@@ -91,8 +70,7 @@ enum Task {
     Listing(Weighing),
     /// Its stretches are being checked.
     Checking(Weighing, std::vec::IntoIter<Stretch>),
-    /// What counts in it moves on.
-    Rewriting(Box<Rewriting>),
+    Compacting(Box<Compaction>),
 }
 
 /// What counts in a segment, as far as it was looked at.
@@ -108,49 +86,12 @@ struct Weighing {
     awaits_load: bool,
 }
 
-#[derive(Debug)]
-struct Rewriting {
-    segment: FileNumber,
-    /// Where each body begins in the segment, and the body.
-    frames: VecDeque<(u64, Bytes)>,
-    /// Bytes of the first frame that are done.
-    done: usize,
-    /// Frames are on their way.
-    asked: bool,
-    /// There was no room for the next run: the next group commit, or the next segment, makes some.
-    waits: bool,
-    more: bool,
-    /// Runs that were seen.
-    runs: u64,
-    moved: u64,
-    bare: u64,
-}
-
-/// What becomes of a run whose segment goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Gone,
-    Moved,
-    /// Its ids stay.
-    Bare,
-}
-
 /// A segment that is left alone.
 #[derive(Debug)]
 struct Left {
     until: LogTime,
     /// Messages that counted in it. Once none does, nothing has to be read or moved, and it is looked at again.
     live: u64,
-}
-
-/// Why a run does not move now.
-enum Stuck {
-    /// The next group commit, or the next segment, makes room.
-    Later,
-    /// The disk is full, and what is left of the last segment is too small.
-    Full,
-    /// It cannot be moved.
-    Broken(String),
 }
 
 /// The state of all this.
@@ -172,6 +113,10 @@ pub(in crate::broker) struct Space {
     remote_due: LogTime,
     /// The bytes of deleted partitions in the segments that were weighed.
     deleted: HashMap<FileNumber, u64>,
+    /// A number that each deletion of a queue raises, and the segment that was active after the last one.
+    deletions: (u64, FileNumber),
+    /// Tiering waits for the compaction of sparse segments up to this one.
+    overdue: FileNumber,
 }
 
 impl Space {
@@ -182,15 +127,18 @@ impl Space {
             Task::Checking(weighing, stretches) if stretches.len() > 0 && !weighing.awaits_load => {
                 Some(LogTime(0))
             }
-
-            Task::Rewriting(rewriting) if !rewriting.frames.is_empty() && !rewriting.waits => {
-                Some(LogTime(0))
+            Task::Compacting(compaction) => compaction.due(),
+            Task::Idle if changes != self.changes => {
+                self.due.into_iter().chain([self.looked.plus_us(LOOK_US)]).min()
             }
-            Task::Idle if changes != self.changes => Some(self.looked.plus_us(LOOK_US)),
             Task::Idle => self.due,
             // Answers, or a group commit that makes room, come by themselves.
-            Task::Listing(_) | Task::Checking(..) | Task::Rewriting(_) => None,
+            Task::Listing(_) | Task::Checking(..) => None,
         }
+    }
+
+    pub(in crate::broker) fn memory_bytes(&self) -> u64 {
+        if let Task::Compacting(compaction) = &self.task { compaction.memory_bytes() } else { 0 }
     }
 }
 
@@ -205,10 +153,12 @@ impl Space {
             task if self.paused.is_some() => self.task = task,
             Task::Idle => self.look_for_work(cx),
             Task::Checking(weighing, stretches) => self.check(cx, weighing, stretches),
-            Task::Rewriting(rewriting) => self.rewrite(cx, rewriting),
+            Task::Compacting(compaction) => self.compact(cx, compaction),
             task @ Task::Listing(_) => self.task = task,
         }
-        if cx.journal.hurry_removal() && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
+        // The segments of a batch share their checkpoints.
+        let drops_more = matches!(&self.task, Task::Compacting(compaction) if compaction.segments() > 1);
+        if !drops_more && cx.journal.hurry_removal() && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
             // Two checkpoints have to be taken at two groups; nobody else brings one now.
             let state = &*cx.state;
             let (queue, partition, group) = (state.next_queue, state.next_partition, state.next_group);
@@ -228,17 +178,6 @@ impl Space {
                     Ok(stretches) => Task::Checking(weighing, stretches.into_iter()),
                     Err(error) => self.give_up(cx, segment, &error),
                 };
-            }
-            (SegmentNews::Collected { segment, frames, more }, Task::Rewriting(rewriting))
-                if rewriting.segment == segment =>
-            {
-                rewriting.asked = false;
-                rewriting.more = more;
-                match frames {
-                    Ok(frames) if frames.is_empty() && more => self.paused = Some(cx.now.plus_us(FETCH_US)),
-                    Ok(frames) => rewriting.frames.extend(frames),
-                    Err(error) => self.task = self.give_up(cx, segment, &error),
-                }
             }
             _ => {} // of a task that was given up
         }
@@ -275,12 +214,21 @@ impl Space {
             self.shortage_end = now.plus_us(SHORTAGE_US);
         }
         let is_short = now < self.shortage_end;
-        let is_due = self.due.is_some_and(|due| due <= now)
+        let deletions = cx.state.next_queue.0.saturating_sub(cx.state.queues.len() as u64);
+        if deletions != self.deletions.0 {
+            self.deletions = (deletions, cx.journal.active_segment());
+        }
+        let overdue = cx.journal.tier().overdue();
+        let is_due = std::mem::replace(&mut self.overdue, overdue) < overdue
+            || self.due.is_some_and(|due| due <= now)
             || (changes != self.changes && self.looked.plus_us(LOOK_US) <= now);
         if !is_due {
             return;
         }
         self.left.retain(|_, left| left.until > now);
+        self.deleted.retain(|number, _| cx.state.index.segment(*number).is_some());
+        let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();
+        let rests = pushed.unwrap_or_default().plus_us(QUIET_US);
         let (engine, rows_max) = (&mut cx.journal, cx.memory.segment_rows_max());
         let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
         let horizon = horizons.max().unwrap_or(0);
@@ -290,6 +238,8 @@ impl Space {
         let mut unknown = None;
         // In a shortage: the segment whose compaction frees the most.
         let mut best: Option<(u64, FileNumber, u64)> = None;
+        let mut batches =
+            Batches::new(engine.segment_bytes(), if is_short { 0 } else { engine.spare_bytes() });
         for (number, segment) in cx.state.index.segments() {
             if number == engine.active_segment() {
                 let (live, messages) = (segment.live(), segment.messages());
@@ -330,31 +280,38 @@ impl Space {
             // With little memory, segments are sealed by the size of their index. A copy of such a segment is no fuller.
             let is_ids =
                 segment.bare() >= BARE_MANY && live == segment.messages() && free > now && !engine.is_full();
-            if is_ids {
+            // Expired ids are not copied.
+            let bare = if free > now { segment.bare() } else { 0 };
+            let expired_bytes = if free > now { 0 } else { segment.bare_bytes() };
+            if bare > 0 {
                 wait(free);
             }
             // The same if it was sealed by the number of its partitions.
-            let runs = cx.state.index.runs_of(number) * live / segment.messages().max(1);
+            let runs =
+                cx.state.index.runs_of(number) * live / (segment.messages() + segment.bare() - bare).max(1);
             let has_many = |parts: u64| {
                 cx.state.store.is_used() && runs * parts >= cx.state.store.limits.resident as u64
             };
-            let is_dense =
-                |parts: u64| is_ids || has_many(parts) || segment.live_peak_bytes() * parts >= rows_max;
-            let is_sparse = |bytes: u64| bytes * SPARSE < file_bytes && !is_dense(SPARSE);
-            let is_padded = segment.packed_bytes() * PADDED < file_bytes && !is_dense(PADDED);
+            let peak_bytes = segment.peak_bytes_of(live + bare);
+            let is_dense = |parts: u64| is_ids || has_many(parts) || peak_bytes * parts >= rows_max;
+            let is_sparse = |bytes: u64| (bytes - expired_bytes) * SPARSE < file_bytes && !is_dense(SPARSE);
+            let has_survivors = segment.has_survivors();
+            let is_padded = segment.packed_bytes() * PADDED < file_bytes
+                && !is_dense(PADDED)
+                && (is_short || !has_survivors);
             let settles = segment.last_logged().plus_us(PADDED_US);
             if is_padded && settles > now {
                 wait(settles);
             }
             let is_light = is_sparse(segment.useful_bytes_max()) || (is_padded && settles <= now);
-            let is_light = is_light
-                || (is_remote
-                    && self.deleted.get(&number).is_some_and(|bytes| bytes * DELETED >= file_bytes));
-            let mut is_unknown = live > 0 && segment.is_lighter() && !is_light;
+            let deleted_bytes = self.deleted.get(&number).copied().unwrap_or(0);
+            let is_deleted = deleted_bytes * DELETED >= segment.packed_bytes();
+            let is_light = is_light || (is_remote && is_deleted);
+            let mut is_unknown = live > 0 && segment.is_lighter();
             if is_unknown {
                 let pause_us = if is_short { FULL_WEIGH_US } else { WEIGH_US };
                 let again = segment.weighed().map_or(now, |at| at.plus_us(pause_us));
-                is_unknown = again <= now || is_sparse(segment.useful_bytes());
+                is_unknown = again <= now || (!is_light && is_sparse(segment.useful_bytes()));
                 wait(again);
             }
             if is_free {
@@ -366,7 +323,7 @@ impl Space {
                 unknown.get_or_insert((number, live));
             }
             let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
-            let moved = segment.useful_bytes_max() + ids_bytes;
+            let moved = segment.useful_bytes_max() - expired_bytes + ids_bytes;
             // Moved runs are stored uncompressed at first, so they can take more space than their segment frees.
             if is_short
                 && engine.compressed_bytes(number).is_some_and(|stored| moved > stored - stored / SPARSE)
@@ -375,22 +332,42 @@ impl Space {
                 continue;
             }
             let freed = segment.packed_bytes().saturating_sub(moved);
-            let pays =
-                freed * SPARSE >= file_bytes && segment.live_peak_bytes() <= rows_max - rows_max / SPARSE;
+            let pays = freed * SPARSE >= file_bytes && peak_bytes <= rows_max - rows_max / SPARSE;
             if is_short && live > 0 && !is_light && pays && !is_remote {
                 best = best.max(Some((freed, number, moved)));
             }
             if is_light {
+                // Asking about a further segment could take one from the reserve without need.
+                if is_short && batches.candidates() > 0 {
+                    break;
+                }
                 if (is_remote && (now < self.remote_due || engine.is_full())) || !engine.can_move(moved) {
                     wait(now.plus_us(LOOK_US));
                     continue;
                 }
-                if is_remote {
-                    self.remote_due = now.plus_us(REMOTE_US);
+                // Without pushes, no further segments are coming that it could wait for.
+                let is_late = rests <= now || number <= self.overdue;
+                if !is_late {
+                    wait(rests);
                 }
-                self.task = begin_rewrite(engine, number);
-                return;
+                batches.add(Candidate {
+                    segment: number,
+                    message_bytes: (segment.useful_bytes() - segment.bare_bytes()).max(live),
+                    id_bytes: moved,
+                    has_survivors,
+                    is_remote,
+                    is_urgent: (is_late && !has_survivors)
+                        || (number <= self.deletions.1 && (is_deleted || live == 0)),
+                });
             }
+        }
+        engine.meters.rewrites.waiting_segments.set(batches.candidates());
+        if let Some(segments) = batches.due() {
+            if segments.iter().any(|segment| engine.tier().is_remote(*segment)) {
+                self.remote_due = now.plus_us(REMOTE_US * segments.len() as u64);
+            }
+            self.task = Task::Compacting(Compaction::new(segments));
+            return;
         }
         if let Some((segment, known)) = unknown {
             engine.list(segment);
@@ -399,7 +376,7 @@ impl Space {
         }
         if let Some((_, number, moved)) = best {
             if engine.can_move(moved) {
-                self.task = begin_rewrite(engine, number);
+                self.task = Task::Compacting(Compaction::new(vec![number]));
                 return;
             }
             wait(now.plus_us(LOOK_US));
@@ -407,39 +384,6 @@ impl Space {
         self.looked = now;
         self.changes = changes;
         self.due = due;
-    }
-
-    /// How many messages of a stretch count. A lease over offsets that are gone counts as one: the ids are asked for.
-    fn counts(&self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, stretch: &Stretch) -> u64 {
-        let state = &*cx.state;
-        let Stretch { partition, base, end, .. } = *stretch;
-        let Some(partition) = state.partitions.get(&partition) else { return 0 };
-        if !state.queues.contains_key(&partition.queue) {
-            return 0;
-        }
-        let here = partition.spans.overlap(segment, base.max(partition.start), end);
-        if partition.dead_letters_of().is_some() {
-            return if here == 0 { 0 } else { state.count_copies(partition.id, base..end) };
-        }
-        if here > 0 { here } else { u64::from(self.is_leased(cx, partition.id, base, end)) }
-    }
-
-    /// Whether a live lease is over offsets that are gone.
-    fn is_leased(
-        &self,
-        cx: &Staging<'_, Engine<impl Ring>>,
-        partition: PartitionId,
-        base: Offset,
-        end: Offset,
-    ) -> bool {
-        let state = &*cx.state;
-        let Some(known) = state.partitions.get(&partition) else { return false };
-        let Some(queue) = state.queues.get(&known.queue) else { return false };
-        queue.groups.values().any(|group| {
-            let cursor = state.cursors.get(&(partition, *group));
-            let lease = cursor.and_then(|cursor| live_lease(&cursor, cx.now).map(|lease| (cursor, lease)));
-            lease.is_some_and(|(cursor, lease)| cursor.next < end && lease.end >= base)
-        })
     }
 
     fn check(
@@ -472,7 +416,7 @@ impl Space {
                 weighing.cold =
                     (weighing.cold.0 + stretch.end.0 - stretch.base.0, weighing.cold.1 + stretch.bytes);
             }
-            let live = self.counts(cx, segment, &stretch);
+            let live = counts(cx, segment, &stretch);
             weighing.live += live;
             let queue = cx.state.partitions.get(&stretch.partition).map(|partition| partition.queue);
             if !cx.state.is_cold(stretch.partition)
@@ -482,9 +426,9 @@ impl Space {
             }
             weighing.bytes += stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
         }
-        self.looked = LogTime(0); // there may be more to do right away
+        self.due = Some(cx.now); // there may be more to do right away
         let is_to_go = weighing.known == 0 && weighing.live == 0;
-        if stretches.len() > 0 || (is_to_go && !self.drop_segment(cx, segment)) {
+        if stretches.len() > 0 || (is_to_go && !drop_segment(cx, segment)) {
             self.task = Task::Checking(weighing, stretches);
         } else if !is_to_go {
             let index = &mut cx.state.index;
@@ -500,182 +444,19 @@ impl Space {
         }
     }
 
-    /// Drops a segment in which nothing counts. `false`: there is no room for the record now.
-    fn drop_segment(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, segment: FileNumber) -> bool {
-        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return false;
-        }
-        cx.stage(&Delta::SegmentsDropped { first: segment, last: segment });
-        cx.journal.drop_segment(segment);
-        self.deleted.remove(&segment);
-        true
-    }
-
-    fn rewrite(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, mut rewriting: Box<Rewriting>) {
-        rewriting.waits = false;
-        let mut moved = 0;
-        while moved < MOVED_PER_STEP
-            && let Some((_, body)) = rewriting.frames.front()
-        {
-            let rest = body.slice(rewriting.done..);
-            let Some(item) = Runs::new(&rest).next() else {
-                rewriting.frames.pop_front();
-                rewriting.done = 0;
-                continue;
-            };
-            let item = match item {
-                Ok(item) => item,
-                Err(error) => {
-                    self.task = self.give_up(cx, rewriting.segment, &error.to_string());
-                    return;
-                }
-            };
-            let bodies = [&rest].into_iter().chain(rewriting.frames.iter().skip(1).map(|(_, body)| body));
-            let upcoming =
-                bodies.flat_map(|body| Runs::new(body).map_while(Result::ok)).map(|run| run.header.partition);
-            match load_first(cx.state, upcoming).and_then(|()| self.move_run(cx, rewriting.segment, &item)) {
-                Ok((fate, bytes)) => {
-                    moved += bytes;
-                    rewriting.moved += if fate == Fate::Moved { bytes } else { 0 };
-                    rewriting.bare += if fate == Fate::Bare { bytes } else { 0 };
-                }
-                // Others may be free to go meanwhile. An answer that is under way must not be taken for one of the next try.
-                Err(Stuck::Full) if !rewriting.asked => {
-                    cx.journal.want_relief();
-                    self.task = self.leave(cx, rewriting.segment, LOOK_US);
-                    return;
-                }
-                Err(Stuck::Later | Stuck::Full) => {
-                    rewriting.waits = true;
-                    break;
-                }
-                Err(Stuck::Broken(error)) => {
-                    self.task = self.give_up(cx, rewriting.segment, &error);
-                    return;
-                }
+    fn compact(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, mut compaction: Box<Compaction>) {
+        // A full disk needs each segment back before the next one takes space.
+        let is_abandoned = cx.journal.is_full() && compaction.segments() > 1;
+        self.task = match if is_abandoned { Ok(true) } else { compaction.step(cx) } {
+            Ok(false) => return self.task = Task::Compacting(compaction),
+            Ok(true) => Task::Idle,
+            Err((segment, Stuck::Broken(error))) => self.give_up(cx, segment, &error),
+            // Other segments may be free to go meanwhile.
+            Err((segment, _)) => {
+                cx.journal.want_relief();
+                self.leave(cx, segment, LOOK_US)
             }
-            rewriting.done += RUN_HEADER_BYTES + item.entries.len();
-            rewriting.runs += 1;
-        }
-        let segment = rewriting.segment;
-        if rewriting.more && !rewriting.asked && rewriting.frames.len() < 2 {
-            rewriting.asked = true;
-            cx.journal.collect(segment, false);
-        }
-        let is_done = rewriting.frames.is_empty() && !rewriting.more && !rewriting.asked;
-        let known = cx.state.index.runs_of(segment);
-        if is_done && rewriting.runs < known {
-            // Its end was lost, which looks like the end of a file that was left without a seal.
-            let error = format!(
-                "it is truncated: it has {} runs of messages, but its index lists {known}",
-                rewriting.runs
-            );
-            self.task = self.give_up(cx, segment, &error);
-            return;
-        }
-        if is_done && self.drop_segment(cx, segment) {
-            self.looked = LogTime(0); // there may be more to do right away
-            let Rewriting { moved, bare, .. } = *rewriting;
-            tracing::info!(%segment, moved, bare, "compacted a segment");
-            return;
-        }
-        self.task = Task::Rewriting(rewriting);
-    }
-
-    fn fate(&self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, run: &RunHeader) -> Fate {
-        let state = &*cx.state;
-        let Some(partition) = state.partitions.get(&run.partition) else {
-            // Tombstones, and the ids that they lead to. Those of a deleted queue cannot be told from them.
-            let is_needed = cx.tombstones_since().is_some_and(|since| run.logged >= since);
-            return if is_needed { Fate::Bare } else { Fate::Gone };
         };
-        let Some(queue) = state.queues.get(&partition.queue) else { return Fate::Gone };
-        // Elsewhere is a later copy.
-        let is_here = partition.spans.overlap(segment, run.base, run.end()) > 0;
-        if partition.dead_letters_of().is_some() {
-            let copy = state.first_copy(run.partition, run.base..run.end());
-            return if is_here && copy.is_some() { Fate::Moved } else { Fate::Gone };
-        }
-        if run.form != RunForm::Bare && run.end() > partition.start {
-            return if is_here { Fate::Moved } else { Fate::Gone };
-        }
-        let horizon = queue.options.id_horizon_seconds();
-        let is_known = run.logged >= cx.now.minus_seconds(horizon)
-            || self.is_leased(cx, run.partition, run.base, run.end());
-        if is_known { Fate::Bare } else { Fate::Gone }
+        self.due = Some(cx.now);
     }
-
-    /// Stages a run again, or its ids, if they count. What became of it, and the bytes that it took.
-    fn move_run(
-        &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
-        segment: FileNumber,
-        item: &RunItem<'_>,
-    ) -> Result<(Fate, u64), Stuck> {
-        let fate = self.fate(cx, segment, &item.header);
-        let mut ids = Vec::new();
-        item.ids(&mut ids).map_err(|error| Stuck::Broken(error.to_string()))?;
-        let bare = bare_entries(&ids);
-        let (form, packing, entries) = match fate {
-            Fate::Gone => return Ok((fate, 0)),
-            Fate::Moved => (RunForm::Moved, item.header.packing, item.entries),
-            Fate::Bare => (RunForm::Bare, Packing::NONE, bare.as_slice()),
-        };
-        let bytes = (RUN_HEADER_BYTES + entries.len()) as u64;
-        match cx.journal.fits(bytes, 0) {
-            // On a full disk it goes where dead letters may go, because it gives back more than it takes.
-            Fit::Now | Fit::Full { copies: true, .. } => {}
-            Fit::Later => return Err(Stuck::Later),
-            Fit::Full { .. } => return Err(Stuck::Full),
-            Fit::TooLarge { limit } => {
-                let error = format!(
-                    "a run of {bytes} bytes exceeds the commit size limit of {limit} (limits.atomic_group_bytes)"
-                );
-                return Err(Stuck::Broken(error));
-            }
-        }
-        let length = u32::try_from(entries.len()).expect("a run in memory is below 4 GiB");
-        let run = RunHeader { form, packing, bytes: length, ..item.header };
-        let place: Place = Engine::stage_run(cx.journal, &run, &[entries]);
-        if let Err(error) = cx.state.apply_run(&run, &ids, place) {
-            unreachable!("a run that was there must apply again: {error}: {run:?}");
-        }
-        Ok((fate, bytes))
-    }
-}
-
-/// Has the first of these partitions loaded if it is cold, and some of the others with it.
-fn load_first(state: &State, ids: impl Iterator<Item = PartitionId>) -> Result<(), Stuck> {
-    let mut ids = ids.peekable();
-    match state.store.is_used().then(|| ids.peek().copied()).flatten().filter(|id| state.is_cold(*id)) {
-        None => Ok(()),
-        Some(id) if state.store.is_unreadable(id) => {
-            Err(Stuck::Broken(format!("partition {id} cannot be loaded")))
-        }
-        Some(_) if state.store.is_loading() => Err(Stuck::Later),
-        Some(_) => state.need_next(ids).map_err(|_| Stuck::Later),
-    }
-}
-
-fn begin_rewrite(engine: &mut Engine<impl Ring>, segment: FileNumber) -> Task {
-    engine.collect(segment, true);
-    Task::Rewriting(Box::new(Rewriting {
-        segment,
-        frames: VecDeque::new(),
-        done: 0,
-        asked: true,
-        waits: false,
-        more: true,
-        runs: 0,
-        moved: 0,
-        bare: 0,
-    }))
-}
-
-fn bare_entries(ids: &[(crate::types::IdHash, crate::types::MessageId)]) -> Vec<u8> {
-    let mut entries = Vec::with_capacity(ids.len() * BARE_BYTES);
-    for (hash, id) in ids {
-        put_bare(*hash, *id, &mut entries);
-    }
-    entries
 }

@@ -201,7 +201,7 @@ impl<R: Ring> Storage<R> {
         footprint.sizes.add(Part::Partitions, core.features.retention.memory_bytes());
         footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
         footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());
-        footprint.sizes.add(Part::Commits, self.load_bytes);
+        footprint.sizes.add(Part::Commits, self.load_bytes + self.space.memory_bytes());
         // A pair that has a full cursor already needs no second one.
         let missing = footprint.pairs_max.saturating_sub(core.state.cursors.full_len() as u64);
         footprint.reserve.cursors += listed.min(missing) * Cursors::FULL_BYTES;

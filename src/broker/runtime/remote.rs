@@ -82,7 +82,7 @@ pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
         let seen = sealed.map(|(number, segment)| Seen {
             number,
             age_seconds: now.0.saturating_sub(segment.last_logged().0) / 1_000_000,
-            is_sparse: segment.live() * 4 < segment.messages(),
+            is_sparse: segment.live() * 4 < segment.messages() && !segment.has_survivors(),
             is_read: is_read(number),
         });
         let segments: Vec<Seen> = seen.collect();

@@ -342,6 +342,9 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
     engine.frame_sizes = maintenance.frame_sizes();
     engine.unwanted_filters = maintenance.unwanted_filters();
+    engine.extractions = maintenance.removal.extractions.clone();
+    // A former leader compacts no more.
+    status.meters().rewrites.waiting_segments.set(0);
     engine.table_queues = maintenance.table_queues();
     engine.watch_disk(&maintenance);
     engine.link_compression(&status.compression, status.pins());

@@ -74,7 +74,8 @@ pub struct Compressor<F: Fs> {
     files: BTreeMap<FileId, (u64, Form)>,
     next_listing_us: u64,
     asked: Vec<FileId>,
-    approved: VecDeque<FileId>,
+    /// With the live messages of their segments.
+    approved: VecDeque<(FileId, u64)>,
     staged: Option<(FileId, Staged<F>)>,
     idle: IdleThread,
     /// Disconnects at shutdown.
@@ -136,9 +137,12 @@ impl<F: Fs> Compressor<F> {
         if let Some((id, staged)) = self.staged.take() {
             let installed = install(&self.fs, &self.pins, id.segment, staged).and_then(|()| self.inspect(id));
             self.conclude(id, installed);
-        } else if let Some(id) = self.approved.pop_front() {
+        } else if let Some((id, live)) = self.approved.pop_front() {
             match self.compress(id) {
-                Ok(Some(staged)) => self.staged = Some((id, staged)),
+                Ok(Some(staged)) => {
+                    self.meters.rewrites.compressed_messages.add(if id.is_index { 0 } else { live });
+                    self.staged = Some((id, staged));
+                }
                 Ok(None) => {
                     self.files.entry(id).and_modify(|(_, form)| *form = Form::Skipped);
                     self.publish();
@@ -147,12 +151,12 @@ impl<F: Fs> Compressor<F> {
             }
         } else if !self.asked.is_empty() {
             let Some(outlooks) = self.shared.take_answer() else { return false };
-            for (id, outlook) in std::mem::take(&mut self.asked).into_iter().zip(outlooks) {
+            for (id, (outlook, live)) in std::mem::take(&mut self.asked).into_iter().zip(outlooks) {
                 let Some((_, Form::Pending { since_us, due_us })) = self.files.get_mut(&id) else { continue };
                 let age_us = now_us - *since_us;
                 let is_overdue = self.mode == Mode::Eager || age_us >= PATIENCE_US;
                 if outlook == Outlook::Staying || (outlook == Outlook::Leaving && is_overdue) {
-                    self.approved.push_back(id);
+                    self.approved.push_back((id, live));
                 }
                 *due_us = now_us + (age_us / 4).clamp(SECOND_US, DELAY_US);
             }

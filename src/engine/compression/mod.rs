@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 pub use self::compressor::Compressor;
-pub(crate) use self::shared::{Link, Outlook, Shared, Totals};
+pub(crate) use self::shared::{Link, Outlook, Outlooks, Shared, Totals};
 use super::Layout;
 use super::pins::Pins;
 use crate::format::compressed::Header;

@@ -30,6 +30,9 @@ pub(crate) enum Outlook {
     Staying,
 }
 
+/// For each segment of a question, its outlook and its live messages.
+pub(crate) type Outlooks = Vec<(Outlook, u64)>;
+
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// Spares the storage thread the lock.
@@ -41,7 +44,7 @@ pub(crate) struct Shared {
 struct Inner {
     question: Vec<FileNumber>,
     /// It holds once this commit is durable.
-    answer: Option<(Seq, Vec<Outlook>)>,
+    answer: Option<(Seq, Outlooks)>,
     totals: Totals,
     stored_bytes: BTreeMap<FileNumber, u64>,
 }
@@ -67,7 +70,7 @@ impl Shared {
         self.has_question.store(true, SeqCst);
     }
 
-    pub(super) fn take_answer(&self) -> Option<Vec<Outlook>> {
+    pub(super) fn take_answer(&self) -> Option<Outlooks> {
         self.lock().answer.take_if(|_| !self.has_question.load(SeqCst)).map(|(_, outlooks)| outlooks)
     }
 }
@@ -92,7 +95,7 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Answers the compression thread, if it has asked about segments.
-    pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Vec<Outlook>) {
+    pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Outlooks) {
         let shared = &self.compression.shared;
         if shared.has_question.load(SeqCst) {
             let Inner { question, answer, .. } = &mut *shared.lock();

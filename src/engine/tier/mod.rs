@@ -85,7 +85,7 @@ pub(crate) struct Tier {
     wants_survey: AtomicBool,
     /// Segments are due that a kept checkpoint still needs for its replay.
     wants_checkpoint: AtomicBool,
-
+    overdue: AtomicU64,
     waker: OnceLock<Waker>,
     /// Whether the engine has ended. The offloader holds this lock while it replaces a file.
     is_closed: Mutex<bool>,
@@ -179,6 +179,11 @@ impl Tier {
         let Some(reader) = self.get(segment) else { return false };
         lock(&self.exchange).corrupt.insert(segment);
         reader.discard_cached()
+    }
+
+    /// The newest segment that was due to leave the disk, and was held back so that it could be compacted.
+    pub(crate) fn overdue(&self) -> FileNumber {
+        FileNumber(self.overdue.load(SeqCst))
     }
 
     pub(crate) fn wants_checkpoint(&self) -> bool {

@@ -237,6 +237,9 @@ impl<F: Fs> Offloader<F> {
             excess = excess.saturating_sub(size(seen, Half::Messages));
             let waits =
                 seen.is_sparse && now_us < *known.sparse_since_us.get_or_insert(now_us) + COMPACTION_GRACE_US;
+            if is_due && waits {
+                tier.overdue.fetch_max(seen.number.0, SeqCst);
+            }
             match is_due && !waits {
                 _ if is_remote => {}
                 true => due.push(seen.number),

@@ -145,6 +145,12 @@ impl Process {
         Seq(self.status.positions().1)
     }
 
+    /// The messages that compaction has moved.
+    #[must_use]
+    pub fn moved_messages(&self) -> u64 {
+        self.status.meters().moved_messages()
+    }
+
     /// Its tiering threads, which the caller steps.
     #[must_use]
     pub fn tiering(&self, clock: &Clock) -> comb::unstable::SimTiering {

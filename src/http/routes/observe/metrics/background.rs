@@ -1,12 +1,14 @@
-//! Metrics of timers, compression, the scrub and the audit log.
+//! Metrics of timers, compaction, compression, the scrub and the audit log.
 
 use super::page::{Page, by};
 use crate::http::routing::audit::log::AuditLog;
 use crate::meters::Meters;
+use crate::meters::rewrites::Rewrites;
 use crate::service::Service;
 
 pub(super) fn write(page: &mut Page, meters: &Meters) {
     super::timers::write(page, &meters.timers);
+    rewrites(page, &meters.rewrites);
     let scrub = &meters.scrub;
     if scrub.enabled.get() > 0 {
         page.gauge(
@@ -34,6 +36,35 @@ pub(super) fn write(page: &mut Page, meters: &Meters) {
             by("outcome", log.counts()),
         );
     }
+}
+
+fn rewrites(page: &mut Page, meters: &Rewrites) {
+    for (name, help, count) in [
+        (
+            "queen_compaction_moved_messages",
+            "Live messages that compaction wrote again.",
+            &meters.moved_messages,
+        ),
+        (
+            "queen_compaction_moved_ids",
+            "Ids of deleted messages that compaction wrote again.",
+            &meters.moved_ids,
+        ),
+        ("queen_compaction_written_bytes", "Size of the moved messages and ids.", &meters.written_bytes),
+        ("queen_compaction_segments", "Segments that were compacted.", &meters.compacted_segments),
+        (
+            "queen_compression_rewritten_messages",
+            "Live messages in segments when they were compressed.",
+            &meters.compressed_messages,
+        ),
+    ] {
+        page.counter(name, help, count.get());
+    }
+    page.gauge(
+        "queen_compaction_waiting_segments",
+        "Sparse segments that wait for compaction.",
+        meters.waiting_segments.get() as f64,
+    );
 }
 
 pub(super) fn compression(page: &mut Page, service: &Service) {

@@ -99,3 +99,26 @@ fn a_node_that_cannot_apply_is_not_elected() {
         cluster.until("the other node is elected", is_elected).unwrap();
     }
 }
+
+#[test]
+fn the_next_leader_finishes_an_interrupted_batch() {
+    for (format, operations) in [(3, 20), (4, 10), (4, 40)] {
+        let (mut cluster, leader, _) = three_at(1, 1 << 20, format);
+        for number in 0..12 {
+            push(&mut cluster, number, 2000);
+            cluster.call(|handle| commands::push(handle, ("bulk", "p"), number, 20_000)).unwrap();
+        }
+        let fourth = files(&cluster, leader, "seg").remove(3);
+        cluster.call(|_| Command::DeleteQueue { queue: "bulk".to_owned(), force: true }).unwrap();
+        cluster.host(leader).disk.crash_after(operations);
+        rounds(&mut cluster, 2 * ELECTION_ROUNDS);
+        cluster.host(leader).crash(Crash::Power);
+        cluster.become_healthy().unwrap();
+        for host in 0..3 {
+            assert_eq!(read_on(&mut cluster, host), Vec::from_iter(0..12));
+            cluster
+                .until("the segments are freed", |cluster| files(cluster, host, "seg")[0] > fourth)
+                .unwrap();
+        }
+    }
+}

@@ -4,6 +4,7 @@ mod backlog;
 mod compression;
 mod migration;
 mod padding;
+mod steady;
 mod tiering;
 mod time;
 pub(crate) mod upgrade;

@@ -1,0 +1,363 @@
+//! Compacts a batch of segments: appends their live messages, then the ids that are still needed, and drops them (ADR 81).
+//!
+//! Runs are collected in a buffer and then appended faster than clients write, so that they fill segments of their own.
+//!
+//! Invariants:
+//! - Everything that a segment must pass on is staged before the record that drops it. After a crash in between, the
+//!   later copy wins, so a compaction can be abandoned at any point.
+//! - Whether a message is live is decided again when it is staged.
+
+use std::collections::VecDeque;
+use std::sync::mpsc::Receiver;
+
+use bytes::{Buf, Bytes};
+use roaring::RoaringBitmap;
+
+use super::liveness::{Stuck, kept_of, load_first};
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::engine::commit::Engine;
+use crate::engine::extraction::{Extracted, Extraction, Kept, Listed, bare_header, header_of};
+use crate::engine::machine::Machine;
+use crate::format::delta::Delta;
+use crate::format::index::RunRow;
+use crate::format::run::{BARE_BYTES, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
+use crate::io::{Ring, Unavailable};
+use crate::types::{FileNumber, IdHash, LogTime, MessageId, Seq};
+
+/// A commit takes this many bytes of moved runs, or `PACE` times the bytes of its other runs if that is more.
+const COMMIT_BYTES: u64 = 256 << 10;
+const PACE: u64 = 2;
+
+/// Runs that one step examines: about 50 µs.
+pub(super) const CHECKED_PER_STEP: usize = 512;
+
+/// How long work pauses while its data is being fetched from the archive, in microseconds.
+pub(super) const FETCH_US: u64 = 20_000;
+
+/// A segment of the batch.
+#[derive(Debug, Default)]
+struct Source {
+    segment: FileNumber,
+    /// The positions of the runs whose ids are kept without their messages.
+    bare_runs: RoaringBitmap,
+    moved_bytes: u64,
+    bare_bytes: u64,
+}
+
+/// How far the current segment has been read.
+#[derive(Debug, Default)]
+enum Reading {
+    #[default]
+    Start,
+    Listing(Receiver<Listed>),
+    /// The runs that remain to be examined, and the positions of the live ones so far.
+    Selecting(std::vec::IntoIter<RunRow>, RoaringBitmap),
+    Ready(Extraction),
+    Extracting(Receiver<Extracted>),
+}
+
+#[derive(Debug)]
+enum Buffered {
+    Runs(Bytes),
+    /// Nothing more is needed from the segment.
+    End,
+}
+
+#[derive(Debug)]
+pub(super) struct Compaction {
+    sources: Vec<Source>,
+    /// All segments are read for their messages, and then for their ids, which expire at another time.
+    pass: Kept,
+    /// The index of the source that is being read.
+    current: usize,
+    reading: Reading,
+    fetched_at: LogTime,
+    /// With the index of their source.
+    buffer: VecDeque<(usize, Buffered)>,
+    buffered_bytes: u64,
+    /// From when the buffer is full until it is empty.
+    is_appending: bool,
+    /// The last commit that took runs, and their bytes.
+    appended: (Seq, u64),
+    /// The segment whose index has capacity for the buffered ids.
+    reserved: FileNumber,
+    due: Option<LogTime>,
+}
+
+impl Compaction {
+    pub(super) fn new(segments: Vec<FileNumber>) -> Box<Compaction> {
+        Box::new(Compaction {
+            sources: segments.into_iter().map(|segment| Source { segment, ..Source::default() }).collect(),
+            pass: Kept::Messages,
+            current: 0,
+            reading: Reading::Start,
+            fetched_at: LogTime(0),
+            buffer: VecDeque::new(),
+            buffered_bytes: 0,
+            is_appending: false,
+            appended: (Seq(0), 0),
+            reserved: FileNumber(0),
+            due: Some(LogTime(0)),
+        })
+    }
+
+    /// When the next step is due. `None` if it waits for a read or a commit, which wake the thread.
+    pub(super) fn due(&self) -> Option<LogTime> {
+        self.due
+    }
+
+    pub(super) fn segments(&self) -> usize {
+        self.sources.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.buffered_bytes
+    }
+
+    /// Returns whether all segments are dropped, or else the one that ends the compaction and why.
+    pub(super) fn step(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+    ) -> Result<bool, (FileNumber, Stuck)> {
+        self.due = None;
+        let memory = cx.memory.segment_rows_max() / if cx.memory.pressure { 16 } else { 4 };
+        let capacity = cx.journal.segment_bytes().min(memory).max(1);
+        if self.buffered_bytes < capacity {
+            let read = self.read(cx);
+            self.blame(self.current, read)?;
+        }
+        let is_read = self.current == self.sources.len();
+        self.is_appending |= is_read || self.buffered_bytes >= capacity;
+        let before = self.buffered_bytes;
+        let appended = self.append(cx);
+        self.blame(self.buffer.front().map_or(0, |(source, _)| *source), appended)?;
+        self.is_appending &= !self.buffer.is_empty();
+        if before >= capacity && self.buffered_bytes < capacity {
+            self.due = Some(cx.now);
+        }
+        if is_read && self.buffer.is_empty() {
+            if self.pass == Kept::Ids || self.sources.iter().all(|source| cx.state.is_dropped(source.segment))
+            {
+                return Ok(true);
+            }
+            (self.pass, self.current, self.due) = (Kept::Ids, 0, Some(cx.now));
+        }
+        Ok(false)
+    }
+
+    fn blame(&self, source: usize, result: Result<(), Stuck>) -> Result<(), (FileNumber, Stuck)> {
+        match result {
+            Ok(()) | Err(Stuck::Later) => Ok(()),
+            Err(stuck) => Err((self.sources.get(source).map_or(FileNumber(0), |it| it.segment), stuck)),
+        }
+    }
+
+    fn read(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
+        while let Some(source) = self.sources.get_mut(self.current) {
+            if cx.now < self.fetched_at {
+                self.due = Some(self.fetched_at);
+                break;
+            }
+            let (segment, mut error) = (source.segment, None);
+            self.reading = match &mut self.reading {
+                Reading::Start if self.pass == Kept::Messages => {
+                    Reading::Listing(cx.journal.list_runs(segment))
+                }
+                Reading::Start => {
+                    Reading::Ready(Extraction::new(segment, Kept::Ids, std::mem::take(&mut source.bare_runs)))
+                }
+                Reading::Listing(reply) => match reply.try_recv().map_err(|_| Stuck::Later)? {
+                    Ok(rows) if rows.len() as u64 >= cx.state.index.runs_of(segment) => {
+                        Reading::Selecting(rows.into_iter(), RoaringBitmap::new())
+                    }
+                    // The index was rebuilt from a segment that has lost its end.
+                    Ok(rows) => {
+                        return Err(Stuck::Broken(format!("it is truncated after {} runs", rows.len())));
+                    }
+                    Err(text) => {
+                        error = Some(text);
+                        Reading::Start
+                    }
+                },
+                Reading::Selecting(rows, live) => {
+                    source.select(cx, rows, live)?;
+                    if rows.len() > 0 {
+                        self.due = Some(cx.now);
+                        break;
+                    }
+                    Reading::Ready(Extraction::new(segment, Kept::Messages, std::mem::take(live)))
+                }
+                Reading::Ready(_) => match std::mem::take(&mut self.reading) {
+                    Reading::Ready(rest) if !rest.is_done() => Reading::Extracting(cx.journal.extract(rest)),
+                    _ => {
+                        if source.bare_runs.is_empty() && !cx.state.is_dropped(segment) {
+                            self.buffer.push_back((self.current, Buffered::End));
+                        }
+                        self.current += 1;
+                        Reading::Start
+                    }
+                },
+                Reading::Extracting(reply) => {
+                    let extracted = reply.try_recv().map_err(|_| Stuck::Later)?;
+                    if !extracted.runs.is_empty() {
+                        self.buffered_bytes += extracted.runs.len() as u64;
+                        self.buffer.push_back((self.current, Buffered::Runs(extracted.runs.into())));
+                    }
+                    error = extracted.error;
+                    Reading::Ready(extracted.rest)
+                }
+            };
+            match error {
+                Some(text) if Unavailable::from_text(&text) != Unavailable::Pending => {
+                    return Err(Stuck::Broken(text));
+                }
+                Some(_) => self.fetched_at = cx.now.plus_us(FETCH_US),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Stages as much of the buffer as the open commit should take.
+    fn append(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
+        let (seq, open_bytes) = cx.journal.open_runs();
+        if self.appended.0 != seq {
+            self.appended = (seq, 0);
+        }
+        let limit = COMMIT_BYTES.max(PACE * open_bytes.saturating_sub(self.appended.1));
+        let (mut ids, mut skipped) = (Vec::new(), 0);
+        while let Some((index, buffered)) = self.buffer.front_mut()
+            && let Some(source) = self.sources.get_mut(*index)
+        {
+            let Buffered::Runs(runs) = buffered else {
+                source.finish(cx)?;
+                self.buffer.pop_front();
+                continue;
+            };
+            let Some(item) = Runs::new(runs).next() else {
+                self.buffer.pop_front();
+                continue;
+            };
+            if !self.is_appending || self.appended.1 >= limit {
+                break;
+            }
+            if skipped == CHECKED_PER_STEP {
+                self.due = Some(cx.now);
+                break;
+            }
+            let item = item.map_err(|error| Stuck::Broken(error.to_string()))?;
+            let kept = if self.pass == Kept::Ids {
+                Some(Kept::Ids)
+            } else {
+                let following = Runs::new(runs).skip(1).map_while(Result::ok).map(|run| run.header.partition);
+                load_first(cx.state, [item.header.partition].into_iter().chain(following))?;
+                kept_of(cx, source.segment, &item.header)
+            };
+            match kept {
+                Some(kept) => self.appended.1 += source.stage(cx, &item, kept, &mut ids)?,
+                None => skipped += 1,
+            }
+            let bytes = RUN_HEADER_BYTES + item.entries.len();
+            let active = cx.journal.active_segment();
+            if self.pass == Kept::Ids && std::mem::replace(&mut self.reserved, active) != active {
+                let coming = self.buffered_bytes.min(cx.journal.segment_room());
+                cx.state
+                    .index
+                    .reserve_ids(active, coming as usize / (bytes / ids.len().max(1)).max(BARE_BYTES));
+            }
+            self.buffered_bytes -= bytes as u64;
+            runs.advance(bytes);
+        }
+        Ok(())
+    }
+}
+
+impl Source {
+    /// Examines the next runs, and notes those that are kept.
+    fn select(
+        &mut self,
+        cx: &Staging<'_, Engine<impl Ring>>,
+        rows: &mut std::vec::IntoIter<RunRow>,
+        live: &mut RoaringBitmap,
+    ) -> Result<(), Stuck> {
+        for _ in 0..CHECKED_PER_STEP {
+            load_first(cx.state, rows.as_slice().iter().map(|row| row.partition))?;
+            let Some(row) = rows.next() else { break };
+            match kept_of(cx, self.segment, &header_of(&row)) {
+                Some(Kept::Messages) => live.insert(row.position),
+                Some(Kept::Ids) => self.bare_runs.insert(row.position),
+                None => continue,
+            };
+        }
+        Ok(())
+    }
+
+    /// Stages a run or its ids, and returns the bytes that this takes.
+    fn stage(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        item: &RunItem<'_>,
+        kept: Kept,
+        ids: &mut Vec<(IdHash, MessageId)>,
+    ) -> Result<u64, Stuck> {
+        let run = match kept {
+            Kept::Messages => RunHeader { form: RunForm::Moved, ..item.header },
+            Kept::Ids => bare_header(&item.header),
+        };
+        let bytes = RUN_HEADER_BYTES as u64 + u64::from(run.bytes);
+        match cx.journal.fits(bytes, 0) {
+            // On a full disk it may use the space for dead letters, because it frees more than it takes.
+            Fit::Now | Fit::Full { copies: true, .. } => {}
+            Fit::Later => return Err(Stuck::Later),
+            Fit::Full { .. } => return Err(Stuck::Full),
+            Fit::TooLarge { limit } => {
+                return Err(Stuck::Broken(format!(
+                    "a run of {bytes} bytes exceeds the commit size limit of {limit} (limits.atomic_group_bytes)"
+                )));
+            }
+        }
+        ids.clear();
+        item.ids(ids).map_err(|error| Stuck::Broken(error.to_string()))?;
+        let mut bare = Vec::new();
+        if kept == Kept::Ids && item.header.form != RunForm::Bare {
+            ids.iter().for_each(|(hash, id)| put_bare(*hash, *id, &mut bare));
+        }
+        let place =
+            Engine::stage_run(cx.journal, &run, &[if bare.is_empty() { item.entries } else { &bare }]);
+        Engine::note_cold_run(cx.journal);
+        cx.state.index.prefetch_ids(run.partition, ids);
+        if let Err(error) = cx.state.apply_run(&run, ids, place) {
+            unreachable!("a run that was there must apply again: {error}: {run:?}");
+        }
+        let meters = &cx.journal.meters.rewrites;
+        let (count, own_bytes) = match kept {
+            Kept::Messages => (&meters.moved_messages, &mut self.moved_bytes),
+            Kept::Ids => (&meters.moved_ids, &mut self.bare_bytes),
+        };
+        count.add(run.count.into());
+        meters.written_bytes.add(bytes);
+        *own_bytes += bytes;
+        Ok(bytes)
+    }
+
+    fn finish(&self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
+        if !drop_segment(cx, self.segment) {
+            return Err(Stuck::Later);
+        }
+        cx.journal.meters.rewrites.compacted_segments.add(1);
+        let Source { segment, moved_bytes: moved, bare_bytes: bare, .. } = *self;
+        tracing::info!(%segment, moved, bare, "compacted a segment");
+        Ok(())
+    }
+}
+
+/// Drops a segment that holds nothing live. Returns `false` if the open commit has no capacity for the record.
+pub(super) fn drop_segment(cx: &mut Staging<'_, Engine<impl Ring>>, segment: FileNumber) -> bool {
+    if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
+        return false;
+    }
+    cx.stage(&Delta::SegmentsDropped { first: segment, last: segment });
+    cx.journal.drop_segment(segment);
+    true
+}

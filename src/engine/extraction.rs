@@ -1,0 +1,248 @@
+//! Reads the runs that compaction keeps, on the maintenance thread. The index locates them, so deleted payloads are not read.
+//!
+//! Invariants:
+//! - Every message and id has passed its checksum before it is returned.
+//! - One request does a bounded amount of reading, apart from listing the runs of one index.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+
+use roaring::RoaringBitmap;
+
+use super::commit::Engine;
+use super::maintenance::Maintenance;
+use super::tier::Wait;
+use crate::format::file_header::FileKind;
+use crate::format::index::RunRow;
+use crate::format::packed::Packed;
+use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring};
+use crate::log::sealed::{IndexError, Sealed};
+use crate::log::walk::Walk;
+use crate::types::{FileNumber, Offset};
+
+/// A request ends once it has this many bytes of runs. This also limits a read of several runs.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// A request also ends after this many bytes were read. Each read counts `GAP_BYTES` more.
+const READ_BYTES: usize = 4 << 20;
+
+/// Runs that are at most this far apart are read together.
+const GAP_BYTES: usize = 32 << 10;
+
+/// What is kept of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kept {
+    Messages,
+    Ids,
+}
+
+impl Kept {
+    /// Where this part of a run is: in the segment, or among the ids of its index.
+    fn extent(self, row: &RunRow) -> Range<usize> {
+        let (start, bytes) = match self {
+            Kept::Messages => (row.position as usize, RUN_HEADER_BYTES + row.bytes as usize),
+            Kept::Ids => (row.first_id as usize * BARE_BYTES, row.count as usize * BARE_BYTES),
+        };
+        start..start + bytes
+    }
+}
+
+/// The header of a run as it is stored. The index does not say whether it was moved.
+pub(crate) fn header_of(row: &RunRow) -> RunHeader {
+    let RunRow { partition, base, count, bytes, created, logged, packing, .. } = *row;
+    let form = if row.bare { RunForm::Bare } else { RunForm::Pushed };
+    RunHeader { form, packing, partition, base, count, bytes, created, logged }
+}
+
+/// The header of the run that holds only the ids of this one.
+pub(crate) fn bare_header(run: &RunHeader) -> RunHeader {
+    RunHeader { form: RunForm::Bare, packing: Packing::NONE, bytes: run.count * BARE_BYTES as u32, ..*run }
+}
+
+/// The runs of one segment that remain to be read.
+#[derive(Debug)]
+pub(crate) struct Extraction {
+    segment: FileNumber,
+    kept: Kept,
+    /// Their positions, until the first request has found their `rows`.
+    positions: RoaringBitmap,
+    rows: VecDeque<RunRow>,
+}
+
+impl Extraction {
+    pub(crate) fn new(segment: FileNumber, kept: Kept, positions: RoaringBitmap) -> Extraction {
+        Extraction { segment, kept, positions, rows: VecDeque::new() }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.positions.is_empty() && self.rows.is_empty()
+    }
+
+    /// The extent of the next read, and the number of runs in it.
+    fn next_read(&self) -> Option<(Range<usize>, usize)> {
+        let mut extents = self.rows.iter().map(|row| self.kept.extent(row));
+        let (mut read, mut runs) = (extents.next()?, 1);
+        for next in extents {
+            if !(read.end..=read.end + GAP_BYTES).contains(&next.start) || next.end > read.start + CHUNK_BYTES
+            {
+                break;
+            }
+            (read.end, runs) = (next.end, runs + 1);
+        }
+        Some((read, runs))
+    }
+
+    /// Appends the next runs to `out`. After an error, it can be called again.
+    fn read<B: AsRef<[u8]>>(
+        &mut self,
+        out: &mut Vec<u8>,
+        read: impl Fn(Range<usize>) -> Result<B, Box<dyn Error>>,
+    ) -> Result<(), Box<dyn Error>> {
+        let mut cost = 0;
+        while out.len() < CHUNK_BYTES
+            && cost < READ_BYTES
+            && let Some((range, runs)) = self.next_read()
+        {
+            let data = read(range.clone())?;
+            cost += range.len() + GAP_BYTES;
+            for _ in 0..runs {
+                let Some(row) = self.rows.front() else { break };
+                let (run, extent) = (header_of(row), self.kept.extent(row));
+                let stored = data.as_ref().get(extent.start - range.start..extent.end - range.start);
+                let stored = stored.ok_or("it is truncated")?;
+                match self.kept {
+                    Kept::Messages => verify(&run, stored)
+                        .map_err(|error| format!("the run at byte {} is corrupt: {error}", row.position))?,
+                    Kept::Ids => out.extend_from_slice(&bare_header(&run).encode()),
+                }
+                out.extend_from_slice(stored);
+                self.rows.pop_front();
+            }
+        }
+        Ok(())
+    }
+}
+
+fn verify(run: &RunHeader, stored: &[u8]) -> Result<(), Box<dyn Error>> {
+    run.check_place(stored)?;
+    let body = stored.get(RUN_HEADER_BYTES..).unwrap_or_default();
+    if run.packing.is_packed() {
+        Packed::open(run, body)?;
+    } else {
+        run.messages(body, run.base, Offset(run.end().0 - 1), |_, _| {})?;
+    }
+    Ok(())
+}
+
+/// The result of one request to read.
+#[derive(Debug)]
+pub(crate) struct Extracted {
+    /// Encoded as in a frame. They are valid even if there is an error.
+    pub(crate) runs: Vec<u8>,
+    pub(crate) rest: Extraction,
+    pub(crate) error: Option<String>,
+}
+
+/// The runs of a segment by partition and offset, or why its index cannot be read.
+pub(crate) type Listed = Result<Vec<RunRow>, String>;
+
+#[derive(Debug)]
+enum Request {
+    List(FileNumber, mpsc::Sender<Listed>),
+    Read(Extraction, mpsc::Sender<Extracted>),
+}
+
+/// The requests that the next `Job::Filters` serves. `Job` is a released type and cannot gain a variant.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Extractions(Arc<Mutex<Vec<Request>>>);
+
+impl Extractions {
+    fn lock(&self) -> MutexGuard<'_, Vec<Request>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<R: Ring> Engine<R> {
+    pub(crate) fn list_runs(&mut self, segment: FileNumber) -> mpsc::Receiver<Listed> {
+        self.request(|reply| Request::List(segment, reply))
+    }
+
+    pub(crate) fn extract(&mut self, extraction: Extraction) -> mpsc::Receiver<Extracted> {
+        self.request(|reply| Request::Read(extraction, reply))
+    }
+
+    fn request<T>(&mut self, request: impl FnOnce(mpsc::Sender<T>) -> Request) -> mpsc::Receiver<T> {
+        let (sender, receiver) = mpsc::channel();
+        self.extractions.lock().push(request(sender));
+        self.wake_background_work();
+        receiver
+    }
+}
+
+impl<F: Fs> Maintenance<F> {
+    pub(super) fn serve_extractions(&self) {
+        let requests = std::mem::take(&mut *self.removal.extractions.lock());
+        // A reply is discarded if its compaction was abandoned.
+        for request in requests {
+            match request {
+                Request::List(segment, reply) => {
+                    let _ = reply.send(self.run_rows(segment, |_| true).map_err(|error| error.to_string()));
+                }
+                Request::Read(mut rest, reply) => {
+                    let mut runs = Vec::new();
+                    let error = self.extract(&mut rest, &mut runs).err().map(|error| error.to_string());
+                    runs.shrink_to_fit();
+                    let _ = reply.send(Extracted { runs, rest, error });
+                }
+            }
+        }
+    }
+
+    pub(super) fn open_index(&self, segment: FileNumber) -> Result<Sealed<F::File>, IndexError> {
+        let index =
+            Sealed::open(self.fs.open(&self.layout.index(segment), OpenMode::Read)?, self.log, segment)?;
+        self.removal.tier.attach(index.content(), Wait::Never);
+        Ok(index)
+    }
+
+    fn run_rows(
+        &self,
+        segment: FileNumber,
+        wanted: impl Fn(&RunRow) -> bool,
+    ) -> Result<Vec<RunRow>, IndexError> {
+        let mut rows = Vec::new();
+        self.open_index(segment)?.each_run(&mut |row| rows.extend(Some(row).filter(&wanted)))?;
+        Ok(rows)
+    }
+
+    /// Opens the files each time, because compression, tiering or a repair may have replaced them.
+    fn extract(&self, extraction: &mut Extraction, out: &mut Vec<u8>) -> Result<(), Box<dyn Error>> {
+        let segment = extraction.segment;
+        if !extraction.positions.is_empty() {
+            let mut rows = self.run_rows(segment, |row| extraction.positions.contains(row.position))?;
+            if rows.len() as u64 != extraction.positions.len() {
+                return Err("its index has lost runs".into());
+            }
+            rows.sort_unstable_by_key(|row| row.position);
+            (extraction.rows, extraction.positions) = (rows.into(), RoaringBitmap::new());
+        }
+        if extraction.kept == Kept::Ids {
+            let index = self.open_index(segment)?;
+            return extraction.read(out, |range| Ok(bare_entries(&index, range)?));
+        }
+        let file = self.fs.open(&self.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let walk = Walk::open(file, self.log, FileKind::Segment, segment)?;
+        self.removal.tier.attach(walk.content(), Wait::Never);
+        extraction.read(out, |range| Ok(walk.content().read_at(range.start as u64, range.len())?))
+    }
+}
+
+fn bare_entries(index: &Sealed<impl FsFile>, range: Range<usize>) -> Result<Vec<u8>, IndexError> {
+    let mut entries = Vec::with_capacity(range.len());
+    let rows = (range.start / BARE_BYTES) as u32..(range.end / BARE_BYTES) as u32;
+    index.ids(rows, |row| put_bare(row.hash, row.id, &mut entries))?;
+    Ok(entries)
+}
