@@ -71,6 +71,8 @@ def measure(options: Options, name: str) -> list[Json]:
         run = partial(side, options, [options.seconds / 2, options.seconds])
         return interleave(options.rounds, baseline=lambda _: run(False), measured=lambda _: run(True))
     sample = side(options, [20 * options.seconds], True)
+    if not sample["compacted"]:
+        raise BenchmarkError("nothing was compacted, so the count means nothing; raise --seconds or lower --scale")
     if sample["compacted"] > REWRITES_MAX * sample["kept"]:
         raise BenchmarkError(f"compaction moved {sample['compacted']:,.0f} messages to keep {sample['kept']:,}")
     return [{"measured": sample}]
