@@ -506,7 +506,7 @@ impl<R: Ring> Engine<R> {
     /// Something can be seen to have ended, or begun, because time passed. It is written down as soon as a watermark would be, so
     /// that no start behind that takes it back.
     pub fn time_passed(&mut self) {
-        // In a cluster every response waits for a commit, and that carries the time.
+        // A leader commits the time before a response that depends on it.
         self.time_passed = self.replication.is_none();
     }
 

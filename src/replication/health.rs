@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::api::NodeId;
 use super::wire::fields;
 use crate::engine::replicated::{Allowance, Mark};
-use crate::types::FileNumber;
+use crate::types::{FileNumber, LogTime};
 
 /// An entry of the Raft log. Two histories that diverged can have equal terms, but their log times differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,6 +15,13 @@ pub(super) struct Point {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) mark: Mark,
+}
+
+/// A log time that the leader of a term has reached. It lets the next leader resume later than the last commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LeaderTime {
+    pub(super) term: u64,
+    pub(super) time: LogTime,
 }
 
 /// What the data directory is doing.
@@ -62,6 +69,8 @@ pub(super) struct Health {
     pub(super) weaknesses: Vec<Arc<str>>,
     /// An encoded `Profile`.
     pub(super) profile: Bytes,
+    /// The latest that it has heard of.
+    pub(super) leader_time: LeaderTime,
 }
 
 impl Health {
@@ -73,10 +82,11 @@ impl Health {
 
 fields! {
     Point { index, term, mark }
+    LeaderTime { term, time }
     Wishes { commit, seal }
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile
+        wishes, corrupt, weaknesses, profile, leader_time
     }
 }

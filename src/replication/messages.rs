@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::agreement::Profile;
 use super::api::{ArchivedSegments, Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings, Packet};
-use super::health::Wishes;
+use super::health::{LeaderTime, Wishes};
 use super::membership::{Geometry, Member};
 use super::repair::MenderInput;
 use super::wire::{Body, Envelope, Fetch, Image, Sender};
@@ -19,7 +19,7 @@ use crate::engine::integrity::Flaw;
 use crate::engine::replicated::{Allowance, Commit, Mark, Space};
 use crate::io::{Clock, IdSource};
 use crate::meters::Number;
-use crate::types::{FileNumber, Seq};
+use crate::types::{FileNumber, LogTime, Seq};
 
 /// Delivers a message without blocking.
 pub(super) type Outlet<T> = Arc<dyn Fn(T) + Send + Sync>;
@@ -111,6 +111,11 @@ pub(super) enum Report {
     Diverged,
     /// A group that the leader of this term decided.
     Propose(u64, Commit),
+    /// The leader of this term asks a majority to confirm that it still leads.
+    Confirm {
+        term: u64,
+        number: u64,
+    },
     /// Bytes received and expected.
     Fetching(u64, u64),
     Exit(Exit),
@@ -143,10 +148,12 @@ pub(super) enum Order {
     },
     /// The next committed group, and the term of its entry.
     Apply(Commit, u64),
-    /// Every committed group was sent; the last one ends at the mark.
-    Lead(u64, Mark),
+    /// Every committed group was sent; the last one ends at the mark. Log time resumes from the given one.
+    Lead(u64, Mark, LogTime),
     /// The groups of this leadership are committed up to here.
     Committed(Seq),
+    /// The response to the `Report::Confirm` with this number.
+    Confirmed(u64),
     /// Ends the leadership once the requests in progress are done.
     Resign,
     /// The daemon has no request in progress.
@@ -170,6 +177,8 @@ pub(super) struct Facts {
     pub(super) live_segments: u64,
     pub(super) wishes: Wishes,
     pub(super) is_serving: bool,
+    /// While it leads: its log time at a reading of the boot clock, in microseconds.
+    pub(super) time_base: Option<(LeaderTime, u64)>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

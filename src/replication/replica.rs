@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::api::{Event, Exit, Leadership, NodeSettings};
-use super::health::Wishes;
+use super::health::{LeaderTime, Wishes};
 use super::init::has_data;
 use super::membership::Geometry;
 use super::messages::{Context, Facts, Input, OpenData, Order, Report};
@@ -20,7 +20,7 @@ use crate::engine::integrity::{Flaw, Mend, Suspect};
 use crate::engine::replicated::{Allowance, Mark};
 use crate::engine::superblock::{self, WrittenVersion};
 use crate::io::{Fs, Ring, Waker};
-use crate::types::Epoch;
+use crate::types::{Epoch, LogTime};
 
 /// Election timeouts for which a resigning leader waits for the daemon.
 const DRAIN_TIMEOUTS: u64 = 5;
@@ -47,7 +47,7 @@ enum State<P: Platform> {
     Idle,
     Fetching(Box<Fetcher<P::Fs>>),
     Mending(Box<Repair<P::Fs>>),
-    Following { follower: Box<Follower<P::Ring>>, lead: Option<(u64, Mark)> },
+    Following { follower: Box<Follower<P::Ring>>, lead: Option<(u64, Mark, LogTime)> },
     Leading { leader: Box<Leader<P::Ring>>, term: u64, drain_until_us: Option<u64> },
     Closing { engine: Box<Closing<P::Ring>>, report: Report },
 }
@@ -183,8 +183,9 @@ impl<P: Platform> Replica<P> {
             (Order::Apply(commit, term), State::Following { follower, .. }) => {
                 follower.push(commit, epoch(term))
             }
-            (Order::Lead(term, mark), State::Following { lead, .. }) => *lead = Some((term, mark)),
+            (Order::Lead(term, mark, now), State::Following { lead, .. }) => *lead = Some((term, mark, now)),
             (Order::Committed(seq), State::Leading { leader, .. }) => leader.set_committed(seq),
+            (Order::Confirmed(number), State::Leading { leader, .. }) => leader.confirm(number),
             (Order::Resign, State::Leading { drain_until_us, .. }) => {
                 *drain_until_us = Some(self.cx.after(DRAIN_TIMEOUTS));
                 (self.cx.outlets.events)(Event::Resigning);
@@ -261,12 +262,15 @@ impl<P: Platform> Replica<P> {
     pub(super) fn work(&mut self) {
         self.advance();
         let is_serving = matches!(self.state, State::Leading { drain_until_us: None, .. });
+        let term = if let State::Leading { term, .. } = self.state { Some(term) } else { None };
         if let Some(((state, engine), data)) = self.state.parts().zip(self.data.as_ref()) {
             let seal = Some(engine.active_segment())
                 .filter(|active| data.status.suspects.contains(Suspect::Segment(*active)));
             let commit = engine.wants_commit() || (state.owes_checkpoint() && engine.is_checkpoint_current());
             let (wishes, live_segments) = (Wishes { commit, seal }, state.index.segment_count());
-            *data.facts() = Facts { space: engine.space(), live_segments, wishes, is_serving };
+            let (time, boot_us) = engine.time_base();
+            let time_base = term.map(|term| (LeaderTime { term, time }, boot_us));
+            *data.facts() = Facts { space: engine.space(), live_segments, wishes, is_serving, time_base };
         }
     }
 
@@ -304,7 +308,7 @@ impl<P: Platform> Replica<P> {
                 (Err(NotApplied::Contradiction(error)), ..) => {
                     self.close(Report::Unusable(Some(format!("a committed entry cannot be applied to this node's state: {error}")), None));
                 }
-                (Ok(()), None, Some((term, mark))) if follower.reach(mark) => self.lead(term, mark),
+                (Ok(()), None, Some((term, mark, now))) if follower.reach(mark) => self.lead(term, mark, now),
                 (Ok(()), ..) => {}
             },
             State::Leading { leader, term, drain_until_us } => {
@@ -313,6 +317,9 @@ impl<P: Platform> Replica<P> {
                 }
                 leader.parts().1.set_allowance(self.allowance);
                 let (term, (proposals, ended)) = (*term, leader.work());
+                if let Some(number) = leader.request_confirmation() {
+                    self.report(Report::Confirm { term, number });
+                }
                 proposals.into_iter().for_each(|commit| self.report(Report::Propose(term, commit)));
                 let Some(ended) = ended else { return };
                 (self.cx.outlets.events)(Event::Deposed);
@@ -334,7 +341,7 @@ impl<P: Platform> Replica<P> {
         }
     }
 
-    fn lead(&mut self, term: u64, mark: Mark) {
+    fn lead(&mut self, term: u64, mark: Mark, now: LogTime) {
         let (State::Following { follower, .. }, Some(data)) =
             (std::mem::replace(&mut self.state, State::Idle), &self.data)
         else {
@@ -346,7 +353,7 @@ impl<P: Platform> Replica<P> {
                 "the data directory ends at seq {data} and the Raft log at seq {log}; they must be copied and restored together"
             ));
         }
-        match follower.lead(mark, epoch(term), &self.settings, &self.options) {
+        match follower.lead(mark, now, epoch(term), &self.settings, &self.options) {
             Ok((leader, handle, answers)) => {
                 self.state = State::Leading { leader: Box::new(leader), term, drain_until_us: None };
                 let status = Arc::clone(&data.status);

@@ -14,6 +14,8 @@ use super::repair::{Mender, MenderInput};
 use super::replica::{Platform, Replica};
 use super::snapshot::Donor;
 use super::wire::{Body, Envelope, Fetch, Payload};
+use crate::broker::kv;
+use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
@@ -232,6 +234,16 @@ pub fn set_archived_segment(node: &mut NodeSettings, number: u64, copy: Bytes) {
 /// Reports a corrupt file of an open directory, as the scrub does.
 pub fn report_corruption(status: &Status, path: &std::path::Path) {
     status.suspects.note(Suspect::of(path));
+}
+
+/// Writes a key if there is a TTL, and otherwise reads it. Returns whether it exists; `None` if the request failed.
+pub async fn access_key(handle: Handle, name: &str, ttl_seconds: Option<u64>) -> Option<bool> {
+    let action = match ttl_seconds {
+        Some(_) => kv::Action::Put { value: b"1".into(), ttl_seconds, expect: None },
+        None => kv::Action::Get,
+    };
+    let batch = kv::Batch(vec![kv::Op { key: kv::Key::new("sim", name), action, required: false }]);
+    Some(!handle.run(batch).await.ok()?.ok()?.first()?.rows().is_empty())
 }
 
 /// The codes of the problems that make it unsafe to stop a node.

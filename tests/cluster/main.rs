@@ -5,6 +5,7 @@
 mod certificates;
 mod failover;
 mod forwarding;
+mod idle;
 mod limits;
 mod members;
 mod problems;

@@ -246,7 +246,12 @@ impl Dispatcher {
 
     /// Whether a lease, a delay or a claim ended since the last step.
     pub(in crate::broker) fn time_passed(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> bool {
-        self.ready.next_due().into_iter().chain(keeper.claims_due(cx)).min().is_some_and(|due| due <= cx.now)
+        self.next_expiry(cx, keeper).is_some_and(|due| due <= cx.now)
+    }
+
+    /// The earliest time at which a lease, a delay or a claim can end.
+    pub(in crate::broker) fn next_expiry(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> Option<LogTime> {
+        self.ready.next_due().into_iter().chain(keeper.claims_due(cx)).min()
     }
 
     /// When `tick` has something to do next, if nothing happens before.
@@ -266,7 +271,7 @@ impl Dispatcher {
     fn next_deadline(&self, cx: View<'_>, keeper: &EvidenceKeeper, fetches: &Waiting) -> Option<LogTime> {
         let waiting =
             self.parked.next_due().into_iter().chain(fetches.next_due()).chain(self.controls.next_due());
-        self.ready.next_due().into_iter().chain(waiting).chain(keeper.claims_due(cx)).min()
+        waiting.chain(self.next_expiry(cx, keeper)).min()
     }
 
     /// Whether waiters were left unserved for want of room in the open group; `settle` goes on with them.

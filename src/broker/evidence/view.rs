@@ -84,7 +84,7 @@ pub(in crate::broker) fn view_of(
         call_before: operation
             .attempt
             .as_ref()
-            .filter(|attempt| attempt.call_before >= cx.now)
+            .filter(|attempt| !cx.state.age.has_passed(attempt.call_before.plus_us(1), cx.now))
             .map(|attempt| cx.wall_of(attempt.call_before)),
         owned_until: lease_ends.or(claim_ends).filter(|ends| *ends >= cx.now).map(|ends| cx.wall_of(ends)),
         ..cx.state.operation_view(operation)

@@ -18,6 +18,13 @@ pub(crate) struct KeyExpiry {
     paused_until: LogTime,
 }
 
+impl KeyExpiry {
+    /// Ends the pause, so that this step removes what has expired.
+    pub(in crate::broker) fn resume(&mut self) {
+        self.paused_until = LogTime(0);
+    }
+}
+
 impl Feature for KeyExpiry {
     type Uses<'a> = ();
 

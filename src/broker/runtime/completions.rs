@@ -9,10 +9,18 @@ use crate::types::Seq;
 /// Maximum waiting results that keep their task; see `Task::is_light`.
 const KEPT_MAX: usize = 256;
 
-/// Ordered by commit. The assertions hold in release builds: the process must stop rather than confirm what it can lose.
+/// What a result waits for. A later commit stands in for a confirmation, so the order of the fields matters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Barrier {
+    pub(super) commit: Seq,
+    /// The number of a confirmation of the leadership (see `reads`); 0 for none.
+    pub(super) confirmation: u64,
+}
+
+/// Ordered by barrier. The assertions hold in release builds: the process must stop rather than confirm what it can lose.
 #[derive(Default)]
 pub(super) struct Completions {
-    waiting: VecDeque<(Seq, AnyTask)>,
+    waiting: VecDeque<(Barrier, AnyTask)>,
     /// The newest commit that a result has waited for, or whose results were released.
     newest: Seq,
 }
@@ -22,8 +30,14 @@ impl Completions {
         self.waiting.len()
     }
 
-    /// Adds a result that depends on everything up to `commit`.
-    pub(super) fn push(&mut self, commit: Seq, mut task: AnyTask) {
+    /// What the newest result waits for.
+    pub(super) fn last(&self) -> Option<Barrier> {
+        self.waiting.back().map(|(barrier, _)| *barrier)
+    }
+
+    /// Adds a result that depends on everything up to `barrier`.
+    pub(super) fn push(&mut self, barrier: Barrier, mut task: AnyTask) {
+        let commit = barrier.commit;
         assert!(
             commit >= self.newest,
             "a response waits for commit {commit}, but depends on {}",
@@ -31,19 +45,20 @@ impl Completions {
         );
         self.newest = commit;
         task.shed(self.len() < KEPT_MAX);
-        self.waiting.push_back((commit, task));
+        self.waiting.push_back((barrier, task));
     }
 
-    /// Takes the results up to `durable`. `submitted` is the last commit that went to the disk or the cluster.
-    pub(super) fn release(&mut self, durable: Seq, submitted: Seq) -> impl Iterator<Item = AnyTask> {
+    /// Takes the results up to `reached`. `submitted` is the last commit that went to the disk or the cluster.
+    pub(super) fn release(&mut self, reached: Barrier, submitted: Seq) -> impl Iterator<Item = AnyTask> {
+        let durable = reached.commit;
         assert!(
             durable <= submitted,
             "commit {durable} counts as durable, but only {submitted} was submitted"
         );
         self.newest = self.newest.max(durable);
-        let count = self.waiting.partition_point(|(commit, _)| *commit <= durable);
-        self.waiting.drain(..count).map(move |(commit, task)| {
-            assert!(commit <= durable, "a response would precede its commit {commit}");
+        let count = self.waiting.partition_point(|(barrier, _)| *barrier <= reached);
+        self.waiting.drain(..count).map(move |(barrier, task)| {
+            assert!(barrier <= reached, "a response would precede its commit {}", barrier.commit);
             task
         })
     }

@@ -22,19 +22,19 @@ use crate::engine::commit::Engine;
 use crate::engine::machine::Impossible;
 use crate::engine::replicated::{Commit, Mark};
 use crate::engine::superblock::WrittenVersion;
-use crate::format::DecodeError;
 use crate::format::delta::{Delta, Deltas};
 use crate::format::record::Record;
 use crate::format::run::{RunForm, Runs};
+use crate::format::{DecodeError, FIRST_CLUSTER_VERSION};
 use crate::io::{Fs, Ring, Waker};
 use crate::types::PartitionId;
 use crate::types::{DeadLetterId, Epoch, LogTime, Seq};
 
-/// The leader commits the log time this often while leases, delays or long polls run, in microseconds. A failover
-/// lengthens them by the time since the last commit.
+/// While a member may run release 0.2.0, which resumes from the last commit, the leader commits the log time this often
+/// during leases and delays. In microseconds.
 const TIME_BUSY_US: u64 = 1_000_000;
 
-/// The same without any.
+/// The same at all other times. It bounds the log time that is lost if all members crash together.
 const TIME_IDLE_US: u64 = 60_000_000;
 
 /// Maximum wait of a step while an engine is closed or abandoned.
@@ -212,16 +212,17 @@ impl<R: Ring> Follower<R> {
         self.inbox.is_empty() && self.opened.engine.roll_to(mark.segment)
     }
 
-    /// Becomes the leader after `reach`.
+    /// Becomes the leader after `reach`. Log time resumes from `now`.
     pub(crate) fn lead(
         self,
         mark: Mark,
+        now: LogTime,
         epoch: Epoch,
         settings: &BrokerSettings,
         options: &BrokerOptions,
     ) -> io::Result<(Leader<R>, Handle, mpsc::UnboundedReceiver<Answers>)> {
         let Follower { mut opened, status, waker, .. } = self;
-        opened.engine.lead(mark, epoch);
+        opened.engine.lead(mark, now, epoch);
         let (requests, requests_receiver) = mpsc::channel(settings.queue_commands);
         let (answers, answers_receiver) = mpsc::unbounded_channel();
         let (ids, log) = (opened.ids.clone(), opened.state.log());
@@ -260,9 +261,16 @@ impl<R: Ring> Leader<R> {
         (&self.storage.core.state, &mut self.storage.core.journal)
     }
 
+    /// Whether a lease, a delay or a claim is running.
+    fn has_deadlines(&self) -> bool {
+        let core = &self.storage.core;
+        core.features.dispatcher.next_expiry(core.view(), &core.features.keeper).is_some()
+    }
+
     fn time_due(&self) -> LogTime {
         let core = &self.storage.core;
-        let interval = if core.tick_due().is_some() { TIME_BUSY_US } else { TIME_IDLE_US };
+        let is_busy = !core.state.allows_format(FIRST_CLUSTER_VERSION + 1) && self.has_deadlines();
+        let interval = if is_busy { TIME_BUSY_US } else { TIME_IDLE_US };
         core.journal.mark().log_time.plus_us(interval)
     }
 
@@ -277,17 +285,36 @@ impl<R: Ring> Leader<R> {
         self.storage.status.set_format_version(version);
     }
 
+    /// The number of a confirmation of the leadership that responses now wait for. Each is returned once.
+    pub(crate) fn request_confirmation(&mut self) -> Option<u64> {
+        self.storage.reads.request(self.storage.completions.last()?, &self.storage.core.journal)
+    }
+
+    /// A majority has confirmed the leadership since the request with this number.
+    pub(crate) fn confirm(&mut self, number: u64) {
+        self.storage.reads.confirm(number);
+    }
+
     /// One turn of the broker. Returns the groups to propose, and how it ended if it has.
     pub(crate) fn work(&mut self) -> (Vec<Commit>, Option<Ended>) {
         if self.storage.status.phase().serves() && self.time_due() <= self.storage.core.journal.log_time() {
             self.storage.core.journal.barrier();
         }
+        let has_scans = self.storage.core.features.dispatcher.has_scans();
         let ended = self.storage.work();
+        // A partition whose lease expired can leave memory before the scan has evaluated it.
+        if has_scans {
+            self.storage.core.state.age.note_passed(self.storage.core.now);
+        }
         (self.storage.core.journal.take_proposals(), ended)
     }
 
     /// Finishes the requests in progress and then ends cleanly.
     pub(crate) fn finish(&mut self) {
+        // The other members may stop too, and forget the log time.
+        if self.storage.status.phase().serves() && self.has_deadlines() {
+            self.storage.core.journal.barrier();
+        }
         self.storage.status.enter(Phase::Stopping);
     }
 

@@ -15,6 +15,7 @@ use super::core::Core;
 use super::hold::Hold;
 use super::memory::Accountant;
 use super::paging::{Pager, Pins};
+use super::reads::Reads;
 use super::remote::{AwaitingFetch, obstacle};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
@@ -128,6 +129,7 @@ pub struct Storage<R: Ring> {
     channels: Channels,
     pub(super) status: Arc<Status>,
     pub(super) completions: Completions,
+    pub(super) reads: Reads,
     /// Results for the next batch.
     pub(super) ready: Vec<AnyTask>,
     pub(super) parked: HashMap<Caller, Queued>,
@@ -176,6 +178,7 @@ impl<R: Ring> Storage<R> {
             channels: Channels { requests, answers },
             status,
             completions: Completions::default(),
+            reads: Reads::default(),
             ready: Vec::new(),
             parked: HashMap::new(),
             resumed: VecDeque::new(),
@@ -649,11 +652,11 @@ impl<R: Ring> Storage<R> {
     }
 
     fn finish(&mut self, task: AnyTask, release: Release) {
-        let engine = &mut self.core.journal;
         match release {
-            Release::Durable => self.completions.push(engine.barrier(), task),
+            Release::Durable => self.completions.push(self.reads.barrier(&mut self.core), task),
             Release::Now => self.ready.push(task),
             Release::NowAndHold => {
+                let engine = &self.core.journal;
                 self.hold.begin(engine.staged(), engine.released(), self.completions.len(), self.core.now);
                 self.ready.push(task);
             }
@@ -686,7 +689,7 @@ impl<R: Ring> Storage<R> {
     fn publish(&mut self) {
         let engine = &self.core.journal;
         let submitted = Seq(engine.staged().0 - u64::from(engine.has_open()));
-        for task in self.completions.release(engine.released(), submitted) {
+        for task in self.completions.release(self.reads.reached(engine), submitted) {
             self.ready.push(task);
         }
     }

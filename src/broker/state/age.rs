@@ -8,6 +8,8 @@
 //!
 //! Leases and deduplication windows use plain log time: a restart never shortens them.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use super::State;
 use super::expiry::depends_on_age;
 use super::journal::DELTA_BYTES;
@@ -32,6 +34,8 @@ pub(in crate::broker) struct AgeClock {
     is_saved: bool,
     /// Whether a queue has a delay or an age limit. Until then nothing is written.
     pub(in crate::broker) is_used: bool,
+    /// The latest deadline that was found to have passed.
+    passed: AtomicU64,
 }
 
 /// A lower bound on the time between two consecutive starts that log time did not count.
@@ -59,6 +63,24 @@ fn merge_gaps(gaps: &mut Vec<(LogTime, u64)>, now: LogTime) {
 }
 
 impl AgeClock {
+    /// Whether `deadline` is not after `now`. Use it if a response can show that without a record: a leader then commits
+    /// its log time first, so that the deadline has also passed for the next leader (`docs/adr/0082`).
+    pub(in crate::broker) fn has_passed(&self, deadline: LogTime, now: LogTime) -> bool {
+        if deadline <= now {
+            self.note_passed(deadline);
+        }
+        deadline <= now
+    }
+
+    /// Like `has_passed`, for a deadline that is known to have passed.
+    pub(in crate::broker) fn note_passed(&self, deadline: LogTime) {
+        self.passed.store(self.last_passed().max(deadline).0, Ordering::Relaxed);
+    }
+
+    pub(in crate::broker) fn last_passed(&self) -> LogTime {
+        LogTime(self.passed.load(Ordering::Relaxed))
+    }
+
     /// The size of the downtime record, if it is needed and not yet staged.
     pub(in crate::broker) fn unsaved_bytes(&self) -> Option<u64> {
         (self.is_used && !self.is_saved).then(|| DELTA_BYTES + GAP_BYTES * self.downtime.gaps.len() as u64)
@@ -86,7 +108,13 @@ impl AgeClock {
             }
         }
         let is_used = state.queues.values().any(depends_on_age);
-        AgeClock { downtime, recovered_stamp: state.last_stamp, is_saved: false, is_used }
+        AgeClock {
+            downtime,
+            recovered_stamp: state.last_stamp,
+            is_saved: false,
+            is_used,
+            passed: AtomicU64::new(0),
+        }
     }
 
     /// Messages logged before the returned time are certainly older than `seconds`.

@@ -75,7 +75,7 @@ impl State {
         }
         let retries = self.attributes.get::<Retries>(Owner::Cursor(partition, group.id))?;
         let until = self.age.deadline_in(retries.epoch, retries.logged, retries.wall, retries.delay_us);
-        (cursor.next <= retries.offset && now < until).then_some(until)
+        (cursor.next <= retries.offset && !self.age.has_passed(until, now)).then_some(until)
     }
 }
 

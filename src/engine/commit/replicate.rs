@@ -23,9 +23,9 @@ impl<R: Ring> Engine<R> {
         Mark { seq: self.submitted, segment: self.active_segment(), log_time: self.frame_time() }
     }
 
-    /// Makes a follower that has reached `mark` the leader. Log time resumes from the last commit.
-    pub(crate) fn lead(&mut self, mark: Mark, epoch: Epoch) {
-        (self.log_time_base, self.boot_base) = (mark.log_time.0, self.clock.boot_us());
+    /// Makes a follower that has reached `mark` the leader. Log time resumes from `now`.
+    pub(crate) fn lead(&mut self, mark: Mark, now: LogTime, epoch: Epoch) {
+        (self.log_time_base, self.boot_base) = (mark.log_time.max(now).0, self.clock.boot_us());
         self.epoch = self.epoch.max(epoch);
         let replication = self.replication.insert(Box::new(Replication::following(mark.log_time)));
         replication.commit(mark.seq);
@@ -37,8 +37,7 @@ impl<R: Ring> Engine<R> {
         self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark)
     }
 
-    /// The seq that a response decided now must wait for. A leader opens a group for it, because only a later commit
-    /// proves that it still led when it decided.
+    /// Has a leader commit a group even if nothing is staged, and returns its seq.
     #[inline]
     pub(crate) fn barrier(&mut self) -> Seq {
         self.open.is_forced |= self.replication.is_some();
@@ -122,6 +121,16 @@ impl<R: Ring> Engine<R> {
         Err(Impossible(format!("the leader committed {}, and this log expects {}", show(there), show(here))))
     }
 
+    #[inline]
+    pub(crate) fn leads(&self) -> bool {
+        self.replication.as_ref().is_some_and(|replication| replication.leads())
+    }
+
+    /// A leader's log time at a reading of the boot clock, in microseconds.
+    pub(crate) fn time_base(&self) -> (LogTime, u64) {
+        (LogTime(self.log_time_base), self.boot_base)
+    }
+
     pub(super) fn follows(&self) -> bool {
         self.replication.as_ref().is_some_and(|replication| !replication.leads())
     }
@@ -132,7 +141,7 @@ impl<R: Ring> Engine<R> {
     }
 
     pub(super) fn advance_frame_time(&mut self) {
-        if self.replication.as_ref().is_some_and(|replication| replication.leads()) {
+        if self.leads() {
             let now = self.log_time();
             self.replication.iter_mut().for_each(|replication| replication.time = now);
         }

@@ -7,11 +7,11 @@ use crate::engine::integrity::Flaw;
 use crate::engine::replicated::Allowance;
 use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::Fs;
-use crate::replication::health::Activity;
+use crate::replication::health::{Activity, LeaderTime};
 use crate::replication::log::LogError;
 use crate::replication::messages::{Donors, Facts, OpenData, Order, Outlet};
 use crate::replication::wire::Payload;
-use crate::types::Seq;
+use crate::types::{LogTime, Seq};
 
 /// Maximum size and number of the groups that the replica holds but has not written.
 const WINDOW: (u64, u64) = (16 << 20, 1024);
@@ -33,7 +33,7 @@ enum State {
     Closed,
     Opening,
     Following { data: Arc<OpenData>, sent: Seq },
-    Leading { data: Arc<OpenData>, term: u64, committed: Seq, is_resigning: bool },
+    Leading { data: Arc<OpenData>, term: u64, committed: Seq, confirmed: u64, is_resigning: bool },
     Closing,
     Fetching(u64, u64),
 }
@@ -150,6 +150,14 @@ impl Data {
 
     pub(super) fn facts(&self) -> Facts {
         self.facts
+    }
+
+    /// This node's log time if it leads, or else the default.
+    pub(super) fn leader_time(&self, boot_us: u64) -> LeaderTime {
+        let Some((base, base_us)) = self.facts.time_base.filter(|_| self.is_leading()) else {
+            return LeaderTime::default();
+        };
+        LeaderTime { time: base.time.plus_us(boot_us.saturating_sub(base_us)), ..base }
     }
 
     /// Passes on the limit for this node's leadership.
@@ -276,7 +284,12 @@ impl Data {
     }
 
     /// Moves an open directory towards `intent`. Call it after `Raft::flush`.
-    pub(super) fn steer(&mut self, raft: &Raft<impl Fs>, intent: Intent) -> Result<(), LogError> {
+    pub(super) fn steer(
+        &mut self,
+        raft: &Raft<impl Fs>,
+        intent: Intent,
+        heard: LeaderTime,
+    ) -> Result<(), LogError> {
         if let Some((durable, facts)) = self.open_data().map(|data| (data.durable(), *data.facts())) {
             if durable > self.durable {
                 (self.stalled, self.fetches) = (0, 0);
@@ -301,15 +314,19 @@ impl Data {
                 {
                     let data = Arc::clone(data);
                     self.led_term = term;
-                    let state = State::Leading { data, term, committed: mark.seq, is_resigning: false };
-                    self.order(Order::Lead(term, mark), state);
+                    let state =
+                        State::Leading { data, term, committed: mark.seq, confirmed: 0, is_resigning: false };
+                    self.order(Order::Lead(term, mark, resumed_time(raft, heard)), state);
                 }
             }
             // A later leader may commit other groups under the same seqs.
             State::Leading { term, .. } if !raft.is_leader() || raft.term() != *term => self.close(),
-            State::Leading { committed, is_resigning, .. } => {
+            State::Leading { committed, confirmed, is_resigning, .. } => {
                 if std::mem::replace(committed, mark.seq) < mark.seq {
                     (self.replica)(Order::Committed(mark.seq));
+                }
+                if std::mem::replace(confirmed, raft.confirmed()) < raft.confirmed() {
+                    (self.replica)(Order::Confirmed(*confirmed));
                 }
                 if intent != Intent::Serve && !std::mem::replace(is_resigning, true) {
                     (self.replica)(Order::Resign);
@@ -327,6 +344,18 @@ impl Data {
             State::Leading { .. } => raft.committed(),
             _ => 0,
         }
+    }
+}
+
+/// The log time with which a leadership begins. A time from before the term of the last group does not count: that
+/// term may have resumed from an earlier one, and its leases would be shortened.
+fn resumed_time(raft: &Raft<impl Fs>, heard: LeaderTime) -> LogTime {
+    let entries = &raft.log().entries;
+    let (base, mark) = (entries.base(), entries.mark(raft.committed()));
+    let index = if mark.seq > base.mark.seq { entries.index_of(Seq(mark.seq.0 - 1)) + 1 } else { base.index };
+    match entries.term(index).is_some_and(|term| term <= heard.term) {
+        true => mark.log_time.max(heard.time),
+        false => mark.log_time,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::replication::api::{Channel, NodeId};
 use crate::replication::log::{Hard, LogError, RaftLog};
 use crate::replication::membership::{Base, Members, Step};
 use crate::replication::snapshot::incoming::disown;
-use crate::replication::wire::{Entry, Payload, RaftMessage, Wire};
+use crate::replication::wire::{Entry, Payload, RaftMessage, Wire, fields};
 
 /// Size of the entries in one message, unless a single one is larger.
 const MESSAGE_BYTES: u64 = 1 << 20;
@@ -274,6 +274,17 @@ impl Timing {
     }
 }
 
+/// The context of a `ReadIndex` request. Followers of every release return it with their response to a heartbeat.
+#[derive(Clone, Copy, Debug, Default)]
+struct Confirmation {
+    term: u64,
+    number: u64,
+}
+
+fields! {
+    Confirmation { term, number }
+}
+
 /// A Raft node over its log.
 pub(super) struct Raft<F: Fs> {
     node: RawNode<Store<F>>,
@@ -281,6 +292,7 @@ pub(super) struct Raft<F: Fs> {
     election_timeout: usize,
     /// As of `applied`.
     members: Members,
+    confirmed: Confirmation,
 }
 
 impl<F: Fs> Raft<F> {
@@ -309,6 +321,7 @@ impl<F: Fs> Raft<F> {
             timing,
             election_timeout: min_election_tick,
             members,
+            confirmed: Confirmation::default(),
         }
     }
 
@@ -444,6 +457,25 @@ impl<F: Fs> Raft<F> {
         self.node.raft.step(message).is_ok()
     }
 
+    /// Asks a majority whether this node still leads `term`. Each heartbeat repeats the question until it is answered.
+    pub(super) fn confirm_leadership(&mut self, term: u64, number: u64) {
+        // If there is one voter, the library assumes that it is this node. A removed leader is about to step down.
+        if !self.is_leader() || term != self.term() || self.members.get(self.id()).is_none() {
+            return;
+        }
+        let earlier = self.node.raft.msgs.len();
+        self.node.read_index(Confirmation { term, number }.encode());
+        // Every response from a lagging member makes the library send entries again, so it gets no extra heartbeats.
+        let mut heartbeats = self.node.raft.msgs.split_off(earlier);
+        heartbeats.retain(|heartbeat| self.matched(NodeId(heartbeat.to)) >= Some(self.committed()));
+        self.node.raft.msgs.append(&mut heartbeats);
+    }
+
+    /// The last number of `confirm_leadership` that a majority has confirmed in this term; 0 for none.
+    pub(super) fn confirmed(&self) -> u64 {
+        if self.confirmed.term == self.term() { self.confirmed.number } else { 0 }
+    }
+
     /// Writes the commit index if it has advanced. That also shows the previous batch to be complete.
     pub(super) fn persist_commit(&mut self) -> Result<(), LogError> {
         let (hard, commit) = (self.log().hard(), self.committed());
@@ -469,6 +501,10 @@ impl<F: Fs> Raft<F> {
             };
             let mut ready = self.node.ready();
             send_all(ready.take_messages());
+            if let Some(read) = ready.take_read_states().pop() {
+                self.confirmed =
+                    Confirmation::decode(read.request_ctx.into()).expect("this node encoded the context");
+            }
             let HardState { term, vote, commit, .. } = self.node.raft.hard_state();
             let hard = Hard { term, vote, commit };
             let mut committed = ready.committed_entries().last().map(|entry| entry.index);

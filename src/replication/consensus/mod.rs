@@ -30,7 +30,7 @@ pub(super) use self::status::SharedStatus;
 use self::upgrade::Formats;
 use super::agreement::Profile;
 use super::api::{Change, ChangeError, Channel, Event, Exit, NodeId, NodeSettings};
-use super::health::Activity;
+use super::health::{Activity, LeaderTime};
 use super::init::open_log;
 use super::log::{LogError, Place, RaftLog};
 use super::membership::{Geometry, Members};
@@ -57,6 +57,7 @@ struct Identity<F: Fs> {
     known: Members,
     /// The nodes whose history differs from this one's.
     diverged: BTreeSet<NodeId>,
+    leader_time: LeaderTime,
 }
 
 impl<F: Fs> Identity<F> {
@@ -68,6 +69,7 @@ impl<F: Fs> Identity<F> {
             tenure: None,
             is_removed: false,
             diverged: BTreeSet::new(),
+            leader_time: LeaderTime::default(),
         }
     }
 }
@@ -173,6 +175,7 @@ impl<F: Fs> Consensus<F> {
                 self.data.diverged();
                 self.me.known.0.clone().iter().for_each(|member| self.note_divergence(member.id));
             }
+            Input::Replica(Report::Confirm { term, number }) => self.me.raft.confirm_leadership(term, number),
             Input::Replica(Report::Propose(term, commit)) => {
                 let raft = &mut self.me.raft;
                 let fits = raft.log_mut().promise((commit.deltas.len() + commit.messages.len()) as u64);
@@ -230,7 +233,8 @@ impl<F: Fs> Consensus<F> {
             let members = self.others().filter(|other| !self.ignores(other.id)).cloned().collect();
             self.data.restore(&self.me.raft, Donors { me: self.sender(), members });
         }
-        self.data.steer(&self.me.raft, intent)?;
+        self.data.steer(&self.me.raft, intent, self.me.leader_time)?;
+        self.me.leader_time = self.me.leader_time.max(self.data.leader_time(self.clock.boot_us()));
         // The caller of a change reads the status as soon as the change ends.
         let has_changed = self.publish(false);
         let Identity { raft, .. } = &mut self.me;

@@ -59,6 +59,7 @@ impl<F: Fs> Consensus<F> {
             corrupt: suspects.iter().take(NAMED_FILES).map(|suspect| suspect.to_string().into()).collect(),
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
+            leader_time: self.me.leader_time,
         }
     }
 
@@ -90,6 +91,9 @@ impl<F: Fs> Consensus<F> {
         let is_member = self.me.raft.members().get(from.id).is_some();
         if is_member && self.report_diverges(&health) {
             self.note_divergence(from.id);
+        }
+        if is_member && !self.me.diverged.contains(&from.id) {
+            self.me.leader_time = self.me.leader_time.max(health.leader_time);
         }
         self.peers.note_report(from, Some(health));
         self.compare_settings();

@@ -167,6 +167,11 @@ fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
 }
 
 impl Dispatcher {
+    /// Whether a lease may still lack its timer.
+    pub(in crate::broker) fn has_scans(&self) -> bool {
+        !self.ready.deferred.scans.is_empty()
+    }
+
     /// Schedules the evaluation of every partition of the queue for a group.
     pub(super) fn start_scan(&mut self, state: &mut State, queue: QueueId, group: GroupId) {
         if let Some(scan) = self.ready.deferred.scans.get_mut(&group) {

@@ -34,7 +34,6 @@ use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{State, Touched};
@@ -80,8 +79,10 @@ pub(in crate::broker) fn evaluate(
         Ok(cursor) => cursor,
         Err(lookup) => return Visibility::Unknown(lookup),
     };
-    if let Some(lease) = live_lease(&cursor, now) {
-        return Visibility::At(lease.expires.plus_us(1));
+    if let Some(end) = cursor.lease.map(|lease| lease.expires.plus_us(1))
+        && !state.age.has_passed(end, now)
+    {
+        return Visibility::At(end);
     }
     if cursor.next >= partition.next {
         return Visibility::Never;
@@ -113,7 +114,7 @@ pub(in crate::broker) fn evaluate(
             from = from.max(after(oldest.logged, oldest.created, delay));
         }
     }
-    if from <= now { Visibility::Now } else { Visibility::At(from) }
+    if state.age.has_passed(from, now) { Visibility::Now } else { Visibility::At(from) }
 }
 
 /// Ready lists and timers.

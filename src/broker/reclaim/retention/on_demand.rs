@@ -26,10 +26,15 @@ impl Retention {
         cx: &Staging<'_, impl Journal>,
         partition: &Partition,
     ) -> Offset {
-        let end = self
-            .expiry_cutoff(cx, partition)
-            .map(|cutoff| expired_from(cx.state, partition, partition.start, cutoff));
-        end.and_then(Result::ok).unwrap_or(partition.start)
+        let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return partition.start };
+        let end = expired_from(cx.state, partition, partition.start, cutoff).unwrap_or(partition.start);
+        if end > partition.start {
+            let last = cx.state.runs(partition, Offset(end.0 - 1)).next().and_then(Result::ok);
+            let logged = last.map_or(partition.last_logged, |run| run.logged);
+            let expired_for_us = cutoff.0.saturating_sub(logged.0 + 1);
+            cx.state.age.note_passed(LogTime(cx.now.0.saturating_sub(expired_for_us)));
+        }
+        end
     }
 
     /// Removes the expired messages of a partition before a read from `offset`.

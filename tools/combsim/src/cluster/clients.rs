@@ -7,12 +7,13 @@ use comb::broker::handle::DeliveryGuard;
 use comb::types::{LeaseId, OperationId, PartitionId};
 
 use super::queue::Partition;
+use super::readers::Readers;
 use super::{Cluster, ELECTION_ROUNDS, Pending, ROUND_US, commands};
 use crate::chance::Chance;
 use crate::evidence::{Deed, Desk};
 use crate::failure::{Failure, Invariant, check};
 
-const QUEUE: &str = "orders";
+pub(super) const QUEUE: &str = "orders";
 const GROUP: &str = "workers";
 const PARTITIONS: [&str; 2] = ["a", "b"];
 
@@ -47,6 +48,7 @@ pub(super) struct Clients {
     chance: Chance,
     partitions: BTreeMap<&'static str, Partition>,
     outstanding: Vec<(Asked, Pending)>,
+    readers: Readers,
     pushed: u64,
     batches: Vec<Batch>,
     desk: Option<Desk>,
@@ -62,6 +64,7 @@ impl Clients {
         Clients {
             partitions: PARTITIONS.into_iter().map(|name| (name, Partition::default())).collect(),
             outstanding: Vec::new(),
+            readers: Readers::default(),
             pushed: 0,
             batches: Vec::new(),
             desk: chance.one_in(2).then(|| Desk::new(seed.wrapping_mul(5))).flatten(),
@@ -78,6 +81,7 @@ impl Clients {
     /// Takes responses and perhaps sends a request.
     pub(super) fn act(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
         self.collect(cluster)?;
+        self.readers.act(cluster, self.partitions.values().map(Partition::known).sum())?;
         let serving: Vec<usize> =
             (0..cluster.hosts.len()).filter(|host| cluster.host(*host).broker().is_some()).collect();
         if serving.is_empty() || self.outstanding.len() >= OUTSTANDING_MAX || !self.chance.one_in(self.pace) {

@@ -5,6 +5,7 @@ use comb::broker::command::{
     PushGroup, PushItem, Reference, StartRequest,
 };
 use comb::broker::handle::Handle;
+use comb::broker::survey::SurveyQuery;
 use comb::format::entry::Entry;
 use comb::format::id_hash;
 use comb::types::{LeaseId, PartitionId};
@@ -78,7 +79,18 @@ pub fn extend(lease: LeaseId, seconds: u32) -> Command {
 /// Makes a queue's messages expire after a second, so that segments are compacted and dropped.
 #[must_use]
 pub fn expire_quickly(queue: &str) -> Command {
-    let options = OptionsPatch { max_wait_seconds: Patch::Set(1), ..OptionsPatch::default() };
+    configure(queue, OptionsPatch { max_wait_seconds: Patch::Set(1), ..OptionsPatch::default() })
+}
+
+/// Counts the messages of a queue.
+#[must_use]
+pub fn count(queue: &str) -> Command {
+    Command::Survey(SurveyQuery { queue: Some(queue.to_owned()), ..SurveyQuery::default() })
+}
+
+/// Changes the options of a queue.
+#[must_use]
+pub fn configure(queue: &str, options: OptionsPatch) -> Command {
     let (namespace, task) = (Patch::Keep, Patch::Keep);
     Command::Configure(Configure { queue: queue.to_owned(), namespace, task, options, replace: false })
 }

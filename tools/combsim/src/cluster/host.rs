@@ -112,6 +112,11 @@ impl Host {
         self.status().as_ref().map(critical_problems).unwrap_or_default()
     }
 
+    /// Steps the wall clock.
+    pub fn step_wall_clock(&self, seconds: i64) {
+        self.hands.set_wall_us(self.clock.wall_us().saturating_add_signed(seconds * 1_000_000));
+    }
+
     /// Sets the size of the disk.
     pub fn limit_disk(&self, capacity_bytes: u64) {
         self.disk.set_faults(Faults { capacity_bytes, ..Faults::crashes_only() });

@@ -11,6 +11,7 @@ mod host;
 mod network;
 mod nodes;
 mod queue;
+mod readers;
 mod upgrade;
 
 use std::collections::BTreeMap;

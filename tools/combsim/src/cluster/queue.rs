@@ -43,6 +43,11 @@ impl Partition {
         })
     }
 
+    /// The number of messages that responses have shown to exist.
+    pub(super) fn known(&self) -> u64 {
+        self.numbers.last_key_value().map_or(0, |(offset, _)| offset + 1)
+    }
+
     /// A pop that was sent at `sent` returns messages from `first` on.
     pub(super) fn delivered(&mut self, first: u64, sent: u64) -> Result<(), Failure> {
         let acked =

@@ -5,6 +5,7 @@ mod counterexamples;
 mod disks;
 mod limits;
 mod mistakes;
+mod reads;
 mod repair;
 mod snapshots;
 mod versions;
@@ -141,6 +142,7 @@ fn random_histories_keep_every_rule() {
         "one-way partitions",
         "unknown outcomes",
         "proven effects",
+        "reads without a commit",
         "upgrades",
         "conversions",
         "small disks",
