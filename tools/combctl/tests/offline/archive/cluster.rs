@@ -1,5 +1,7 @@
 //! One archive, written by the successive leaders of a cluster.
 
+use serde_json::json;
+
 use super::*;
 use crate::setups::{cluster, hundred, lane_on};
 
@@ -27,7 +29,7 @@ async fn each_leader_continues_the_archive_and_a_restore_is_a_single_node() {
     cluster.nodes.iter().for_each(|node| node.daemon.kill());
 
     let report = archive.ctl(&["--json", "verify"]).json();
-    assert!(report["whole"] == true && report["gaps"] == serde_json::json!([]), "{report}");
+    assert!(report["whole"] == true && report["gaps"] == json!([]), "{report}");
     let copies = archive.objects("files").into_iter().filter(|name| name.ends_with("0000000000000001.seg.0"));
     assert!(copies.count() < archive.objects("snapshots").len(), "no finished segment was reused");
     let (_home, restored) = archive.restore(&[]);
@@ -38,6 +40,24 @@ async fn each_leader_continues_the_archive_and_a_restore_is_a_single_node() {
     );
 }
 
+/// Postpones messages so that one is due every 4 ms for six seconds. The first pop after each causes an empty commit.
+async fn start_deadlines(node: &Lane) -> tokio::task::JoinHandle<()> {
+    let lane = Lane::on(Arc::clone(&node.api.daemon), "postponed");
+    let item = |n: u32| json!({"queue": lane.queue, "partition": n.to_string(), "payload": 1});
+    let mut acks = Vec::new();
+    for batch in 0..30 {
+        lane.api.push_items((50 * batch..50 * (batch + 1)).map(item).collect()).await;
+        let query = [("consumerGroup", &*lane.group), ("subscriptionMode", "all"), ("partitions", "50"), ("batch", "50")];
+        let popped = lane.api.pop(&format!("/queue/{}", lane.queue), &query).await;
+        for message in popped.messages {
+            acks.push(json!({"transactionId": message.transaction_id, "partitionId": message.partition_id,
+                "leaseId": popped.lease_id, "status": "retry", "retryAfterMs": 4 * (acks.len() + 1)}));
+        }
+    }
+    assert!(testkit::lane::all_succeed(&lane.ack_raw(acks.into()).await));
+    tokio::spawn(tokio::time::sleep(std::time::Duration::from_secs(6)))
+}
+
 #[tokio::test]
 async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     let archive = Archive::new(&[]);
@@ -46,7 +66,7 @@ async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     let mut lane = Lane::on(Arc::clone(&node.daemon), "idle");
     lane.push(&["a"]).await;
     lane.complete(&lane.pop(1).await).await;
-    lane.pop(1).await;
+    let mut deadlines = start_deadlines(&lane).await;
     archived(&lane).await;
     let objects = archive.objects("log").len();
     for _ in 0..10 {
@@ -55,7 +75,10 @@ async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     }
     assert_eq!(archive.objects("log").len(), objects);
     // The next leader continues without a gap, although the last change has left the cursor files.
-    while node.daemon.data().join("cursors/0000000000000001.wal").exists() {
+    while node.daemon.data().join("cursors/0000000000000003.wal").exists() {
+        if deadlines.is_finished() {
+            deadlines = start_deadlines(&lane).await;
+        }
         lane.pop(1).await;
     }
     archived(&lane).await;
