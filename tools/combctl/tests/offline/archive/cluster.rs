@@ -47,7 +47,12 @@ async fn start_deadlines(node: &Lane) -> tokio::task::JoinHandle<()> {
     let mut acks = Vec::new();
     for batch in 0..30 {
         lane.api.push_items((50 * batch..50 * (batch + 1)).map(item).collect()).await;
-        let query = [("consumerGroup", &*lane.group), ("subscriptionMode", "all"), ("partitions", "50"), ("batch", "50")];
+        let query = [
+            ("consumerGroup", &*lane.group),
+            ("subscriptionMode", "all"),
+            ("partitions", "50"),
+            ("batch", "50"),
+        ];
         let popped = lane.api.pop(&format!("/queue/{}", lane.queue), &query).await;
         for message in popped.messages {
             acks.push(json!({"transactionId": message.transaction_id, "partitionId": message.partition_id,
@@ -66,15 +71,18 @@ async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     let mut lane = Lane::on(Arc::clone(&node.daemon), "idle");
     lane.push(&["a"]).await;
     lane.complete(&lane.pop(1).await).await;
-    let mut deadlines = start_deadlines(&lane).await;
+    lane.group("other").pop_with(&[("leaseSeconds", "1")]).await;
     archived(&lane).await;
     let objects = archive.objects("log").len();
+    // The first pop after the end of the lease commits the time.
+    tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     for _ in 0..10 {
         lane.pop(1).await;
         archived(&lane).await;
     }
     assert_eq!(archive.objects("log").len(), objects);
     // The next leader continues without a gap, although the last change has left the cursor files.
+    let mut deadlines = start_deadlines(&lane).await;
     while node.daemon.data().join("cursors/0000000000000003.wal").exists() {
         if deadlines.is_finished() {
             deadlines = start_deadlines(&lane).await;
