@@ -21,7 +21,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import jetstream
-from harness import ROOT, Benchmark, BenchmarkError, Daemon, Json, Options, interleave, median_range, proc_field, running
+from harness import (
+    ROOT,
+    Benchmark,
+    BenchmarkError,
+    Daemon,
+    Json,
+    Options,
+    interleave,
+    median_range,
+    proc_field,
+    running,
+)
 
 LOADS = {"batched": {"batch": 100, "connections": 16}, "single": {"batch": 1, "connections": 64}}
 WARM_UP_SECONDS = 0.5
@@ -64,7 +75,15 @@ def cells(rounds: list[Json]) -> list[str]:
     ]
 
 
-COLUMNS = ("baseline, msg/s", "three nodes, msg/s", "ratio (range)", "p99 of both, ms", "client of both, cores", "bytes written per message", "server CPU per message, µs")
+COLUMNS = (
+    "baseline, msg/s",
+    "three nodes, msg/s",
+    "ratio (range)",
+    "p99 of both, ms",
+    "client of both, cores",
+    "bytes written per message",
+    "server CPU per message, µs",
+)
 TITLES = {name: scenario.title for name, scenario in SCENARIOS.items()}
 BENCHMARK = Benchmark("cluster", TITLES, COLUMNS, cells, ROOT / "docs" / "CLUSTER.md")
 
