@@ -6,7 +6,7 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::runtime::compat::work::{Step, Work};
-use crate::broker::runtime::completions::Completions;
+use crate::broker::runtime::completions::{Barrier, Completions};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Call, Progress, Release, Task};
 use crate::broker::state::journal::Journal;
@@ -15,19 +15,23 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::tests::Label;
 use crate::types::Seq;
 
+fn after(commit: u64) -> Barrier {
+    Barrier { commit: Seq(commit), confirmation: 0 }
+}
+
 #[test]
 fn a_result_is_released_with_its_commit() {
     let mut completions = Completions::default();
     for commit in [4, 4, 5] {
-        completions.push(Seq(commit), Call::boxed(CountPolls, None));
+        completions.push(after(commit), Call::boxed(CountPolls, None));
     }
-    assert_eq!([3, 4, 5].map(|durable| completions.release(Seq(durable), Seq(5)).count()), [0, 2, 1]);
+    assert_eq!([3, 4, 5].map(|durable| completions.release(after(durable), Seq(5)).count()), [0, 2, 1]);
 }
 
 #[test]
 #[should_panic = "counts as durable"]
 fn releasing_the_open_commit_stops_the_process() {
-    drop(Completions::default().release(Seq(5), Seq(4)));
+    drop(Completions::default().release(after(5), Seq(4)));
 }
 
 #[test]
@@ -35,7 +39,7 @@ fn releasing_the_open_commit_stops_the_process() {
 fn a_result_that_waits_for_too_early_a_commit_stops_the_process() {
     let mut completions = Completions::default();
     for commit in [5, 4] {
-        completions.push(Seq(commit), Call::boxed(CountPolls, None));
+        completions.push(after(commit), Call::boxed(CountPolls, None));
     }
 }
 
