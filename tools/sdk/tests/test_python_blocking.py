@@ -226,6 +226,8 @@ def test_work_for_an_operator_does_not_keep_a_worker_busy(daemon: Daemon, ordere
     daemon.run_until_idle(worker, lose_request("orders"))
     assert (calls, len(daemon.dead_letters("orders"))) == ([] if ordered else [2], route == "dlq")
     assert {"terminal_failure", "effect_indeterminate"} <= {each["state"] for each in daemon.operations("orders")}
+    # Only the count of pending messages keeps the worker waiting for this one.
+    daemon.client.request("POST", "/api/v1/configure", {"queue": "orders", "options": {"delayedProcessing": 1}})
     daemon.client.push("orders", "later", partition="other")
     daemon.run_until_idle(worker)
     assert calls[-1:] == ["later"]

@@ -134,13 +134,18 @@ impl Group {
                     && (operation.may_be_running() || !may_exist_unseen(&operation))
                 {
                     left.push(format!("the lookup has not resolved {}", operation.id));
-                } else if operation.in_lane {
-                    pending -= 1;
-                } else if is_unknown && operation.handoff.is_none() {
+                } else if operation.in_lane || (is_unknown && operation.handoff.is_none()) {
                     let path = format!("/api/v1/operations/{}", operation.id);
                     let Record { messages } = client.request(Method::GET, &path, ()).await?;
-                    let blocked = |row: &mut Row| messages.iter().any(|each| each.partition == row.partition);
-                    pending -= partitions.extract_if(.., blocked).map(|row| row.pending).sum::<i64>();
+                    for row in &mut partitions {
+                        let own =
+                            messages.iter().filter(|each| each.partition == row.partition).count() as i64;
+                        // A blocked partition's row includes its parked messages.
+                        let waiting =
+                            if operation.in_lane || own == 0 { own.min(row.pending) } else { row.pending };
+                        row.pending -= waiting;
+                        pending -= waiting;
+                    }
                 }
             }
         }
