@@ -7,6 +7,8 @@ import pytest
 from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
+pytest.register_assert_rewrite("producers")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--orders", type=int, default=400, help="number of orders in the kill test")

@@ -133,6 +133,12 @@ class Proxy:
         """Once per key, the response to a request with this step or field is delayed, or lost for None."""
         self.outdated: str | None = None
         """Imitates a "daemon" of version 0.2.0, or a "cluster" that still has such a member."""
+        self.lose: list[str] = []
+        """Once per transaction id, the response to its push is lost."""
+        self.hold: str | None = None
+        """A push with this transaction id is forwarded only after `released`."""
+        self.released = asyncio.Event()
+        self.renewals = 0
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         body, path = await request.read(), request.raw_path
@@ -146,14 +152,22 @@ class Proxy:
             path = path.replace("awaiting=", "unknown=")
         steps = [step["step"] for step in fields.get("steps", [])]
         self.steps.update(steps)
+        ids = {item.get("transactionId", "") for item in fields.get("items", [])}
+        if self.hold in ids:
+            await self.released.wait()
+        token = {name: value for name, value in request.headers.items() if name.lower() == "authorization"}
         if self._http.closed:
             return disconnect(request)
         try:
-            async with self._http.request(request.method, self._target + path, data=body) as response:
+            async with self._http.request(request.method, self._target + path, data=body, headers=token) as response:
                 content = await response.read()
         except aiohttp.ClientError:
             return disconnect(request)
         self.writes += request.method != "GET"
+        self.renewals += path.endswith("/extend") and response.ok and json.loads(content)["success"]
+        if ids.intersection(self.lose):
+            self.lose = [each for each in self.lose if each not in ids]
+            return disconnect(request)
         for name in [*fields, *steps]:
             if name in self.faults:
                 if (delay := self.faults.pop(name)) is None:

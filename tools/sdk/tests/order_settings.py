@@ -7,9 +7,10 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
-from comb_worker import Call, DeadLetter, NoEffect, Retry, Worker
+from comb_worker import Call, DeadLetter, NoEffect, Push, PushResult, Rejected, Retry, Worker
 
 
 def report(kind: str, **fields: object) -> None:
@@ -60,6 +61,8 @@ class Settings:
         take = self._options.pop
         self.queue, self.provider, self.style = self._options["queue"], take("provider"), take("style")
         self.push, self.headers = take("push"), take("headers", None)
+        self.tasks = json.loads(Path(path).read_text()) if (path := take("produce", None)) else None
+        self.retry_for = take("retry_for", 30)
         self.relay, self.faults = take("relay", None), take("faults", None)
         self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
         self._context, self._tracer = take("context", False), take("trace", False) and report_spans()
@@ -114,3 +117,17 @@ def conclude(claim: Any, status: int, text: str) -> Any:
     if status == 200:
         return claim.confirm(text)
     return claim.deny("declined") if status in (402, 429) else claim.unknown("lost")
+
+
+def start_push(client: Any, call: dict[str, Any]) -> Any:
+    messages = call["messages"]
+    return client.push(**messages[0]) if len(messages) == 1 else client.push_many(Push(**each) for each in messages)
+
+
+def report_push(call: dict[str, Any], outcome: PushResult | list[PushResult] | Rejected | TimeoutError) -> None:
+    if isinstance(outcome, Exception):
+        report("push", id=call["id"], error=getattr(outcome, "code", "cancelled"))
+        return
+    results = outcome if isinstance(outcome, list) else [outcome]
+    rows = [{"id": each.message_id, "offset": each.offset, "duplicate": each.duplicate} for each in results]
+    report("push", id=call["id"], results=rows)

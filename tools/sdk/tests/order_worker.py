@@ -2,10 +2,20 @@
 
 import asyncio
 import urllib.request
+from typing import Any
 
 import aiohttp
-from comb_worker import Call, Message
-from order_settings import Settings, checked, conclude, found
+from comb_worker import Call, Client, Message, Rejected
+from order_settings import Settings, checked, conclude, found, report_push, start_push
+
+
+async def produce(client: Client, calls: list[dict[str, Any]]) -> None:
+    for call in calls:
+        try:
+            async with asyncio.timeout(call["timeout"]):
+                report_push(call, await start_push(client, call))
+        except (Rejected, TimeoutError) as error:
+            report_push(call, error)
 
 
 async def main(settings: Settings) -> None:
@@ -17,7 +27,7 @@ async def main(settings: Settings) -> None:
 
     async def charge(order_id: str, key: str) -> str:
         settings.enter("handler")
-        return settings.outcome(*await post(f"charge/{order_id}/{key}"))
+        return "" if order_id == "instant" else settings.outcome(*await post(f"charge/{order_id}/{key}"))
 
     async def charge_in_background(order_id: str, key: str) -> str:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -54,7 +64,10 @@ async def main(settings: Settings) -> None:
     handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
     settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
     async with aiohttp.ClientSession() as http:
-        if settings.relay is not None:
+        if settings.tasks:
+            client = Client(retry_for=settings.retry_for)
+            await asyncio.gather(*(produce(client, calls) for calls in settings.tasks))
+        elif settings.relay is not None:
             for key in settings.relay:
                 await relay(key)
         elif settings.faults is not None:

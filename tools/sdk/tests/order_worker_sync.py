@@ -3,11 +3,14 @@
 import contextlib
 from concurrent.futures import ThreadPoolExecutor, wait
 from http.client import HTTPConnection
+from threading import Barrier
+from typing import Any
 
-from comb_worker import BlockingClient, Call, Message
-from order_settings import Settings, checked, conclude, found
+from comb_worker import BlockingClient, Call, Message, Rejected
+from order_settings import Settings, checked, conclude, found, report_push, start_push
 
-settings, client, background = Settings(), BlockingClient(), ThreadPoolExecutor()
+settings, background = Settings(), ThreadPoolExecutor()
+client = BlockingClient(retry_for=settings.retry_for)
 
 
 def post(path: str) -> tuple[int, str]:
@@ -20,7 +23,7 @@ def post(path: str) -> tuple[int, str]:
 
 def charge(order_id: str, key: str) -> str:
     settings.enter("handler")
-    return settings.outcome(*post(f"charge/{order_id}/{key}"))
+    return "" if order_id == "instant" else settings.outcome(*post(f"charge/{order_id}/{key}"))
 
 
 def charge_in_background(order_id: str, key: str) -> str:
@@ -50,6 +53,15 @@ def handle(message: Message) -> None:
     charge(message.data["id"], message.id)
 
 
+def produce(calls: list[dict[str, Any]]) -> None:
+    all_started.wait()
+    for call in calls:
+        try:
+            report_push(call, start_push(client, call))
+        except Rejected as error:
+            report_push(call, error)
+
+
 def relay(key: str) -> None:
     claim = client.claim(key)
     claim.attempt()
@@ -62,7 +74,11 @@ def relay(key: str) -> None:
 
 handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
 settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
-if settings.relay is not None:
+if settings.tasks:
+    all_started = Barrier(len(settings.tasks))
+    with ThreadPoolExecutor(len(settings.tasks)) as threads:
+        list(threads.map(produce, settings.tasks))
+elif settings.relay is not None:
     for key in settings.relay:
         relay(key)
 elif settings.faults is not None:

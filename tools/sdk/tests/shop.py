@@ -7,10 +7,12 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jwt
 from comb_worker import Client, Push
 from doubles import Provider
 
@@ -64,6 +66,7 @@ class Shop:
     def __init__(self, directory: Path, language: str) -> None:
         self.directory, self.language = directory, language
         self.provider = Provider()
+        self.env: dict[str, str] = {}
         self._processes: list[Process] = []
         # Bound but not listening, so that no other socket takes the port while the daemon is down.
         self._reservation = socket.socket()
@@ -85,13 +88,27 @@ class Shop:
         command = [os.environ["COMBD"], f"--data={self.directory / 'data'}", f"--port={self.port}"]
         self.daemon = self.spawn("daemon.log", [*command, *SMALL_FILES, *flags])
 
+    async def require_tokens(self, *flags: str) -> Callable[..., str]:
+        """Restarts the daemon with authentication. Returns a function that issues a token with further claims."""
+
+        def issue(**claims: object) -> str:
+            return jwt.encode({"sub": "shop", "role": "admin", "exp": int(time.time()) + 3600} | claims, secret)
+
+        (path := self.directory / "secret").write_text(secret := "0123456789abcdef" * 4)
+        kill(self.daemon)
+        self.start_daemon(f"--auth-secret-file={path}", *flags)
+        await self.client.close()
+        self.client = Client(self.url, token=issue())
+        await self.client.request("GET", "/health")
+        return issue
+
     def worker(self, env: dict[str, str] | None = None, **options: Any) -> Process:
         """The default lease outlasts every test, so that no test can pass by waiting for it to end."""
         settings = dict(provider=self.provider.url, queue=QUEUE, group=GROUP, consume=False, lookup=True, push=[])
         settings |= dict(confirmed=False, style="plain")
         limits = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120)
         command = [*order_worker(self.language), json.dumps(settings | limits | options)]
-        return self.spawn("workers.log", command, {"COMB_URL": self.url} | (env or {}))
+        return self.spawn("workers.log", command, {"COMB_URL": self.url} | self.env | (env or {}))
 
     async def fails_with(self, text: str, worker: Process) -> None:
         assert await exit_status(worker) == 1
@@ -100,6 +117,10 @@ class Shop:
     def log(self, name: str = "workers.log") -> str:
         path = self.directory / name
         return path.read_text() if path.exists() else ""
+
+    def reports(self, kind: str) -> list[dict[str, Any]]:
+        lines = (line.partition("REPORT ")[2] for line in self.log().split("\n")[:-1])
+        return [report for report in map(json.loads, filter(None, lines)) if report["kind"] == kind]
 
     async def push(self, orders: str, partition: str = "Default") -> None:
         """Pushes one order per character."""
@@ -117,12 +138,12 @@ class Shop:
     async def operations(self, query: str) -> list[dict[str, Any]]:
         return list((await self.client.request("GET", f"/api/v1/operations?{query}"))["operations"])
 
-    async def drained(self, seconds: float = 60) -> None:
-        async def is_empty() -> bool:
+    async def drained(self, seconds: float = 60, left: int = 0) -> None:
+        async def is_reached() -> bool:
             (queue,) = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
-            return bool(queue["messages"]["pending"] == queue["messages"]["processing"] == 0)
+            return bool(queue["messages"]["pending"] + queue["messages"]["processing"] == left)
 
-        await until(is_empty, seconds)
+        await until(is_reached, seconds)
 
     async def dead_letters(self) -> list[str]:
         return sorted(row["errorMessage"] for row in (await self.client.request("GET", "/api/v1/dlq"))["messages"])

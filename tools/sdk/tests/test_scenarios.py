@@ -2,12 +2,13 @@
 
 A scenario is a table with a list of `steps`. Each key of a step names a method of `Steps`, and they run in the order
 written. With `variants`, it runs once per entry, whose settings apply to all its workers. An order is one character.
+`languages` restricts it to the libraries that have the feature.
 """
 
 import asyncio
 import contextlib
+import copy
 import inspect
-import json
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,8 +16,10 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
+from comb_worker import Push
 from doubles import DECLINED, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
-from shop import CONTRACT, GROUP, QUEUE, Shop, exit_status, kill, until
+from producers import ProducerSteps
+from shop import CONTRACT, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, until
 
 Table = dict[str, Any]
 SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal"}
@@ -43,14 +46,10 @@ def check_conventions(span: Table, operation: str) -> None:
     assert "secret" not in str(attributes)
 
 
-class Steps:
+class Steps(ProducerSteps):
     def __init__(self, shop: Shop, variant: Table, cleanup: contextlib.AsyncExitStack) -> None:
         self._shop, self._provider, self._variant, self._cleanup = shop, shop.provider, variant, cleanup
         self._cluster, self._respond = Cluster(shop, cleanup), asyncio.Event()
-
-    def _reports(self, kind: str) -> list[Table]:
-        lines = (line.partition("REPORT ")[2] for line in self._shop.log().split("\n")[:-1])
-        return [report for report in map(json.loads, filter(None, lines)) if report["kind"] == kind]
 
     # Actions
 
@@ -101,9 +100,33 @@ class Steps:
     def kill(self, victim: str) -> None:
         kill({"worker": self._worker, "daemon": self._shop.daemon}[victim])
 
+    async def proxy(self, fields: Table) -> None:
+        """Later workers connect through a `Proxy` with these fields."""
+        self._proxy = await self._cleanup.enter_async_context(proxy_to(self._shop.url))
+        vars(self._proxy).update(copy.deepcopy(fields))
+        self._shop.url = self._proxy.url
+
+    def release(self, _: bool) -> None:
+        self._proxy.released.set()
+
     async def outdated(self, kind: str) -> None:
-        proxy = await self._cleanup.enter_async_context(proxy_to(self._shop.url))
-        proxy.outdated, self._shop.url = kind, proxy.url
+        await self.proxy({"outdated": kind})
+
+    async def restrict(self, limits: Table) -> None:
+        """Restarts the daemon with `flags`, and gives later workers a token for the queues in `scope`."""
+        issue = await self._shop.require_tokens(*limits["flags"])
+        self._shop.env["COMB_TOKEN"] = issue(queues=limits["scope"])
+
+    async def configure(self, queues: dict[str, Table]) -> None:
+        for queue, options in queues.items():
+            await self._shop.client.request("POST", "/api/v1/configure", {"queue": queue, "options": options})
+
+    async def policy(self, policy: Table) -> None:
+        await self._shop.client.request("PUT", "/api/v1/policies/shop", policy)
+
+    async def push_instant(self, count: int) -> None:
+        """Pushes orders that a consumer completes without the provider, each to its own partition."""
+        await self._shop.client.push_many(Push(QUEUE, {"id": "instant"}, partition=f"i{n}") for n in range(count))
 
     async def cluster(self, action: str) -> None:
         """Calls a method of `Cluster`."""
@@ -123,6 +146,13 @@ class Steps:
     async def drained(self, _: bool) -> None:
         await self._shop.drained()
 
+    async def unfinished(self, messages: int) -> None:
+        await self._shop.drained(left=messages)
+
+    async def renewed(self, _: bool) -> None:
+        before = self._proxy.renewals
+        await until(lambda: self._proxy.renewals > before)
+
     async def reaches(self, expected: dict[str, str | Table]) -> None:
         """Waits for the state of each order's operation. A table gives the `state` and further fields."""
         for orders, value in expected.items():
@@ -138,7 +168,7 @@ class Steps:
 
     async def idle(self, expected: Table) -> None:
         await self.exits(0)
-        assert [select(report, expected) for report in self._reports("idle")] == [expected]
+        assert [select(report, expected) for report in self._shop.reports("idle")] == [expected]
 
     async def uses_leader(self, _: bool) -> None:
         """Pushes orders until one is attempted directly at the leader, before a request of the worker can time out."""
@@ -154,8 +184,8 @@ class Steps:
 
     async def trace(self, expected: list[str]) -> None:
         """The path of each exported span from its root. A parent that was not exported appears as its id."""
-        await until(lambda: len(self._reports("span")) >= len(expected))
-        spans = {span["id"]: span for span in self._reports("span")}
+        await until(lambda: len(self._shop.reports("span")) >= len(expected))
+        spans = {span["id"]: span for span in self._shop.reports("span")}
 
         def path(span: Table) -> str:
             name = str(span["name"].split()[0])
@@ -173,6 +203,15 @@ class Steps:
 
     def calls(self, orders: str) -> None:
         assert self._provider.calls == list(orders)
+
+    def max_requests(self, limit: int) -> None:
+        print("requests:", self._proxy.writes)
+        assert self._proxy.writes <= limit
+
+    def handled(self, partitions: int) -> None:
+        """The handler ran once in each of so many partitions."""
+        seen = [report["partition"] for report in self._shop.reports("context")]
+        assert len(seen) == len(set(seen)) == partitions
 
     def sorted_calls(self, orders: str) -> None:
         assert sorted(self._provider.calls) == list(orders)
@@ -197,7 +236,7 @@ class Steps:
 
     def contexts(self, expected: list[Table]) -> None:
         """What each call of a handler, lookup or confirmed step saw."""
-        for report, fields in zip(self._reports("context"), expected, strict=True):
+        for report, fields in zip(self._shop.reports("context"), expected, strict=True):
             assert select(report, fields) == fields
             assert 0 < report["remaining"] <= 120
             assert (report["data"] is None) == (report["stage"] == "lookup")
@@ -206,12 +245,14 @@ class Steps:
 def scenarios() -> Iterator[Any]:
     for path in sorted(Path(__file__).with_name("scenarios").iterdir()):
         for name, scenario in tomllib.loads(path.read_text("utf-8")).items():
-            assert scenario.keys() <= {"steps", "variants"}, name
+            assert scenario.keys() <= {"steps", "variants", "languages"}, name
             for number, variant in enumerate(scenario.get("variants", [{}]), 1):
-                yield pytest.param(scenario["steps"], variant, id=f"{path.stem}.{name}.{number}")
+                for language in scenario.get("languages", LANGUAGES):
+                    label = f"{language}-{path.stem}.{name}.{number}"
+                    yield pytest.param(language, scenario["steps"], variant, id=label)
 
 
-@pytest.mark.parametrize(("steps", "variant"), list(scenarios()))
+@pytest.mark.parametrize(("language", "steps", "variant"), list(scenarios()))
 async def test_scenario(shop: Shop, steps: list[Table], variant: Table) -> None:
     async with contextlib.AsyncExitStack() as cleanup:
         interpreter = Steps(shop, variant, cleanup)

@@ -4,7 +4,9 @@ It runs the coroutines of `Client` over a transport that blocks instead of suspe
 """
 
 import inspect
+import os
 import ssl
+import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
@@ -15,8 +17,9 @@ from urllib.parse import urlsplit
 from ._claim import Claim
 from ._client import Client, File
 from ._connections import Connections, exchange, interrupt
-from ._errors import ConfigurationError
+from ._errors import CombError, ConfigurationError
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
+from ._producer import BlockingProducer
 from ._transport import CONNECT_SECONDS, Token, Transport
 
 T = TypeVar("T")
@@ -60,6 +63,24 @@ class _BlockingTransport(Transport):
 
 class _Client(Client):
     _transport_type = _BlockingTransport
+    _thread = threading.local()
+
+    async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Json]:
+        create, process = partial(BlockingProducer, self._transport, self._retry_for), os.getpid()
+        if getattr(self._thread, "is_pushing", False):
+            # A signal or log handler must not wait for the push that it has interrupted.
+            return await create().store(pushes, context)
+        try:
+            self._thread.is_pushing = True
+            producer = self._producers.get(process) or self._producers.setdefault(process, create())
+            return await producer.store(pushes, context)
+        except BaseException as error:
+            if not isinstance(error, CombError):
+                # A signal handler can raise in the middle of an update of the schedule.
+                self._producers.pop(process, None)
+            raise
+        finally:
+            self._thread.is_pushing = False
 
 
 class BlockingClaim:

@@ -1,18 +1,20 @@
 """Individual requests to the daemon."""
 
+import asyncio
 import os
 import ssl
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 from urllib.parse import urlencode
 
 from ._claim import Claim
-from ._errors import ConfigurationError, Rejected, check_seconds
-from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item
-from ._tracing import sending, with_context
-from ._transport import AsyncTransport, Token, Transport, segment
+from ._errors import ConfigurationError, check_seconds
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, random_id
+from ._producer import AsyncProducer, Producer
+from ._tracing import is_active, sending
+from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, segment
 
 File = str | os.PathLike[str]
 
@@ -44,8 +46,9 @@ def _token_from_environment() -> Token | None:
     return read
 
 
-def _may_concern_headers(error: Rejected) -> bool:
-    return error.code == "cluster_upgrade_pending" or (error.status in (400, 413) and "header" in error.message)
+def _push_result(item: Json) -> PushResult:
+    duplicate, differs = item["status"] == "duplicate", item.get("payloadDiffers", False)
+    return PushResult(item["message_id"], item["transaction_id"], item["offset"], duplicate, differs)
 
 
 class Client:
@@ -79,6 +82,8 @@ class Client:
             ),
         )
         self._retry_for = retry_for
+        self._producers: dict[Any, Producer] = {}
+        """By event loop, or for a blocking client by process."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -110,43 +115,33 @@ class Client:
         transaction_id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> PushResult:
-        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation."""
-        named = {} if transaction_id is None else {"transaction_id": transaction_id}
-        return (await self.push_many([Push(queue, data, partition=partition, headers=headers or {}, **named)]))[0]
+        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation.
+
+        Concurrent calls share requests. Those for one partition are stored in the order in which they started.
+        """
+        name = random_id() if transaction_id is None else transaction_id
+        push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
+        return (await self.push_many([push]))[0]
 
     async def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
         """Stores messages with one request. Those for the same partition are stored atomically and in order."""
         if not (pushes := list(messages)):
             return []
-        if not all(push.transaction_id for push in pushes):
-            raise ConfigurationError("a transaction id is empty; omit it to have one generated")
+        for push in pushes:
+            if not push.transaction_id:
+                raise ConfigurationError("a transaction id is empty; omit it to have one generated")
+        if not is_active():
+            return list(map(_push_result, await self._store(pushes, {})))
         stored: list[Json] = []
         with sending(pushes, self.url, stored) as context:
-            try:
-                stored += await self._store(pushes, context)
-            except Rejected as error:
-                if not (context and _may_concern_headers(error)):
-                    raise
-                # Tracing must not fail a push that is valid without it.
-                stored += await self._store(pushes, {})
-        return [
-            PushResult(
-                message_id=result["message_id"],
-                transaction_id=result["transaction_id"],
-                offset=result["offset"],
-                duplicate=result["status"] == "duplicate",
-                payload_differs=result.get("payloadDiffers", False),
-            )
-            for result in stored
-        ]
+            stored += await self._store(pushes, context)
+        return list(map(_push_result, stored))
 
-    async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Any:
-        items = [
-            {"queue": m.queue, "partition": m.partition, "transactionId": m.transaction_id, "payload": m.data}
-            | ({"headers": headers} if (headers := with_context(m, context)) else {})
-            for m in pushes
-        ]
-        return await self.request("POST", "/api/v1/push", {"items": items})
+    def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Json]]:
+        if (loop := asyncio.get_running_loop()) not in self._producers:
+            forget_closed_loops(self._producers)
+            self._producers[loop] = AsyncProducer(self._transport, self._retry_for)
+        return self._producers[loop].store(pushes, context)
 
     async def pop(
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False

@@ -1,12 +1,14 @@
 """At-least-once consumption without a contract."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from ._calls import Call, require_function
+from ._dispatcher import Dispatcher
 from ._errors import ConfigurationError, Failure, check_seconds
 from ._messages import Message
 from ._subscription import Batch, Options, Session, Subscription
-from ._transport import log, segment
+from ._transport import log
 
 Handler = Callable[[Message], object]
 
@@ -22,10 +24,12 @@ class Consumer(Subscription):
     def for_test(self, call_timeout: float) -> "Consumer":
         return Consumer(self.options.for_test(), self._handler, self._timeout)
 
+    def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
+        return [Dispatcher(self, session).run()]
+
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         if message.operation:
-            path = f"/api/v1/ack-and-pop/queue/{segment(self.options.queue)}?consumerGroup={segment(message.group)}"
-            await session.request("POST", path, {"releaseLease": message.lease_id, "pop": False})
+            await session.request("POST", self.path, {"releaseLease": message.lease_id, "pop": False})
             raise ConfigurationError(f"the group {message.group!r} has a contract; use worker.effect for it")
         try:
             await session.deliver(Call._of(message, self._timeout), self._handler, message)

@@ -251,7 +251,7 @@ class EffectRunner(Subscription):
             if batch.steps and message.delivery_attempt > 1:
                 await _flush(session, batch)
             # Starting a message is progress, as its attempt would be.
-            batch.heartbeat = owner_step(operation, "heartbeat")
+            batch.lease.heartbeat = owner_step(operation, "heartbeat")
             return Window(self._terms.timeout)
         window = {"attemptSeconds": self._terms.attempt_seconds} if self._ledger.is_current else {}
         attempt = owner_step(operation, "attempt", attemptId=attempt_id(operation), **window)
@@ -290,7 +290,7 @@ class EffectRunner(Subscription):
             handle.attempt = window.record["attempts"]
 
         def progress() -> None:
-            batch.heartbeat = owner_step(operation, "heartbeat")
+            batch.lease.heartbeat = owner_step(operation, "heartbeat")
 
         def record(result: ResultId) -> None:
             if step := self._confirmation(operation, result):

@@ -25,6 +25,9 @@ class WindowLost(CombError):
 class Rejected(CombError):
     """The daemon responded with an error. `code` is stable; the text is not."""
 
+    _never_fits = False
+    """The request is larger than a whole backlog limit or quota."""
+
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(status, code, message)
         self.status, self.code, self.message = status, code, message

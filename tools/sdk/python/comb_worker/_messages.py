@@ -13,6 +13,10 @@ ResultId = str | int | uuid.UUID
 AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
 
+def random_id() -> str:
+    return str(uuid.uuid4())
+
+
 @dataclass(frozen=True)
 class Push:
     """A message to store. Pushing it again within the queue's deduplication window stores nothing."""
@@ -21,7 +25,7 @@ class Push:
     data: Any
     _: KW_ONLY
     partition: str = "Default"
-    transaction_id: str = field(default_factory=lambda: str(uuid.uuid4()))
+    transaction_id: str = field(default_factory=random_id)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def __post_init__(self) -> None:

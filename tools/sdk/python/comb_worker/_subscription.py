@@ -1,4 +1,4 @@
-"""The loop that consumers and effects share: pop a batch, renew its lease, and report it with the next pop."""
+"""What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect."""
 
 import asyncio
 import contextlib
@@ -107,6 +107,16 @@ class Options:
         return replace(self, backoff=0)
 
 
+@dataclass(eq=False)
+class Lease:
+    """The lease of one pop."""
+
+    id: str = ""
+    heartbeat: Json | None = None
+    """Progress to report with the next renewal."""
+    is_ending: bool = False
+
+
 @dataclass
 class Batch:
     """Messages of one partition under one lease, and what has not been reported about them yet."""
@@ -115,12 +125,14 @@ class Batch:
     steps: list[Json] = field(default_factory=list)
     acks: list[Json] = field(default_factory=list)
     confirmed: set[str] = field(default_factory=set)
-    heartbeat: Json | None = None
-    """Progress to report with the next lease renewal."""
-    lease_ending: bool = False
+    lease: Lease = field(default_factory=Lease)
     crashed: bool = False
     overdue: asyncio.Task[None] | None = None
     """Follows a thread that outlives the batch. It counts towards `concurrency` until it ends."""
+
+    def hand_back(self, first: Message) -> None:
+        """Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`."""
+        self.acks.append(ack_item(first, "retry", delay=0))
 
 
 def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
@@ -143,6 +155,8 @@ class Subscription(ABC):
     def __init__(self, options: Options) -> None:
         self.options = options
         self.batches_started = self.batches_ended = 0
+        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
+        self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}"
 
     @abstractmethod
     def for_test(self, call_timeout: float) -> "Subscription":
@@ -179,40 +193,45 @@ class Subscription(ABC):
         return min(first * 2.0 ** min(message.delivery_attempt - 1, 16), max(first, MAX_BACKOFF_SECONDS))
 
     async def _serve(self, session: Session) -> None:
-        options = self.options
-        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
-        path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}"
+        """Processes one partition at a time, under a lease of its own."""
 
         async def poll() -> Any:
             await self.wait_to_pop()
-            return await session.request("POST", path, {}, POLL_SECONDS)
+            return await session.request("POST", self.path, {}, POLL_SECONDS)
 
         while not session.stopping.is_set():
             response = await session.until_stopped(poll())
-            while response and (messages := Message.parse_all(response["pop"], options.queue)):
-                batch = Batch(messages)
+            while response and (messages := Message.parse_all(response["pop"], self.options.queue)):
+                batch = Batch(messages, lease=Lease(messages[0].lease_id))
                 self.batches_started += 1
                 try:
-                    response = await self._process(session, path, batch)
+                    response = await self._process(session, batch)
                     if batch.overdue:
                         await batch.overdue
                 finally:
                     self.batches_ended += 1
                     if batch.overdue:
                         batch.overdue.cancel()
-            if response and (error := response.get("popError")):
-                rejection = Rejected(error["status"], error["code"], error["error"])
-                if not is_transient(rejection.status):
-                    raise rejection
-                log.warning("cannot pop from %r: %s", options.queue, rejection)
-                await session.until_stopped(asyncio.sleep(1))
+                if pause := self.check_report(response):
+                    await session.until_stopped(asyncio.sleep(pause))
 
-    async def _handle_all(self, session: Session, batch: Batch) -> None:
+    def check_report(self, response: Json) -> float:
+        """Logs the failures in the response to a report, and returns the time to wait. Raises a permanent one."""
+        if rejected := next((ack for ack in response["acks"] if not ack["success"]), None):
+            log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
+        if error := response.get("popError"):
+            rejection = Rejected(error["status"], error["code"], error["error"])
+            if not is_transient(rejection.status):
+                raise rejection
+            log.warning("cannot pop from %r: %s", self.options.queue, rejection)
+            return 1
+        return 0.1 if rejected else 0  # the same batch may be rejected again
+
+    async def handle_all(self, session: Session, batch: Batch) -> None:
         try:
             for message in batch.messages:
-                if session.stopping.is_set() or batch.lease_ending:
-                    # With a delay, the delivery does not count towards `maxDeliveries`.
-                    batch.acks.append(ack_item(message, "retry", delay=0))
+                if session.stopping.is_set() or batch.lease.is_ending:
+                    batch.hand_back(message)
                     break
                 if not await self.handle(session, batch, message):
                     break
@@ -223,15 +242,13 @@ class Subscription(ABC):
             batch.acks = [] if self.reserves else [ack_item(batch.messages[0], "retry")]
             batch.steps, batch.crashed = [], True
 
-    async def _process(self, session: Session, path: str, batch: Batch) -> Any:
-        renewal = asyncio.create_task(self._renew(session, batch))
+    async def _process(self, session: Session, batch: Batch) -> Any:
+        renewal = asyncio.create_task(self.renew(session, batch.lease))
         try:
-            await self._handle_all(session, batch)
+            await self.handle_all(session, batch)
             pop = not (session.stopping.is_set() or self.is_paused() or batch.overdue)
-            body: Json = {"steps": batch.steps, "acknowledgments": batch.acks, "pop": pop}
-            if self.reserves:
-                body["releaseLease"] = batch.messages[0].lease_id
-            response = await session.request("POST", path, body)
+            body = {"steps": batch.steps, "acknowledgments": batch.acks, "releaseLease": batch.lease.id, "pop": pop}
+            response = await session.request("POST", self.path, body)
         except BaseException:
             log_unrecorded(batch.steps)
             raise
@@ -239,19 +256,16 @@ class Subscription(ABC):
             renewal.cancel()
         log_rejected_steps(batch.steps, response["steps"])
         self.reported(batch)
-        if rejected := next((ack for ack in response["acks"] if not ack["success"]), None):
-            log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
-            await asyncio.sleep(0.1)  # the same batch may be rejected again
         return response
 
-    async def _renew(self, session: Session, batch: Batch) -> None:
-        path, seconds = f"/api/v1/lease/{batch.messages[0].lease_id}/extend", self.options.lease
+    async def renew(self, session: Session, lease: Lease) -> None:
+        path, seconds = f"/api/v1/lease/{lease.id}/extend", self.options.lease
         # The report of the batch meets the same rejection, and raises it.
         with contextlib.suppress(Rejected):
             stalled = False
             while True:
                 await asyncio.sleep(seconds / (12 if stalled else 3))
-                heartbeat, batch.heartbeat = batch.heartbeat, None
+                heartbeat, lease.heartbeat = lease.heartbeat, None
                 if heartbeat:
                     await session.steps([heartbeat])
                 result = await session.request("POST", path, {"seconds": seconds})
@@ -261,4 +275,4 @@ class Subscription(ABC):
                     cause = result.get("error", "it has ended")
                     log.warning("cannot renew a lease in %r: %s", self.options.queue, cause)
                     break
-        batch.lease_ending = True
+        lease.is_ending = True

@@ -20,6 +20,14 @@ else:
 MAX_LINKS = 128
 
 
+def is_active() -> bool:
+    """False if a span would record and propagate nothing. Even such a span costs more than a combined push."""
+    return INSTALLED and (
+        type(trace.get_tracer_provider()) is not trace.ProxyTracerProvider
+        or trace.get_current_span() is not trace.INVALID_SPAN
+    )
+
+
 def _links(carriers: Sequence[Mapping[str, str]]) -> "list[trace.Link]":
     spans = (trace.get_current_span(_W3C.extract(each, Context())).get_span_context() for each in carriers[:MAX_LINKS])
     return [trace.Link(span) for span in spans if span.is_valid]

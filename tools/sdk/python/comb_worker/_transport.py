@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import inspect
 import json
 import logging
 import os
@@ -29,6 +28,8 @@ Token = str | Callable[[], str | Awaitable[str]]
 RESPONSE_SECONDS = 30
 CONNECT_SECONDS = 3
 
+encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
+
 
 def segment(name: str) -> str:
     """A name as one segment of a path."""
@@ -51,7 +52,9 @@ def _rejection(status: int, body: bytes) -> Rejected:
         message = ": ".join(filter(None, [error["error"], error.get("detail")]))
         if status == 401:
             message += "; pass a valid token to Client, or set COMB_TOKEN"
-        return Rejected(status, error.get("code", "error"), message)
+        rejection = Rejected(status, error.get("code", "error"), message)
+        rejection._never_fits = rejection.code in ("backlog_full", "quota_exceeded") and bool(error.get("oversized"))
+        return rejection
     except (ValueError, KeyError, TypeError):
         return Rejected(status, "error", f"unexpected response {body[:100]!r}; check that the URL leads to Comb")
 
@@ -96,7 +99,13 @@ class Transport(ABC):
 
     async def request(self, method: str, path: str, body: object, *, retry_for: float, wait: float = 0) -> Any:
         """Sends a request, and resends it for `retry_for` seconds. Each URL is tried at least once."""
-        data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
+        data = None if body is None else encode(body).encode()
+        return await self.send(method, path, data, retry_for=retry_for, wait=wait)
+
+    async def send(
+        self, method: str, path: str, data: bytes | None, *, retry_for: float, wait: float = 0, token: str | None = None
+    ) -> Any:
+        """`request` with an encoded body, and optionally with a token that the caller has obtained."""
         nodes, deadline, rounds, tried = self.nodes, time.monotonic() + retry_for, 0, set[str]()
         while not nodes.is_chosen:
             nodes.watch()
@@ -104,41 +113,51 @@ class Transport(ABC):
         while True:
             base = nodes.pick(tried)
             try:
-                return await self._send(method, base, path, data, wait)
+                return await self._send(method, base, path, data, wait, await self.token() if token is None else token)
             except (Rejected, Unavailable) as error:
                 if isinstance(error, Unavailable) or error.status >= 500:
                     nodes.failed(base)
                 tried.add(base)
                 if len(tried) == len(nodes.urls):
                     rounds, tried = rounds + 1, set()
-                if not self._may_resend(error) or (rounds and time.monotonic() >= deadline):
+                if not self.may_resend(error) or (rounds and time.monotonic() >= deadline):
                     raise
-                if time.monotonic() >= self._next_warning:
-                    self._next_warning = time.monotonic() + 5
-                    log.warning("%s; retrying", error)
+                self.warn(error)
             if not tried:
-                await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
+                await self.back_off(rounds)
 
-    def _may_resend(self, error: CombError) -> bool:
+    def warn(self, error: CombError) -> None:
+        if time.monotonic() >= self._next_warning:
+            self._next_warning = time.monotonic() + 5
+            log.warning("%s; retrying", error)
+
+    async def back_off(self, rounds: int) -> None:
+        await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
+
+    def may_resend(self, error: CombError) -> bool:
         if not isinstance(error, Rejected):
-            return True
+            return isinstance(error, Unavailable)
         return is_transient(error.status) or (error.status == 401 and callable(self._token))
 
-    async def _headers(self) -> dict[str, str]:
-        headers = {"Content-Type": "application/json"}
-        if self._token is not None:
-            try:
-                supplied = self._token() if callable(self._token) else self._token
-                token = (await supplied if inspect.isawaitable(supplied) else supplied).lstrip("\ufeff").strip()
-            except Exception as error:
-                raise Unavailable(f"the token function raised {type(error).__name__}") from error
-            if not (token.isascii() and token.isprintable()):
-                raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
-            headers["Authorization"] = f"Bearer {token}"
-        return headers
+    def _with_timeout(self, token: Awaitable[str]) -> Awaitable[str]:
+        return token
 
-    async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float) -> Any:
-        status, body = await self._exchange(method, base, path, data, await self._headers(), wait + RESPONSE_SECONDS)
+    async def token(self) -> str | None:
+        if self._token is None:
+            return None
+        try:
+            supplied = self._token() if callable(self._token) else self._token
+            text = supplied if isinstance(supplied, str) else await self._with_timeout(supplied)
+            token = text.lstrip("\ufeff").strip()
+        except Exception as error:
+            raise Unavailable(f"the token function raised {type(error).__name__}") from error
+        if not (token.isascii() and token.isprintable()):
+            raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
+        return token
+
+    async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float, token: str | None) -> Any:
+        headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
+        status, body = await self._exchange(method, base, path, data, headers, wait + RESPONSE_SECONDS)
         if status >= 300:
             raise _rejection(status, body)
         try:
@@ -153,6 +172,12 @@ class Transport(ABC):
                 "check the host name, and pass ca_file or set COMB_CA_CERT"
             )
         return Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
+
+
+def forget_closed_loops(by_loop: dict[asyncio.AbstractEventLoop, Any]) -> None:
+    for loop in list(by_loop):
+        if loop.is_closed():
+            by_loop.pop(loop, None)
 
 
 class AsyncTransport(Transport):
@@ -170,9 +195,7 @@ class AsyncTransport(Transport):
     async def _session(self) -> aiohttp.ClientSession:
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
-            for other in list(self._pools):
-                if other.is_closed():
-                    self._pools.pop(other, None)
+            forget_closed_loops(self._pools)
             # No connection limit: long polls must not delay a lease renewal.
             session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
             closer = self._close_with_loop(loop, session)
@@ -192,6 +215,11 @@ class AsyncTransport(Transport):
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    async def _with_timeout(self, token: Awaitable[str]) -> str:
+        """A push that waits for its token delays the later ones for its partition."""
+        async with asyncio.timeout(RESPONSE_SECONDS):
+            return await token
 
     async def _exchange(
         self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float

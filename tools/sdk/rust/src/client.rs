@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::claim::Claim;
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
+use crate::producer::Producer;
 use crate::telemetry::Span;
 use crate::transport::{Token, Transport, root_cause, segment};
 
@@ -109,10 +110,7 @@ impl ClientBuilder {
             let identity = Identity::from_pem(&[read(&cert)?, read(&key)?].join(&b'\n'));
             http = http.identity(identity.map_err(|error| invalid_pem(&cert, root_cause(&error)))?);
         }
-        Ok(Client {
-            transport: Arc::new(Transport::new(http, &urls, self.token)?),
-            retry_for: self.retry_for.unwrap_or(RETRY_FOR),
-        })
+        Ok(Client::over(Transport::new(http, &urls, self.token)?, self.retry_for.unwrap_or(RETRY_FOR)))
     }
 }
 
@@ -120,6 +118,7 @@ impl ClientBuilder {
 #[derive(Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
+    producer: Arc<Producer>,
     retry_for: Duration,
 }
 
@@ -148,7 +147,12 @@ impl Client {
     /// A client for HTTP without TLS that takes nothing from the environment.
     pub(crate) fn plain(url: &str) -> Result<Client, Error> {
         let http = reqwest::Client::builder().use_rustls_tls().tls_built_in_root_certs(false);
-        Ok(Client { transport: Arc::new(Transport::new(http, url, None)?), retry_for: RETRY_FOR })
+        Ok(Client::over(Transport::new(http, url, None)?, RETRY_FOR))
+    }
+
+    fn over(transport: Transport, retry_for: Duration) -> Client {
+        let transport = Arc::new(transport);
+        Client { producer: Producer::new(Arc::clone(&transport), retry_for), transport, retry_for }
     }
 
     /// The URL in use.
@@ -171,9 +175,10 @@ impl Client {
     }
 
     /// Stores a message durably.
+    ///
+    /// Concurrent calls share requests. Those for one partition are stored in the order of their first poll.
     pub async fn push<T: Serialize>(&self, message: Push<T>) -> Result<PushResult, Error> {
-        let [result] = self.store(&[message]).await?;
-        Ok(result)
+        Ok(self.store(&[message]).await?.pop().expect("every message has a result"))
     }
 
     /// Stores messages with one request. Those for the same partition are stored atomically and in order.
@@ -181,34 +186,16 @@ impl Client {
         if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
     }
 
-    async fn store<T: Serialize, R: DeserializeOwned + AsRef<[PushResult]>>(
-        &self,
-        items: &[Push<T>],
-    ) -> Result<R, Error> {
+    async fn store<T: Serialize>(&self, items: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
         if items.iter().any(|item| item.transaction_id.is_empty()) {
             return Err(Error::Configuration(
                 "a transaction id is empty; omit it to have one generated".to_owned(),
             ));
         }
         let span = Span::send(items);
-        let result: Result<R, Error> = match span.inject(items) {
-            Some(traced) => match self.send_items(&traced).await {
-                // Tracing must not fail a push.
-                Err(error) if error.rejects_headers() => self.send_items(items).await,
-                result => result,
-            },
-            None => self.send_items(items).await,
-        };
-        span.sent(self.url(), result.as_ref().map(R::as_ref));
+        let result = self.producer.store(items, span.inject(items)).await;
+        span.sent(self.url(), result.as_deref());
         result
-    }
-
-    async fn send_items<T: Serialize, R: DeserializeOwned>(&self, items: &[Push<T>]) -> Result<R, Error> {
-        #[derive(Serialize)]
-        struct Body<'a, T> {
-            items: &'a [Push<T>],
-        }
-        self.request(Method::POST, "/api/v1/push", Body { items }).await
     }
 
     /// Takes over the operation with this key after its [handoff](crate::Effect::handoff), for `duration` in whole

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Ends the message of a rejection, because the released variant cannot get another field.
+pub(crate) const NEVER_FITS: &str = "; the request exceeds the whole limit";
+
 /// Any error of the application.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -52,6 +55,22 @@ impl Error {
     pub(crate) fn rejects_headers(&self) -> bool {
         matches!(self, Error::Rejected { status, code, message }
             if code == "cluster_upgrade_pending" || (matches!(status, 400 | 413) && message.contains("header")))
+    }
+
+    /// Whether the request is larger than a whole backlog limit or quota.
+    pub(crate) fn never_fits(&self) -> bool {
+        matches!(self, Error::Rejected { message, .. } if message.ends_with(NEVER_FITS))
+    }
+
+    /// A copy of the error of a request, for each of its callers.
+    pub(crate) fn duplicate(&self) -> Error {
+        match self {
+            Error::Rejected { status, code, message } => {
+                Error::Rejected { status: *status, code: code.clone(), message: message.clone() }
+            }
+            Error::Configuration(text) => Error::Configuration(text.clone()),
+            other => Error::Unavailable(other.to_string()),
+        }
     }
 
     pub(crate) fn is_transient(&self) -> bool {

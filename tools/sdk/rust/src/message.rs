@@ -134,7 +134,7 @@ pub(crate) struct Delivery {
     pub(crate) id: String,
     pub(crate) transaction_id: String,
     pub(crate) partition: String,
-    partition_id: String,
+    pub(crate) partition_id: String,
     offset: u64,
     pub(crate) lease_id: String,
     pub(crate) delivery_attempt: u32,
@@ -170,6 +170,11 @@ impl Delivery {
         }
     }
 
+    /// Returns this message and the later ones. With a delay, the delivery does not count towards `maxDeliveries`.
+    pub(crate) fn hand_back(&self) -> Ack {
+        self.ack(Status::Retry).delay(Some(Duration::ZERO))
+    }
+
     pub(crate) fn ack(&self, status: Status) -> Ack {
         Ack {
             transaction_id: self.transaction_id.clone(),
@@ -197,7 +202,7 @@ pub(crate) struct Ack {
     transaction_id: String,
     partition_id: String,
     lease_id: String,
-    status: Status,
+    pub(crate) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,4 @@
-//! The loop that consumers and effects share: pop a batch, renew its lease, and report it with the next pop.
+//! What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::breaker::Breaker;
@@ -29,7 +29,7 @@ pub(crate) type Tasks = JoinSet<Result<(), Error>>;
 #[must_use]
 pub struct Options {
     pub(crate) concurrency: usize,
-    batch: u32,
+    pub(crate) batch: u32,
     pub(crate) lease: Duration,
     pub(crate) backoff: Option<Duration>,
 }
@@ -146,7 +146,15 @@ impl Session {
         Some(fault)
     }
 
-    fn is_stopping(&self) -> bool {
+    /// Lets a test see whether the worker is idle.
+    pub(crate) fn count_batches(&self, started: usize, reported: usize) {
+        if let Some(test) = &self.test {
+            test.batches_started.fetch_add(started as u64, Ordering::SeqCst);
+            test.batches_reported.fetch_add(reported as u64, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
@@ -161,7 +169,7 @@ impl Session {
     }
 }
 
-/// What has not been reported yet about the messages of one lease.
+/// What has not been reported yet about the messages of one partition under one lease.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) steps: Vec<Step>,
@@ -242,11 +250,36 @@ pub(crate) trait Handler: Send + Sync + 'static {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Response {
+pub(crate) struct Response {
     steps: Vec<Verdict>,
     acks: Vec<Verdict>,
     pop: Option<Popped>,
     pop_error: Option<Rejection>,
+}
+
+impl Response {
+    pub(crate) fn take_messages(&mut self, subscription: &Subscription) -> Vec<Delivery> {
+        let mut messages = self.pop.take().map(|pop| pop.messages).unwrap_or_default();
+        messages.iter_mut().for_each(|message| message.queue.clone_from(&subscription.queue));
+        messages
+    }
+
+    /// Logs its temporary failures, and returns the time to wait.
+    pub(crate) fn check(&mut self, subscription: &Subscription) -> Result<Duration, Error> {
+        let mut pause = Duration::ZERO;
+        if let Some(ack) = self.acks.iter().find(|ack| !ack.success) {
+            tracing::warn!(transaction_id = ack.transaction_id, error = ack.error, "an ack was rejected");
+            pause = Duration::from_millis(100); // the same batch may be rejected again
+        }
+        if let Some(error) = self.pop_error.take().map(Error::from) {
+            if !error.is_transient() {
+                return Err(error);
+            }
+            tracing::warn!(queue = subscription.queue, "cannot pop: {error}");
+            pause = Duration::from_secs(1);
+        }
+        Ok(pause)
+    }
 }
 
 #[derive(Deserialize)]
@@ -260,6 +293,7 @@ pub(crate) fn spawn<H: Handler>(handler: &Arc<H>, session: &Session, tasks: &mut
     }
 }
 
+/// Processes one partition at a time, under a lease of its own.
 async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Error> {
     let path = format!("{}&reserve={}", handler.subscription().path()?, H::RESERVES);
     let poll = || async {
@@ -272,46 +306,32 @@ async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Erro
         && let Some(response) = session.until_stopped(poll()).await
     {
         let mut response: Response = response?;
-        while let Some(Popped { mut messages }) = response.pop.take()
-            && let Some(lease) = messages.first().map(|first| first.lease_id.clone())
-        {
-            messages.iter_mut().for_each(|message| message.queue.clone_from(&handler.subscription().queue));
-            if let Some(test) = &session.test {
-                test.batches_started.fetch_add(1, Ordering::SeqCst);
+        while let messages @ [first, ..] = response.take_messages(handler.subscription()).as_slice() {
+            session.count_batches(1, 0);
+            response = process(&*handler, &session, &path, first, messages).await?;
+            session.count_batches(0, 1);
+            let pause = response.check(handler.subscription())?;
+            if !pause.is_zero() {
+                session.until_stopped(sleep(pause)).await;
             }
-            response = process(&*handler, &session, &path, &lease, &messages).await?;
-            if let Some(test) = &session.test {
-                test.batches_reported.fetch_add(1, Ordering::SeqCst);
-            }
-        }
-        if let Some(error) = response.pop_error.map(Error::from) {
-            if !error.is_transient() {
-                return Err(error);
-            }
-            tracing::warn!(queue = handler.subscription().queue, "cannot pop: {error}");
-            session.until_stopped(sleep(Duration::from_secs(1))).await;
         }
     }
     Ok(())
 }
 
-async fn process<H: Handler>(
+pub(crate) async fn handle_all<H: Handler>(
     handler: &H,
     session: &Session,
-    path: &str,
-    lease: &str,
+    lease: &Lease,
+    batch: &mut Batch,
     messages: &[Delivery],
-) -> Result<Response, Error> {
-    let (mut batch, mut renewal) = (Batch::default(), Tasks::new());
-    let duration = handler.subscription().options.lease;
-    let renewing = renewal.spawn(renew(session.clone(), lease.to_owned(), duration, batch.heartbeat.clone()));
+) -> Result<(), Error> {
     for message in messages {
-        if session.is_stopping() || renewing.is_finished() {
-            // With a delay, the delivery does not count towards `maxDeliveries`.
-            batch.acks.push(message.ack(Status::Retry).delay(Some(Duration::ZERO)));
+        if session.is_stopping() || lease.renewal.is_finished() {
+            batch.acks.push(message.hand_back());
             break;
         }
-        if handler.handle(session, &mut batch, message).await? == Flow::EndBatch {
+        if handler.handle(session, batch, message).await? == Flow::EndBatch {
             break;
         }
         batch.acks.push(message.ack(Status::Completed));
@@ -321,28 +341,54 @@ async fn process<H: Handler>(
         batch.steps.clear();
         batch.acks.clear();
         // Only a group with a contract can release a lease without an ack.
-        batch.acks.extend(
-            messages
-                .first()
-                .filter(|_| !H::RESERVES)
-                .map(|first| first.ack(Status::Retry).delay(Some(Duration::ZERO))),
-        );
+        batch.acks.extend(messages.first().filter(|_| !H::RESERVES).map(Delivery::hand_back));
     }
+    Ok(())
+}
+
+async fn process<H: Handler>(
+    handler: &H,
+    session: &Session,
+    path: &str,
+    first: &Delivery,
+    messages: &[Delivery],
+) -> Result<Response, Error> {
+    let mut batch = Batch::default();
+    let lease = Lease::keep(session, handler.subscription(), first, batch.heartbeat.clone());
+    handle_all(handler, session, &lease, &mut batch, messages).await?;
     let body = json!({
         "steps": batch.steps,
         "acknowledgments": batch.acks,
-        "releaseLease": H::RESERVES.then_some(lease),
+        "releaseLease": first.lease_id,
         "pop": !(session.is_stopping() || handler.breaker().is_some_and(Breaker::is_open)),
     });
     let response: Response = session.request(Method::POST, path, body).await?;
-    drop(renewal);
     handler.reported(&batch);
     batch.clear_steps(&response.steps);
-    if let Some(ack) = response.acks.iter().find(|ack| !ack.success) {
-        tracing::warn!(transaction_id = ack.transaction_id, error = ack.error, "an ack was rejected");
-        sleep(Duration::from_millis(100)).await; // the same batch may be rejected again
-    }
     Ok(response)
+}
+
+/// The lease of one pop. It is renewed until it is dropped.
+pub(crate) struct Lease {
+    renewal: AbortHandle,
+}
+
+impl Lease {
+    pub(crate) fn keep(
+        session: &Session,
+        subscription: &Subscription,
+        message: &Delivery,
+        heartbeat: watch::Sender<Option<Step>>,
+    ) -> Lease {
+        let renewal = renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeat);
+        Lease { renewal: tokio::spawn(renewal).abort_handle() }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.renewal.abort();
+    }
 }
 
 /// Returns when the lease can no longer be extended.

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::error::{BoxError, Error};
+use crate::error::{BoxError, Error, NEVER_FITS};
 use crate::nodes::Nodes;
 
 /// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
@@ -66,16 +66,26 @@ pub(crate) struct Rejection {
     code: String,
     error: String,
     detail: Option<String>,
+    #[serde(default)]
+    oversized: bool,
 }
 
 impl From<Rejection> for Error {
-    fn from(Rejection { status, code, error: mut message, detail }: Rejection) -> Error {
+    fn from(Rejection { status, code, error: mut message, detail, oversized }: Rejection) -> Error {
         message.extend(detail.map(|detail| format!(": {detail}")));
+        if oversized && matches!(code.as_str(), "backlog_full" | "quota_exceeded") {
+            message.push_str(NEVER_FITS);
+        }
         if status == 401 {
             message.push_str("; give the client a valid token, or set COMB_TOKEN");
         }
         Error::Rejected { status, code, message }
     }
+}
+
+pub(crate) async fn back_off(round: usize) {
+    let max_ms = 30 << round.min(6);
+    tokio::time::sleep(Duration::from_millis(fastrand::u64(max_ms / 2..max_ms))).await;
 }
 
 pub(crate) struct Transport {
@@ -118,27 +128,47 @@ impl Transport {
     ) -> Result<T, Error> {
         let body = serde_json::to_vec(&body).map_err(Error::Serialize)?;
         let body = if body == b"null" { Vec::new() } else { body };
+        self.send(method, path, body, retry_for, None).await
+    }
+
+    /// `request` with an encoded body, and optionally with a token that the caller has obtained.
+    pub(crate) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        retry_for: Duration,
+        token: Option<&str>,
+    ) -> Result<T, Error> {
         let (start, count, mut failures) = (Instant::now(), self.nodes.count(), 0);
         loop {
-            let error = match self.send(method.clone(), path, body.clone()).await {
+            let error = match self.send_once(method.clone(), path, body.clone(), token).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             // The same node is asked again only after a pause.
             failures += if error.is_node_failure() { 1 } else { count - failures % count };
-            let may_refresh = error.status() == Some(401) && matches!(self.token, Some(Token::Function(_)));
-            if !(error.is_transient() || may_refresh) || (failures >= count && start.elapsed() >= retry_for) {
+            if !self.may_resend(&error) || (failures >= count && start.elapsed() >= retry_for) {
                 return Err(error);
             }
             self.warn(&error);
             if failures % count == 0 {
-                let max_ms = 30 << (failures / count).min(6);
-                tokio::time::sleep(Duration::from_millis(fastrand::u64(max_ms / 2..max_ms))).await;
+                back_off(failures / count).await;
             }
         }
     }
 
-    fn warn(&self, error: &Error) {
+    /// The time that it can take to try every node once.
+    pub(crate) fn round_timeout(&self) -> Duration {
+        (CONNECT_TIMEOUT + RESPONSE_TIMEOUT) * self.nodes.count() as u32
+    }
+
+    pub(crate) fn may_resend(&self, error: &Error) -> bool {
+        error.is_transient()
+            || (error.status() == Some(401) && matches!(self.token, Some(Token::Function(_))))
+    }
+
+    pub(crate) fn warn(&self, error: &Error) {
         let mut next = self.next_warning.lock().unwrap_or_else(PoisonError::into_inner);
         if Instant::now() >= *next {
             *next = Instant::now() + WARNING_INTERVAL;
@@ -146,12 +176,13 @@ impl Transport {
         }
     }
 
-    async fn token(&self) -> Result<Option<String>, Error> {
+    pub(crate) async fn token(&self) -> Result<Option<String>, Error> {
         let token = match &self.token {
             None => return Ok(None),
             Some(Token::Fixed(token)) => token.clone(),
-            Some(Token::Function(function)) => function()
+            Some(Token::Function(function)) => tokio::time::timeout(RESPONSE_TIMEOUT, function())
                 .await
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
                 .map_err(|error| Error::Unavailable(format!("the token function failed: {error}")))?,
         };
         let token = token.trim_start_matches('\u{feff}').trim();
@@ -162,9 +193,15 @@ impl Transport {
         Ok(Some(token.to_owned()))
     }
 
-    async fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: Vec<u8>) -> Result<T, Error> {
-        let token = self.token().await?;
-        let token = token.as_deref();
+    async fn send_once<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        token: Option<&str>,
+    ) -> Result<T, Error> {
+        let current = if token.is_none() { self.token().await? } else { None };
+        let token = token.or(current.as_deref());
         let node = self.nodes.choose(token).await;
         let base = self.nodes.url(node);
         let mut request =

@@ -11,11 +11,12 @@ use tokio::sync::watch;
 
 use crate::client::Client;
 use crate::consumer::Consumer;
+use crate::dispatcher;
 use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
 use crate::runner::EffectRunner;
-use crate::subscription::{self, Session, Subscription, Tasks};
+use crate::subscription::{Session, Subscription, Tasks};
 
 /// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.
 #[must_use]
@@ -92,7 +93,7 @@ impl Worker {
             runner.spawn(session.clone(), &mut tasks);
         }
         for consumer in self.consumers {
-            subscription::spawn(&Arc::new(consumer), &session, &mut tasks);
+            dispatcher::spawn(consumer, &session, &mut tasks)?;
         }
         if let Some(test) = &session.test {
             test.has_started.store(true, Ordering::SeqCst);

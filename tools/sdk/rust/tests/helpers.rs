@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use comb_worker::testing::{Daemon, DaemonBuilder, Fault};
-use comb_worker::{Call, Consumer, Failure, Message, Push, Worker};
+use comb_worker::{Call, Consumer, Effect, Failure, Message, NoEffect, Push, Worker};
 use opentelemetry::trace::{FutureExt, SpanContext, TraceContextExt};
 use opentelemetry::{Context, TraceFlags};
 
@@ -94,4 +94,40 @@ async fn only_a_valid_traceparent_is_continued() {
     daemon.client().push_many(&pushes).await.unwrap();
     let seen = consume(&daemon, None).await;
     assert_eq!(Vec::from_iter(seen.iter().map(|(_, context)| context.is_valid())), cases.map(|case| case.1));
+}
+
+#[tokio::test]
+async fn a_client_outlives_the_runtime_of_an_unfinished_push() {
+    let daemon = builder().start().await.unwrap();
+    let client =
+        comb_worker::Client::builder().url(daemon.client().url()).retry_for(Duration::MAX).build().unwrap();
+    let other = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut first = Box::pin(client.push(Push::new("orders", 1)));
+    {
+        let _entered = other.enter();
+        assert!(futures_util::FutureExt::now_or_never(&mut first).is_none());
+    }
+    let (second, ()) = tokio::join!(client.push(Push::new("orders", 2)), async {
+        drop(first);
+        other.shutdown_background();
+    });
+    assert_eq!(second.unwrap().offset, 0);
+}
+
+#[tokio::test]
+async fn a_parked_message_in_a_blocked_partition_hides_no_other_work() {
+    let daemon = builder().start().await.unwrap();
+    let orders = [Push::new("orders", 1), Push::new("orders", 2), Push::new("orders", 3).partition("other")];
+    daemon.client().push_many(&orders).await.unwrap();
+    let effect = Effect::new("orders", "billing", |order: u32, key| async move {
+        match (order, Call::current().attempt()) {
+            (1, _) => Err(NoEffect::new("declined").permanent().into()),
+            (2, _) => Err("reset".into()),
+            (_, 1) => Err(NoEffect::new("busy").retry_after(Duration::from_secs(1)).into()),
+            _ => Ok(key),
+        }
+    });
+    let effect = effect.ordered().contract(serde_json::json!({"terminal": {"route": "park"}}));
+    daemon.run_until_idle(Worker::new(daemon.client()).effect(effect), []).await.unwrap();
+    assert!(daemon.operations("orders").await.unwrap().iter().any(|each| each["state"] == "acknowledged"));
 }

@@ -4,12 +4,13 @@ import { randomUUID } from "node:crypto";
 import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
-import { ConfigurationError, Rejected } from "./errors.js";
-import { type Json, parse, stringify } from "./json.js";
+import { ConfigurationError } from "./errors.js";
+import { type Json, stringify } from "./json.js";
 import { type Logger, show } from "./log.js";
 import { ackItem, parseMessages, query } from "./messages.js";
-import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Pop, Push, PushResult } from "./messages.js";
-import { hasContext, sending } from "./tracing.js";
+import type { AckResult, AckStatus, Message, Operation, Pop, Push, PushResult } from "./messages.js";
+import { Producer } from "./producer.js";
+import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
 export interface ClientOptions {
@@ -68,18 +69,12 @@ const PUSH = {
   ),
 };
 
-function rejectsHeaders(error: unknown): boolean {
-  if (!(error instanceof Rejected)) return false;
-  return (
-    error.code === "cluster_upgrade_pending" || ([400, 413].includes(error.status) && error.message.includes("header"))
-  );
-}
-
 /** A connection pool for one daemon or cluster. Idle connections do not keep the process alive. */
 export class Client {
   /** @internal */
   readonly transport: Transport;
   readonly #retryFor: number;
+  readonly #producer: Producer;
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -96,6 +91,7 @@ export class Client {
     });
     this.transport = new Transport(options);
     this.#retryFor = options.retryForSeconds ?? 30;
+    this.#producer = new Producer(this.transport, this.#retryFor);
   }
 
   /** The URL in use: the leader's, if one is known. */
@@ -116,49 +112,26 @@ export class Client {
     return this.transport.request(method, path, body, { retryFor: this.#retryFor, ...options });
   }
 
-  /** Stores a message durably. */
+  /** Stores a message durably. Concurrent calls share requests, and those for one partition keep their order. */
   async push(queue: string, data: unknown, { signal, ...options }: PushOptions = {}): Promise<PushResult> {
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
   }
 
   /** Stores messages with one request. Those for the same partition are stored atomically and in order. */
-  async pushMany(messages: Iterable<Push>, options?: Abortable): Promise<PushResult[]> {
+  async pushMany(messages: Iterable<Push>, options: Abortable = {}): Promise<PushResult[]> {
+    checkOptions(options, { signal: is.signal });
     const pushes = Array.from(messages, (push) => {
       checkOptions(push, PUSH);
+      const { queue, data, partition = "Default", transactionId = randomUUID(), headers } = push;
       // A copy, because the caller may change its objects as soon as this function returns its promise.
-      const copy = parse(stringify(push)) as Push;
-      return { partition: "Default", transactionId: randomUUID(), ...copy };
+      return { queue, partition, transactionId, data: stringify(data), headers: { ...headers } };
     });
     if (!pushes.length) return [];
     return sending(
       pushes,
       () => this.url,
-      async (context) => {
-        try {
-          return await this.#store(pushes, context, options);
-        } catch (error) {
-          // Tracing must not fail a push.
-          if (context && rejectsHeaders(error)) return this.#store(pushes, undefined, options);
-          throw error;
-        }
-      },
+      (context) => this.#producer.store(pushes, context, options.signal),
     );
-  }
-
-  async #store(pushes: Push[], context?: MessageHeaders, options?: Abortable): Promise<PushResult[]> {
-    type Stored = { message_id: string; transaction_id: string; offset: number; status: string; payloadDiffers?: true };
-    const items = pushes.map((push) => {
-      const { queue, partition, transactionId, data } = push;
-      const headers = { ...push.headers, ...(hasContext(push) ? {} : context) };
-      return { queue, partition, transactionId, payload: data, ...(Object.keys(headers).length ? { headers } : {}) };
-    });
-    return (await this.request<Stored[]>("POST", "/api/v1/push", { items }, options)).map((result) => ({
-      messageId: result.message_id,
-      transactionId: result.transaction_id,
-      offset: result.offset,
-      duplicate: result.status === "duplicate",
-      payloadDiffers: result.payloadDiffers ?? false,
-    }));
   }
 
   /** Leases messages. Unlike a worker, it does not renew the lease. */

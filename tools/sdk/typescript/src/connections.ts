@@ -8,7 +8,7 @@ import { ConfigurationError, Unavailable } from "./errors.js";
 import { textOf } from "./log.js";
 import { onAbort } from "./time.js";
 
-const CONNECT_SECONDS = 3;
+export const CONNECT_SECONDS = 3;
 // No connection limit, because long polls must not delay a lease renewal. The timeout closes idle connections.
 const POOL = { keepAlive: true, timeout: 15_000 };
 

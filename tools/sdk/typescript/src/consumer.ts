@@ -1,6 +1,7 @@
 /** At-least-once consumption without a contract. */
 
 import { RunningCall } from "./calls.js";
+import { Dispatcher } from "./dispatcher.js";
 import { ConfigurationError, Failure } from "./errors.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
 import { type Message } from "./messages.js";
@@ -11,6 +12,10 @@ import { type Batch, Subscription } from "./subscription.js";
 export class Consumer extends Subscription<ConsumerOptions> {
   constructor(run: Run, queue: string, options: ConsumerOptions) {
     super(run, queue, options, false);
+  }
+
+  override start(): void {
+    this.run.spawn(new Dispatcher(this, this.run).serve());
   }
 
   protected async handle(batch: Batch, message: Message): Promise<boolean> {

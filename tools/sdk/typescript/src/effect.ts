@@ -161,7 +161,7 @@ export class Effect extends Subscription<EffectOptions> {
       // If this message keeps killing its worker, the failures must not count against an earlier one.
       if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
       // Starting a message is progress, as its attempt would be.
-      batch.heartbeat = ownerStep(operation, "heartbeat");
+      batch.lease.heartbeat = ownerStep(operation, "heartbeat");
       return this.#call(batch, message, data, terms.timeout);
     }
     const attemptSeconds = ledger.isCurrent ? terms.attemptSeconds : undefined;
@@ -189,7 +189,7 @@ export class Effect extends Subscription<EffectOptions> {
     const call = new RunningCall<Message>(session, message, timeout);
     if (window) call.attempt = window.attempt;
     if (!options.handoff) call.onRecord = (result) => this.run.spawn(this.#recordLate(operation, result));
-    call.onProgress = () => (batch.heartbeat = ownerStep(operation, "heartbeat"));
+    call.onProgress = () => (batch.lease.heartbeat = ownerStep(operation, "heartbeat"));
     let result;
     try {
       const whenOverdue = window && ((overdue: Overdue) => this.#contain(batch, operation, call, window, overdue));

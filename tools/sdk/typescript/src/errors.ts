@@ -25,6 +25,8 @@ export class WindowLost extends CombError {
 /** The daemon responded with an error. `code` is stable; the text is not. */
 export class Rejected extends CombError {
   override name = "Rejected";
+  /** @internal The request is larger than a whole backlog limit or quota. */
+  declare neverFits?: true;
 
   constructor(
     readonly status: number,

@@ -1,4 +1,4 @@
-/** The loop that consumers and effects share: pop a batch, renew its lease, and report it with the next pop. */
+/** What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect. */
 
 import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
@@ -19,14 +19,23 @@ import { type SubscriptionOptions } from "./options.js";
 import { Cancelled, type Run, Session, SimulatedCrash } from "./session.js";
 import { MAX_BACKOFF_SECONDS } from "./time.js";
 
-const POLL_SECONDS = 20;
+export const POLL_SECONDS = 20;
 export const DEFAULT_LEASE_SECONDS = 30;
 
-interface Report {
+export interface Report {
   steps: StepResult[];
   acks: (AckResult & { transactionId: string })[];
   pop: Pop;
   popError?: { status: number; code: string; error: string };
+}
+
+/** The lease of one pop. */
+export interface Lease {
+  readonly id: string;
+  /** Progress to report with the next renewal. */
+  heartbeat?: Step;
+  isEnding: boolean;
+  stopRenewal(): void;
 }
 
 /** What has not been reported yet about the messages of one partition under one lease. */
@@ -34,12 +43,16 @@ export class Batch {
   steps: Step[] = [];
   acks: Json[] = [];
   readonly confirmed = new Set<string>();
-  /** Progress to report with the next lease renewal. */
-  heartbeat: Step | undefined;
   /** Follows a handler that outlives the batch. It counts towards `concurrency` until it ends. */
   overdue: Promise<void> | undefined;
-  leaseEnding = false;
   crashed = false;
+
+  constructor(readonly lease: Lease) {}
+
+  /** Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`. */
+  handBack(first: Message): void {
+    this.acks.push(ackItem(first, "retry", undefined, 0));
+  }
 
   /** Sends the steps now instead of with the acks. */
   async flush(session: Session): Promise<StepResult[]> {
@@ -54,8 +67,9 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   batchesStarted = 0;
   batchesEnded = 0;
   protected readonly session: Session;
-  protected readonly path: string;
-  protected readonly concurrency: number;
+  readonly path: string;
+  readonly concurrency: number;
+  readonly batchSize: number;
   readonly #lease: number;
 
   constructor(
@@ -73,6 +87,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     this.session = run.foreground;
     this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}`;
     this.concurrency = concurrency;
+    this.batchSize = batch;
     this.#lease = leaseSeconds;
   }
 
@@ -115,36 +130,42 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return Math.min(first * 2 ** Math.min(message.deliveryAttempt - 1, 16), Math.max(first, MAX_BACKOFF_SECONDS));
   }
 
+  /** Processes one partition at a time, under a lease of its own. */
   async #serve(): Promise<void> {
     const { background } = this.run;
     while (!this.run.isStopping) {
       await this.breaker?.wait();
       let report = await background.request<Report | null>("POST", this.path, {}, POLL_SECONDS);
       while (report?.pop?.messages.length) {
-        const batch = new Batch();
+        const messages = parseMessages(report.pop, this.queue);
+        const batch = new Batch(this.keepLease(messages[0]!.leaseId));
         this.batchesStarted++;
-        report = await this.#process(batch, parseMessages(report.pop, this.queue));
+        report = await this.#process(batch, messages);
         await batch.overdue;
         this.batchesEnded++;
-      }
-      if (report?.popError) {
-        const { status, code, error } = report.popError;
-        const rejection = new Rejected(status, code, error);
-        if (!isTransient(status)) throw rejection;
-        background.log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
-        await background.sleep(1);
+        const pause = this.checkReport(report);
+        // Messages that arrived with the report are handed back even during a shutdown.
+        if (pause) await (report.pop ? this.session : background).sleep(pause);
       }
     }
   }
 
-  async #handleAll(batch: Batch, messages: Message[]): Promise<void> {
+  /** Logs the failures in the response to a report, and returns the time to wait. Throws a permanent one. */
+  checkReport({ acks, popError }: Report): number {
+    const { log } = this.session;
+    const rejected = acks.find((ack) => !ack.success);
+    if (rejected) log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
+    if (!popError) return rejected ? 0.1 : 0; // the same batch may be rejected again
+    const rejection = new Rejected(popError.status, popError.code, popError.error);
+    if (!isTransient(rejection.status)) throw rejection;
+    log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
+    return 1;
+  }
+
+  async handleAll(batch: Batch, messages: Message[]): Promise<void> {
     try {
       for (const message of messages) {
-        if (this.run.isStopping || batch.leaseEnding) {
-          // With a delay, the delivery does not count towards `maxDeliveries`.
-          batch.acks.push(ackItem(message, "retry", undefined, 0));
-          return;
-        }
+        if (this.run.isStopping || batch.lease.isEnding) return batch.handBack(message);
         if (!(await this.handle(batch, message))) return;
         batch.acks.push(ackItem(message, "completed"));
         await setImmediate(); // lets the renewal run between handlers that never wait
@@ -160,51 +181,51 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
 
   async #process(batch: Batch, messages: Message[]): Promise<Report> {
     const { session } = this;
-    const { leaseId } = messages[0]!;
-    const renewal = new AbortController();
-    this.run.spawn(this.#renew(new Session(this.run, renewal.signal), batch, leaseId));
     let report: Report;
     try {
-      await this.#handleAll(batch, messages);
+      await this.handleAll(batch, messages);
       report = await session.request("POST", this.path, {
         steps: batch.steps,
         acknowledgments: batch.acks,
         pop: !(this.run.isStopping || this.breaker?.isOpen || batch.overdue),
-        releaseLease: this.reserve ? leaseId : undefined,
+        releaseLease: batch.lease.id,
       });
     } catch (error) {
       session.logUnrecorded(batch.steps);
       throw error;
     } finally {
-      renewal.abort(new Cancelled());
+      batch.lease.stopRenewal();
     }
     session.logRejected(batch.steps, report.steps);
     this.reported?.(batch);
-    const rejected = report.acks.find((ack) => !ack.success);
-    if (rejected) {
-      session.log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
-      await session.sleep(0.1); // the same batch may be rejected again
-    }
     return report;
   }
 
-  async #renew(session: Session, batch: Batch, leaseId: string): Promise<void> {
+  /** Starts to renew a lease. */
+  keepLease(id: string): Lease {
+    const renewal = new AbortController();
+    const lease = { id, isEnding: false, stopRenewal: () => renewal.abort(new Cancelled()) };
+    this.run.spawn(this.#renew(new Session(this.run, renewal.signal), lease));
+    return lease;
+  }
+
+  async #renew(session: Session, lease: Lease): Promise<void> {
     const seconds = this.#lease;
     let result: { success: boolean; code?: string; error?: string } = { success: true };
     try {
       // The handler can still report progress before the lease ends.
       while (result.success || result.code === "no_progress") {
         await session.sleep(seconds / (result.success ? 3 : 12));
-        const { heartbeat } = batch;
-        batch.heartbeat = undefined;
+        const { heartbeat } = lease;
+        lease.heartbeat = undefined;
         if (heartbeat) await session.step(heartbeat);
-        result = await session.request("POST", `/api/v1/lease/${leaseId}/extend`, { seconds });
+        result = await session.request("POST", `/api/v1/lease/${lease.id}/extend`, { seconds });
       }
       session.log.warn(`cannot renew a lease in ${show(this.queue)}: ${result.error ?? "it has ended"}`);
     } catch (error) {
       // The report of the batch meets the same rejection, and throws it.
       if (!(error instanceof Rejected)) throw error;
     }
-    batch.leaseEnding = true;
+    lease.isEnding = true;
   }
 }

@@ -96,11 +96,13 @@ export async function sending(
       if (results.length === 1) span.setAttributes({ "messaging.message.id": results[0]?.messageId });
       return results;
     } finally {
-      const { hostname, port, protocol } = new URL(url());
-      span.setAttributes({
-        "server.address": hostname,
-        "server.port": Number(port) || (protocol === "http:" ? 80 : 443),
-      });
+      if (span.isRecording()) {
+        const { hostname, port, protocol } = new URL(url());
+        span.setAttributes({
+          "server.address": hostname,
+          "server.port": Number(port) || (protocol === "http:" ? 80 : 443),
+        });
+      }
     }
   });
 }

@@ -1,7 +1,6 @@
 /** Requests with tokens, failover and resends. */
 
 import { readFileSync } from "node:fs";
-import { readFile } from "node:fs/promises";
 import type { ClientOptions } from "./client.js";
 import { Connections, UntrustedCertificate } from "./connections.js";
 import { ConfigurationError, isTransient, Rejected, Unavailable } from "./errors.js";
@@ -11,7 +10,17 @@ import { Nodes } from "./nodes.js";
 import { Job, now, sleep } from "./time.js";
 
 // The daemon responds within 25 seconds, even if its storage stalls.
-const RESPONSE_SECONDS = 30;
+export const RESPONSE_SECONDS = 30;
+
+interface Limits {
+  retryFor: number;
+  wait?: number;
+  signal?: AbortSignal;
+}
+
+export function backOff(round: number, signal?: AbortSignal): Promise<void> {
+  return sleep(0.015 * 2 ** Math.min(round, 6) * (1 + Math.random()), signal);
+}
 
 function tokenFromEnvironment(): ClientOptions["token"] {
   const { COMB_TOKEN: token, COMB_TOKEN_FILE: path } = process.env;
@@ -21,11 +30,12 @@ function tokenFromEnvironment(): ClientOptions["token"] {
   } catch (error) {
     throw new ConfigurationError(`cannot read COMB_TOKEN_FILE: ${textOf(error)}; name a readable UTF-8 file`);
   }
-  return () => readFile(path, "utf8");
+  // Synchronous, so that concurrent pushes do not each hold an open file.
+  return () => readFileSync(path, "utf8");
 }
 
 function decode(status: number, text: string): unknown {
-  let body: { error?: unknown; detail?: string; code?: string } | null = null;
+  let body: { error?: unknown; detail?: string; code?: string; oversized?: boolean } | null = null;
   try {
     body = status === 204 ? null : (parse(text) as object);
     if (status < 300) return body;
@@ -40,7 +50,13 @@ function decode(status: number, text: string): unknown {
     );
   }
   const remedy = status === 401 ? "; pass a valid token to Client, or set COMB_TOKEN" : "";
-  throw new Rejected(status, body.code ?? "error", [body.error, body.detail].filter(Boolean).join(": ") + remedy);
+  const error = new Rejected(
+    status,
+    body.code ?? "error",
+    [body.error, body.detail].filter(Boolean).join(": ") + remedy,
+  );
+  if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
+  throw error;
 }
 
 export class Transport {
@@ -78,13 +94,22 @@ export class Transport {
   }
 
   /** Sends a request, and resends it for `retryFor` seconds. Each URL is tried at least once. */
-  async request<T>(
+  async request<T>(method: string, path: string, document: unknown, limits: Limits): Promise<T> {
+    return this.send(
+      method,
+      path,
+      document === undefined || document === null ? undefined : stringify(document),
+      limits,
+    );
+  }
+
+  /** `request` with an encoded body, and optionally with a token that the caller has obtained. */
+  async send<T>(
     method: string,
     path: string,
-    document: unknown,
-    { retryFor, wait = 0, signal }: { retryFor: number; wait?: number; signal?: AbortSignal },
+    body: string | undefined,
+    { retryFor, wait = 0, signal, token }: Limits & { token?: string },
   ): Promise<T> {
-    const body = document === undefined || document === null ? undefined : stringify(document);
     const { nodes } = this;
     const deadline = now() + retryFor;
     for (let round = 1; ; round++) {
@@ -92,13 +117,10 @@ export class Transport {
         const url = await nodes.pick(tried, signal);
         tried.push(url);
         try {
-          const exchange = {
-            method,
-            path,
-            body,
-            headers: await this.#headers(signal),
-            seconds: wait + RESPONSE_SECONDS,
-          };
+          const bearer = token ?? (await this.token(signal));
+          const headers: Record<string, string> = { "Content-Type": "application/json" };
+          if (bearer !== undefined) headers.Authorization = `Bearer ${bearer}`;
+          const exchange = { method, path, body, headers, seconds: wait + RESPONSE_SECONDS };
           const { status, text } = await nodes.watch(url, signal, (signal) =>
             this.connections.exchange(url, { ...exchange, signal }),
           );
@@ -107,28 +129,30 @@ export class Transport {
           signal?.throwIfAborted();
           if (error instanceof UntrustedCertificate && nodes.urls.length === 1)
             throw new ConfigurationError(error.message);
-          if (!this.#mayResend(error)) throw error;
+          if (!this.mayResend(error)) throw error;
           if (!(error instanceof Rejected) || error.status >= 500) nodes.failed(url);
           if ((round > 1 || tried.length === nodes.urls.length) && now() >= deadline) throw error;
-          if (now() >= this.#nextWarning) {
-            this.#nextWarning = now() + 5;
-            this.log.warn(`${textOf(error)}; retrying`);
-          }
+          this.warn(error);
         }
       }
-      await sleep(0.015 * 2 ** Math.min(round, 6) * (1 + Math.random()), signal);
+      await backOff(round, signal);
     }
   }
 
-  #mayResend(error: unknown): boolean {
+  warn(error: unknown): void {
+    if (now() < this.#nextWarning) return;
+    this.#nextWarning = now() + 5;
+    this.log.warn(`${textOf(error)}; retrying`);
+  }
+
+  mayResend(error: unknown): boolean {
     if (!(error instanceof Rejected)) return error instanceof Unavailable;
     return isTransient(error.status) || (error.status === 401 && typeof this.#token === "function");
   }
 
-  async #headers(signal?: AbortSignal): Promise<Record<string, string>> {
-    const headers = { "Content-Type": "application/json" };
+  async token(signal?: AbortSignal): Promise<string | undefined> {
     let token = this.#token;
-    if (!token) return headers;
+    if (!token) return undefined;
     if (typeof token === "function") {
       const job = new Job(token);
       if (!(await job.ended.wait(RESPONSE_SECONDS, signal))) throw new Unavailable("the token function timed out");
@@ -139,6 +163,6 @@ export class Transport {
     if (typeof token !== "string" || /[^ -~]/.test(token.trim())) {
       throw new ConfigurationError("the token is not printable ASCII text; use the output of `combctl token`");
     }
-    return { ...headers, Authorization: `Bearer ${token.trim()}` };
+    return token.trim();
   }
 }

@@ -1,10 +1,12 @@
 /** Charges orders through an HTTP provider, for the tests in ../../tests. The argument is its settings. */
 
+import { readFileSync } from "node:fs";
 import { request } from "node:http";
 import { text as readText } from "node:stream/consumers";
 import { SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
 import type { SpanExporter } from "@opentelemetry/sdk-trace-node";
-import { type Call, DeadLetter, type EffectOptions, type Message, NoEffect, Retry, Worker } from "comb-worker";
+import type { Call, EffectOptions, Message, Push } from "comb-worker";
+import { Client, DeadLetter, NoEffect, Rejected, Retry, Worker } from "comb-worker";
 import { crashAfterCall, Daemon, loseRequest, loseResponse } from "comb-worker/testing";
 
 const FAULTS = { lose_request: loseRequest, lose_response: loseResponse, crash_after_call: crashAfterCall };
@@ -32,6 +34,8 @@ interface Settings extends Pick<
   context?: boolean;
   trace?: boolean;
   relay?: string[];
+  produce?: string;
+  retry_for?: number;
   faults?: (keyof typeof FAULTS)[];
 }
 
@@ -63,6 +67,7 @@ function post(path: string, signal?: AbortSignal): Promise<{ status?: number; te
 async function charge(order: string, key: string, call: Call): Promise<string> {
   enter("handler", call);
   tracer.startSpan("charge").end();
+  if (order === "instant") return "";
   const { status, text } = await post(`charge/${order}/${key}`, call.signal);
   if (status === 200) return text;
   if (status === 429) throw new (settings.consume ? Retry : NoEffect)("busy", { retryAfterSeconds: Number(text) });
@@ -178,8 +183,31 @@ async function push(client = worker.client): Promise<void> {
   }
 }
 
+type PushCall = { id: string; timeout: number | null; messages: (Push & { transaction_id: string })[] };
+
+async function produce(client: Client, calls: PushCall[]): Promise<void> {
+  for (const { id, timeout, messages } of calls) {
+    const signal = timeout ? AbortSignal.timeout(timeout * 1000) : undefined;
+    const pushes = messages.map(({ transaction_id, ...rest }) => ({ ...rest, transactionId: transaction_id }));
+    const { queue, data, ...options } = pushes[0]!;
+    try {
+      const results = pushes[1]
+        ? await client.pushMany(pushes, { signal })
+        : [await client.push(queue, data, { ...options, signal })];
+      report("push", { id, results: results.map((each) => ({ ...each, id: each.messageId })) });
+    } catch (error) {
+      if (!(error instanceof Rejected) && error !== signal?.reason) throw error;
+      report("push", { id, error: error instanceof Rejected ? error.code : "cancelled" });
+    }
+  }
+}
+
 if (settings.trace) await installTracing();
-if (settings.relay) {
+if (settings.produce) {
+  const client = new Client({ retryForSeconds: settings.retry_for });
+  const tasks = JSON.parse(readFileSync(settings.produce, "utf8")) as PushCall[][];
+  await Promise.all(tasks.map((calls) => produce(client, calls)));
+} else if (settings.relay) {
   for (const key of settings.relay) await relay(key);
 } else if (settings.faults) {
   await using daemon = await Daemon.start();

@@ -8,8 +8,8 @@ the table are those of the current receipt, and a batch that another relay has o
 import time
 from collections.abc import Sequence
 
-from .._client import _may_concern_headers
 from .._errors import Rejected, Unavailable
+from .._producer import may_concern_headers
 from .._transport import Transport, log, segment
 from ._table import Row, Table
 
@@ -101,7 +101,7 @@ class Publisher:
             await self._commit(rows, rows)
         except Rejected as error:
             concerns_all = len(rows) == 1 or error.code == "cluster_upgrade_pending"
-            if not (concerns_all and _may_concern_headers(error) and any(row.trace_context for row in rows)):
+            if not (concerns_all and may_concern_headers(error) and any(row.trace_context for row in rows)):
                 raise
             # Tracing must not block a message that is valid without it.
             await self._commit([row._replace(trace_context=None) for row in rows], rows)

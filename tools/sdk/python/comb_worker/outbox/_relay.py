@@ -114,7 +114,7 @@ class Relay:
     def _is_permanent(self, error: Exception) -> bool:
         if not isinstance(error, Rejected) or error.code == "kv_quota_exceeded":
             return False
-        return not self.client._transport._may_resend(error)
+        return not self.client._transport.may_resend(error)
 
     async def _serve(self, publisher: Publisher) -> None:
         backoff = next_warning = 0.0

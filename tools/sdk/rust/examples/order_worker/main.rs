@@ -2,6 +2,7 @@
 //!
 //! The tests in `tools/sdk/tests` run this program and its equivalents in the other languages through the same scenarios.
 
+mod producer;
 mod reports;
 
 use std::time::Duration;
@@ -51,6 +52,9 @@ struct Settings {
     trace: bool,
     /// The keys of handed-off operations to finish, instead of running a worker.
     relay: Option<Vec<String>>,
+    /// A file with lists of pushes to run concurrently, instead of running a worker.
+    produce: Option<String>,
+    retry_for: f64,
     /// Runs the worker against a test daemon until it is idle.
     faults: Option<Vec<String>>,
 }
@@ -143,6 +147,9 @@ impl Provider {
 
     async fn consume(&self, message: Message<Order>) -> Result<(), Failure> {
         self.enter("handler");
+        if message.data.id == "instant" {
+            return Ok(());
+        }
         match self.post(&format!("charge/{}/{}", message.data.id, message.id)).await? {
             (200, _) => Ok(()),
             (429, seconds) => {
@@ -219,6 +226,9 @@ async fn main() -> Result<(), BoxError> {
         report_spans();
     }
 
+    if let Some(path) = &settings.produce {
+        return producer::produce(path, settings.retry_for).await;
+    }
     let client = Client::from_env()?;
     if let Some(keys) = &settings.relay {
         return provider.relay(&client, keys).await;

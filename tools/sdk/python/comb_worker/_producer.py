@@ -1,0 +1,174 @@
+"""Sends the requests of a `Schedule`, for the tasks of an event loop or the threads of a process."""
+
+import asyncio
+import contextlib
+import contextvars
+import queue
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+from ._errors import CombError, Rejected, Unavailable
+from ._messages import Json, Push
+from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
+from ._tracing import with_context
+from ._transport import CONNECT_SECONDS, RESPONSE_SECONDS, Transport, encode
+
+
+def may_concern_headers(error: Rejected) -> bool:
+    return error.code == "cluster_upgrade_pending" or (error.status in (400, 413) and "header" in error.message)
+
+
+def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
+    items = []
+    for each in pushes:
+        item = dict(queue=each.queue, partition=each.partition, transactionId=each.transaction_id, payload=each.data)
+        if each.headers or context:
+            item["headers"] = with_context(each, context)
+        items.append(item)
+    return encode(items)[1:-1]
+
+
+class Producer(ABC):
+    def __init__(self, transport: Transport, retry_for: float) -> None:
+        self._transport, self._retry_for = transport, retry_for
+        self._schedule = Schedule(self._start, self._notify)
+        # Reentrant, because the garbage collector may close an abandoned call at any point.
+        self._lock = threading.RLock()
+
+    @abstractmethod
+    def _start(self, entry: Entry, channel: Channel) -> None: ...
+
+    @abstractmethod
+    def _notify(self, entry: Entry, outcome: Outcome) -> None: ...
+
+    @abstractmethod
+    async def _submit(self, entry: Entry, token: str | None, alone: bool) -> Outcome: ...
+
+    async def store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Json]:
+        """Stores the messages of one call, with the trace context `context`."""
+        transport, failures = self._transport, 0
+        ids, items = [(each.queue, each.partition, each.transaction_id) for each in pushes], _items(pushes, context)
+        with self._lock:
+            entry = self._schedule.add(ids, items, time.monotonic() + self._retry_for)
+        try:
+            while True:
+                try:
+                    # The token function may depend on the caller's context.
+                    outcome = await self._submit(entry, await transport.token(), failures > 0)
+                    if isinstance(outcome, Exception):
+                        raise outcome
+                    return outcome
+                except CombError as error:
+                    if context and isinstance(error, Rejected) and may_concern_headers(error):
+                        # Tracing must not fail a push that is valid without it.
+                        entry.items, context = _items(pushes, {}), {}
+                        continue
+                    never_fits = isinstance(error, Rejected) and error._never_fits
+                    if never_fits or not transport.may_resend(error) or time.monotonic() >= entry.resend_until:
+                        raise
+                    transport.warn(error)
+                failures += 1
+                await transport.back_off(failures)
+        finally:
+            with self._lock:
+                self._schedule.remove(entry)
+
+    def _check(self, entry: Entry) -> None:
+        """Lets a waiting call pass a slow request. Ends it when a request of its own would have timed out."""
+        limit = entry.resend_until + (CONNECT_SECONDS + RESPONSE_SECONDS) * len(self._transport.nodes.urls)
+        with self._lock:
+            if time.monotonic() < limit:
+                self._schedule.offer(entry)
+            else:
+                self._schedule.remove(entry)
+                self._notify(entry, Unavailable(f"no response from {self._transport.nodes.current}: timed out"))
+
+    async def _send(self, channel: Channel) -> None:
+        with self._lock:
+            request = self._schedule.take(channel)
+        outcome: Outcome = Unavailable("the request was interrupted")
+        try:
+            if request.entries:
+                body = ('{"items":[' + ",".join([entry.items for entry in request.entries]) + "]}").encode()
+                results = await self._transport.send("POST", "/api/v1/push", body, retry_for=0, token=channel.token)
+                if not isinstance(results, list) or len(results) != request.messages:
+                    raise Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb")
+                outcome = results
+        except CombError as error:
+            outcome = error
+        finally:
+            with self._lock:
+                self._schedule.finish(request, outcome)
+
+
+class AsyncProducer(Producer):
+    """Each request is a task of its own, so that it outlives a cancelled caller."""
+
+    def __init__(self, transport: Transport, retry_for: float) -> None:
+        super().__init__(transport, retry_for)
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Entry, tuple[asyncio.Future[Outcome], contextvars.Context]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def _start(self, entry: Entry, channel: Channel) -> None:
+        # An eager task would enter the schedule again. The callback also lets the callers that are runnable join.
+        if not self._loop.is_closed():
+            self._loop.call_soon(self._spawn, channel, context=self._waiting[entry][1])
+
+    def _spawn(self, channel: Channel) -> None:
+        if channel.ready:
+            self._tasks.add(task := self._loop.create_task(self._send(channel)))
+            task.add_done_callback(self._tasks.discard)
+        else:
+            channel.busy_until = 0
+
+    def _notify(self, entry: Entry, outcome: Outcome) -> None:
+        if (waiter := self._waiting.get(entry)) and not (waiter[0].done() or self._loop.is_closed()):
+            waiter[0].set_result(outcome)
+
+    def _check_all(self) -> None:
+        self._timer = self._loop.call_later(SLOW_SECONDS, self._check_all) if self._waiting else None
+        for entry in self._waiting:
+            self._check(entry)
+
+    async def _submit(self, entry: Entry, token: str | None, alone: bool) -> Outcome:
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        self._waiting[entry] = future, contextvars.copy_context()
+        self._timer = self._timer or self._loop.call_later(SLOW_SECONDS, self._check_all, context=contextvars.Context())
+        try:
+            self._schedule.submit(entry, token, alone)
+            return await future
+        finally:
+            del self._waiting[entry]
+
+
+class BlockingProducer(Producer):
+    """One of the waiting threads sends each request."""
+
+    def __init__(self, transport: Transport, retry_for: float) -> None:
+        super().__init__(transport, retry_for)
+        self._waiting: dict[Entry, queue.SimpleQueue[Channel | Outcome]] = {}
+
+    def _start(self, entry: Entry, channel: Channel) -> None:
+        self._notify(entry, channel)
+
+    def _notify(self, entry: Entry, outcome: Channel | Outcome) -> None:
+        if (events := self._waiting.get(entry)) is not None:
+            events.put(outcome)
+
+    async def _submit(self, entry: Entry, token: str | None, alone: bool) -> Outcome:
+        events = self._waiting[entry] = queue.SimpleQueue()
+        try:
+            with self._lock:
+                self._schedule.submit(entry, token, alone)
+            while True:
+                with contextlib.suppress(queue.Empty):
+                    while isinstance(event := events.get(timeout=SLOW_SECONDS), Channel):
+                        await self._send(event)
+                    return event
+                self._check(entry)
+        finally:
+            del self._waiting[entry]

@@ -1,0 +1,206 @@
+"""Decides which pushes share a request. It does no I/O; see docs/adr/0080-libraries-combine-requests.md.
+
+A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+"""
+
+import bisect
+import copy
+import itertools
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from ._errors import CombError, Rejected
+from ._messages import Json
+
+MAX_MESSAGES = 1000
+MAX_BYTES = 512 * 1024
+MAX_REQUESTS = 4
+MAX_TOKENS = 1024
+# After this time, a request no longer delays the calls for other partitions.
+SLOW_SECONDS = 1
+
+Outcome = list[Json] | Exception
+Identity = tuple[str, str, str]
+"""The queue, partition and transaction id of a message."""
+
+
+@dataclass(eq=False, slots=True)
+class Entry:
+    """One call of `push` or `push_many`."""
+
+    ids: list[Identity]
+    items: str
+    """Its messages as JSON, separated by commas."""
+    resend_until: float
+    number: int
+    partitions: list["Partition"]
+    channel: "Channel | None" = None
+    """None unless the caller is waiting for an outcome."""
+    is_sent: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class Partition:
+    key: tuple[str, str]
+    entries: list[Entry]
+    """The unfinished calls, oldest first."""
+    sent: int = 0
+    """How many of them are in flight."""
+
+
+@dataclass(eq=False, slots=True)
+class Channel:
+    """Calls that may share a request."""
+
+    token: str | None
+    ready: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
+    """The unsent calls that are first in all their partitions."""
+    requests: int = 0
+    busy_until: float = 0
+
+
+@dataclass
+class Request:
+    channel: Channel
+    entries: list[Entry] = field(default_factory=list)
+    partitions: dict[Partition, None] = field(default_factory=dict)
+    messages: int = 0
+
+    def may_add(self, entry: Entry) -> bool:
+        for each in entry.partitions:
+            if entry.is_sent or each.entries[each.sent] is not entry or (each.sent and each not in self.partitions):
+                return False
+        return entry.channel is self.channel
+
+
+def _concerns_all(error: Exception) -> bool:
+    if isinstance(error, Rejected):
+        return error.status >= 500 and error.code not in ("encryption_key_missing", "storage_full")
+    return True
+
+
+class Schedule:
+    def __init__(self, start: Callable[[Entry, Channel], None], notify: Callable[[Entry, Outcome], None]) -> None:
+        """`start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller."""
+        self._start, self._notify = start, notify
+        self._partitions: dict[tuple[str, str], Partition] = {}
+        self._shared: dict[str | None, Channel] = {}
+        self._numbers = itertools.count()
+
+    def add(self, ids: list[Identity], items: str, resend_until: float) -> Entry:
+        """Gives a call its position, which it keeps across resends until `remove`."""
+        entry = Entry(ids, items, resend_until, next(self._numbers), [])
+        for queue, name, _ in set(ids):
+            if (partition := self._partitions.get(key := (queue, name))) is None:
+                partition = self._partitions[key] = Partition(key, [])
+            elif partition.entries[-1] is entry:
+                continue
+            partition.entries.append(entry)
+            entry.partitions.append(partition)
+        return entry
+
+    def submit(self, entry: Entry, token: str | None, alone: bool) -> None:
+        if alone:
+            entry.channel = Channel(token)
+        else:
+            if len(self._shared) > MAX_TOKENS:
+                self._shared.clear()
+            entry.channel = self._shared.get(token) or self._shared.setdefault(token, Channel(token))
+        self.offer(entry)
+
+    def remove(self, entry: Entry) -> None:
+        """Withdraws a call. One that is in flight holds its partitions until the request ends."""
+        if entry.channel:
+            entry.channel.ready.pop(entry, None)
+            entry.channel = None
+        if not entry.is_sent:
+            for partition in self._unlink(entry):
+                self._advance(partition)
+
+    def _unlink(self, entry: Entry) -> list[Partition]:
+        partitions, entry.partitions = entry.partitions, []
+        for each in partitions:
+            del each.entries[bisect.bisect_left(each.entries, entry.number, key=lambda other: other.number)]
+        return partitions
+
+    def _advance(self, partition: Partition) -> None:
+        if partition.entries:
+            self.offer(partition.entries[0])
+        else:
+            del self._partitions[partition.key]
+
+    def offer(self, entry: Entry) -> None:
+        """Starts a request for this call if nothing is in its way."""
+        if not (channel := entry.channel) or entry.is_sent:
+            return
+        if entry not in channel.ready:
+            for partition in entry.partitions:
+                if partition.entries[0] is not entry:
+                    return
+            channel.ready[entry] = None
+        self._wake(channel)
+
+    def _wake(self, channel: Channel) -> None:
+        if channel.ready and (now := time.monotonic()) >= channel.busy_until and channel.requests < MAX_REQUESTS:
+            channel.busy_until = now + SLOW_SECONDS
+            self._start(next(iter(channel.ready)), channel)
+
+    def take(self, channel: Channel) -> Request:
+        """Fills a request. Pass it to `finish`, even if it is empty."""
+        request, followers, ids, size = Request(channel), deque[Entry](), set[Identity](), 0
+        channel.requests += 1
+        while channel.ready or followers:
+            if channel.ready:
+                entry = next(iter(channel.ready))
+            # The daemon merges equal ids within a request, even in a queue without deduplication.
+            elif not (request.may_add(entry := followers.popleft()) and ids.isdisjoint(entry.ids)):
+                continue
+            size += len(entry.items)
+            if request.entries and (size > MAX_BYTES or request.messages + len(entry.ids) > MAX_MESSAGES):
+                channel.busy_until = 0
+                break
+            channel.ready.pop(entry, None)
+            entry.is_sent = True
+            ids.update(entry.ids)
+            request.entries.append(entry)
+            request.messages += len(entry.ids)
+            for partition in entry.partitions:
+                request.partitions[partition] = None
+                partition.sent += 1
+                if partition.sent < len(partition.entries):
+                    followers.append(partition.entries[partition.sent])
+        self._wake(channel)
+        return request
+
+    def finish(self, request: Request, outcome: Outcome) -> None:
+        if isinstance(outcome, Exception):
+            self._split(request, outcome)
+        else:
+            end = 0
+            for entry in request.entries:
+                start, end = end, end + len(entry.ids)
+                entry.channel = None
+                self._notify(entry, outcome[start:end])
+            for partition in request.partitions:
+                del partition.entries[: partition.sent]
+        request.channel.requests -= 1
+        request.channel.busy_until = 0
+        for partition in request.partitions:
+            partition.sent = 0
+            self._advance(partition)
+        self._wake(request.channel)
+
+    def _split(self, request: Request, error: Exception) -> None:
+        """Sends each half again, so that a call fails only for its own reasons."""
+        count, halves = len(request.entries), (Channel(request.channel.token), Channel(request.channel.token))
+        for index, entry in enumerate(request.entries):
+            entry.is_sent = False
+            if not entry.channel:
+                self._unlink(entry)
+            elif count == 1 or (_concerns_all(error) and time.monotonic() >= entry.resend_until):
+                entry.channel = None
+                self._notify(entry, copy.copy(error) if count > 1 and isinstance(error, CombError) else error)
+            else:
+                entry.channel = halves[2 * index // count]

@@ -1,0 +1,274 @@
+//! Decides which pushes share a request. It does no I/O; see `docs/adr/0080-libraries-combine-requests.md`.
+//!
+//! A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::error::Error;
+use crate::message::PushResult;
+
+const MAX_MESSAGES: usize = 1000;
+const MAX_BYTES: usize = 512 << 10;
+const MAX_REQUESTS: usize = 4;
+/// After this time, a request no longer delays the calls for other partitions.
+pub(crate) const SLOW: Duration = Duration::from_secs(1);
+
+pub(crate) type Outcome = Result<Vec<PushResult>, Error>;
+
+/// One call of `push` or `push_many`. Names are hashed; a collision only makes a call wait for another.
+pub(crate) struct Entry {
+    /// Without repeats.
+    pub(crate) partitions: Vec<u64>,
+    /// The partition and transaction id of each message.
+    pub(crate) ids: Vec<u64>,
+    /// Its messages as JSON, each followed by a comma.
+    pub(crate) items: Vec<u8>,
+    pub(crate) resend_until: Instant,
+    pub(crate) runtime: Handle,
+    /// Set while the caller is waiting for an outcome.
+    pub(crate) waiter: Option<(ChannelId, oneshot::Sender<Outcome>)>,
+    pub(crate) is_sent: bool,
+}
+
+#[derive(Default)]
+struct Partition {
+    /// The unfinished calls, oldest first.
+    entries: VecDeque<u64>,
+    /// How many of them are in flight.
+    sent: usize,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct ChannelId {
+    pub(crate) token: Option<Arc<str>>,
+    /// 0 for the channel in which calls start.
+    number: u64,
+}
+
+/// Calls that may share a request.
+#[derive(Default)]
+struct Channel {
+    /// The unsent calls that are first in all their partitions.
+    ready: BTreeSet<u64>,
+    requests: usize,
+    busy_until: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(crate) struct Request {
+    entries: Vec<u64>,
+    partitions: HashSet<u64>,
+    pub(crate) messages: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct Schedule {
+    entries: HashMap<u64, Entry>,
+    partitions: HashMap<u64, Partition>,
+    channels: HashMap<ChannelId, Channel>,
+    last_number: u64,
+    /// The requests to start. Each needs a `take` and a `finish`.
+    pub(crate) starts: Vec<(Handle, ChannelId)>,
+}
+
+impl Schedule {
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    /// Gives a call its position, which it keeps across resends until `remove`.
+    pub(crate) fn add(&mut self, entry: Entry) -> u64 {
+        let call = self.next_number();
+        for key in &entry.partitions {
+            self.partitions.entry(*key).or_default().entries.push_back(call);
+        }
+        self.entries.insert(call, entry);
+        call
+    }
+
+    pub(crate) fn replace_items(&mut self, call: u64, items: Vec<u8>) {
+        self.entries.entry(call).and_modify(|entry| entry.items = items);
+    }
+
+    pub(crate) fn submit(
+        &mut self,
+        call: u64,
+        token: Option<Arc<str>>,
+        alone: bool,
+        sender: oneshot::Sender<Outcome>,
+    ) {
+        let channel = ChannelId { token, number: if alone { call } else { 0 } };
+        self.entries.entry(call).and_modify(|entry| entry.waiter = Some((channel, sender)));
+        self.offer(call);
+    }
+
+    /// Withdraws a call. One that is in flight holds its partitions until the request ends.
+    pub(crate) fn remove(&mut self, call: u64) {
+        let Some(entry) = self.entries.get_mut(&call) else { return };
+        if let Some(channel) = entry.waiter.take().and_then(|(id, _)| self.channels.get_mut(&id)) {
+            channel.ready.remove(&call);
+        }
+        if !entry.is_sent
+            && let Some(entry) = self.unlink(call)
+        {
+            entry.partitions.into_iter().for_each(|key| self.advance(key));
+        }
+    }
+
+    fn unlink(&mut self, call: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&call)?;
+        for key in &entry.partitions {
+            if let Some(partition) = self.partitions.get_mut(key)
+                && let Ok(index) = partition.entries.binary_search(&call)
+            {
+                partition.entries.remove(index);
+            }
+        }
+        Some(entry)
+    }
+
+    fn first(&self, key: u64) -> Option<u64> {
+        self.partitions.get(&key)?.entries.front().copied()
+    }
+
+    fn advance(&mut self, key: u64) {
+        match self.first(key) {
+            Some(call) => self.offer(call),
+            None => drop(self.partitions.remove(&key)),
+        }
+    }
+
+    /// Starts a request for this call if nothing is in its way.
+    pub(crate) fn offer(&mut self, call: u64) {
+        let Some(Entry { waiter: Some((id, _)), is_sent: false, partitions, .. }) = self.entries.get(&call)
+        else {
+            return;
+        };
+        let is_ready = || self.channels.get(id).is_some_and(|channel| channel.ready.contains(&call));
+        if (partitions.len() > 1 && is_ready()) || partitions.iter().all(|key| self.first(*key) == Some(call))
+        {
+            let id = id.clone();
+            self.channels.entry(id.clone()).or_default().ready.insert(call);
+            self.wake(&id);
+        }
+    }
+
+    fn wake(&mut self, id: &ChannelId) {
+        let (Some(channel), now) = (self.channels.get_mut(id), Instant::now()) else { return };
+        if channel.requests == 0 && channel.ready.is_empty() {
+            self.channels.remove(id);
+        } else if channel.requests < MAX_REQUESTS
+            && channel.busy_until.is_none_or(|time| now >= time)
+            && let Some(first) = channel.ready.first().and_then(|call| self.entries.get(call))
+        {
+            channel.busy_until = Some(now + SLOW);
+            channel.requests += 1;
+            self.starts.push((first.runtime.clone(), id.clone()));
+        }
+    }
+
+    /// Fills a request, and appends its items to `body`.
+    pub(crate) fn take(&mut self, id: &ChannelId, body: &mut Vec<u8>) -> Request {
+        let (mut request, mut followers, mut ids) =
+            (Request::default(), VecDeque::new(), HashSet::<u64>::new());
+        let Some(channel) = self.channels.get_mut(id) else { return request };
+        while let Some(call) = channel.ready.first().copied().or_else(|| followers.pop_front()) {
+            let entry = self.entries.get_mut(&call).expect("a listed call exists");
+            let is_next = |key| {
+                self.partitions.get(key).is_some_and(|Partition { entries, sent }| {
+                    entries.get(*sent) == Some(&call) && (*sent == 0 || request.partitions.contains(key))
+                })
+            };
+            let may_follow = || {
+                entry.waiter.as_ref().is_some_and(|(channel, _)| channel == id)
+                    && entry.partitions.iter().all(is_next)
+                    // The daemon merges equal ids within a request, even in a queue without deduplication.
+                    && !entry.ids.iter().any(|id| ids.contains(id))
+            };
+            if channel.ready.is_empty() && !may_follow() {
+                continue;
+            }
+            let messages = request.messages + entry.ids.len();
+            if request.messages > 0 && (messages > MAX_MESSAGES || body.len() + entry.items.len() > MAX_BYTES)
+            {
+                channel.busy_until = None;
+                break;
+            }
+            channel.ready.pop_first();
+            (entry.is_sent, request.messages) = (true, messages);
+            ids.extend(&entry.ids);
+            body.extend_from_slice(&entry.items);
+            request.entries.push(call);
+            for key in &entry.partitions {
+                request.partitions.insert(*key);
+                let partition = self.partitions.entry(*key).or_default();
+                partition.sent += 1;
+                followers.extend(partition.entries.get(partition.sent));
+            }
+        }
+        self.wake(id);
+        request
+    }
+
+    /// Returns the outcomes to pass to the callers.
+    pub(crate) fn finish(
+        &mut self,
+        id: &ChannelId,
+        request: Request,
+        outcome: Outcome,
+    ) -> Vec<(oneshot::Sender<Outcome>, Outcome)> {
+        let ended = match outcome {
+            Ok(results) => {
+                let mut results = results.into_iter();
+                let outcomes = request.entries.iter().filter_map(|call| {
+                    let entry = self.unlink(*call)?;
+                    let own = results.by_ref().take(entry.ids.len()).collect();
+                    Some((entry.waiter?.1, Ok(own)))
+                });
+                outcomes.collect()
+            }
+            Err(error) => self.split(&request.entries, &error),
+        };
+        if let Some(channel) = self.channels.get_mut(id) {
+            channel.requests -= 1;
+            channel.busy_until = None;
+        }
+        for key in request.partitions {
+            self.partitions.entry(key).or_default().sent = 0;
+            self.advance(key);
+        }
+        self.wake(id);
+        ended
+    }
+
+    /// Sends each half again, so that a call fails only for its own reasons.
+    fn split(&mut self, calls: &[u64], error: &Error) -> Vec<(oneshot::Sender<Outcome>, Outcome)> {
+        let (first, second, mut failed) = (self.next_number(), self.next_number(), Vec::new());
+        for (index, call) in calls.iter().enumerate() {
+            let entry = self.entries.get_mut(call).expect("a call in flight is kept");
+            entry.is_sent = false;
+            let is_final = calls.len() == 1 || (concerns_all(error) && Instant::now() >= entry.resend_until);
+            match entry.waiter.take() {
+                None => drop(self.unlink(*call)),
+                Some((_, sender)) if is_final => failed.push((sender, Err(error.duplicate()))),
+                Some((channel, sender)) => {
+                    let number = if 2 * index < calls.len() { first } else { second };
+                    entry.waiter = Some((ChannelId { number, ..channel }, sender));
+                }
+            }
+        }
+        failed
+    }
+}
+
+fn concerns_all(error: &Error) -> bool {
+    !matches!(error, Error::Rejected { status, code, .. }
+        if *status < 500 || code == "encryption_key_missing" || code == "storage_full")
+}

@@ -1,0 +1,99 @@
+"""The scenario steps for concurrent pushes.
+
+A call is a table with an `id`, which is also its payload and by default its `transaction_id`. It may have a `queue`, a
+`partition`, `headers`, `padding` bytes, a `timeout` after which it is cancelled, and further messages `together`.
+"""
+
+import json
+from collections import defaultdict
+from typing import Any
+
+from shop import QUEUE, Shop, exit_status, until
+
+Table = dict[str, Any]
+
+
+def _message(id: str, padding: int = 0, **fields: Any) -> Table:
+    defaults = {"queue": QUEUE, "partition": "Default", "transaction_id": id, "headers": {}}
+    return defaults | fields | {"data": {"id": id, "padding": "x" * padding}}
+
+
+def _call(timeout: float | None = None, together: list[Table] | None = None, **first: Any) -> Table:
+    return {"id": first["id"], "timeout": timeout, "messages": [_message(**m) for m in [first, *(together or [])]]}
+
+
+class ProducerSteps:
+    _shop: Shop
+    _variant: Table
+
+    def produce(self, tasks: list[Table | list[Table]]) -> None:
+        """Starts a task or thread for each call or list of calls. They share one client."""
+        self._tasks = [[_call(**call) for call in (task if isinstance(task, list) else [task])] for task in tasks]
+        (path := self._shop.directory / "tasks.json").write_text(json.dumps(self._tasks))
+        self._producer = self._shop.worker(**{"retry_for": 100} | self._variant, produce=str(path))
+
+    def produce_many(self, shape: dict[str, int]) -> None:
+        def call(task: int, number: int) -> Table:
+            queue, partition = task % shape.get("queues", 1), task % shape.get("partitions", 1)
+            return {"id": f"{task}.{number}", "queue": f"q{queue}", "partition": str(partition)}
+
+        self.produce([[call(task, number) for number in range(shape["calls"])] for task in range(shape["tasks"])])
+
+    def _outcomes(self) -> dict[str, Table]:
+        return {report["id"]: report for report in self._shop.reports("push")}
+
+    async def returned(self, ids: str) -> None:
+        """Waits for these calls, and expects that no other has ended."""
+        await until(lambda: set(ids) <= set(self._outcomes()))
+        assert set(ids) == set(self._outcomes())
+
+    async def _records(self, queue: str, partition: str) -> list[Table]:
+        entry = {"queue": queue, "partition": partition, "offset": 0, "maxBytes": 8 << 20}
+        response = await self._shop.client.request("POST", "/api/v1/fetch", {"entries": [entry]})
+        return list(response["entries"][0]["records"])
+
+    async def stored(self, expected: dict[str, str]) -> None:
+        for partition, ids in expected.items():
+            assert [record["payload"]["id"] for record in await self._records(QUEUE, partition)] == list(ids)
+
+    async def failures(self, expected: dict[str, str]) -> None:
+        """Only these calls failed, with these codes. Each other result names its own message, stored once and in order."""
+        assert await exit_status(self._producer) == 0
+        outcomes = self._outcomes()
+        assert {id: outcome["error"] for id, outcome in outcomes.items() if "error" in outcome} == expected
+        results = defaultdict[tuple[str, str], list[tuple[int, int, Table, Table]]](list)
+        for task, calls in enumerate(self._tasks):
+            for number, call in enumerate(calls):
+                if call["id"] not in expected:
+                    for message, result in zip(call["messages"], outcomes[call["id"]]["results"], strict=True):
+                        results[message["queue"], message["partition"]].append((task, number, message, result))
+        for place, rows in results.items():
+            records, newest = await self._records(*place), dict[object, int]()
+            assert len({record["payload"]["id"] for record in records}) == len(records)
+            for task, number, message, result in rows:
+                record = records[result["offset"]]
+                assert record["transactionId"] == message["transaction_id"]
+                assert record.get("messageId") in (result["id"], None)  # a fetch from 0.2.0 has none
+                if record["payload"] != message["data"]:
+                    assert result["duplicate"]
+                    continue
+                # Tasks start in order, but threads do not.
+                for sequence in (
+                    [task, "first calls"] if number == 0 and self._shop.language != "python-sync" else [task]
+                ):
+                    assert newest.get(sequence, -1) < result["offset"]
+                    newest[sequence] = result["offset"]
+
+    def duplicates(self, count: int) -> None:
+        assert sum(each["duplicate"] for call in self._outcomes().values() for each in call.get("results", [])) == count
+
+    async def traced(self, ids: str) -> None:
+        """Exactly these messages have a trace context, each that of its own call."""
+        spans = {span["attributes"].get("messaging.comb.transaction_id"): span for span in self._shop.reports("span")}
+        parents = {
+            record["transactionId"]: record["headers"]["traceparent"].split("-")[1:3]
+            for record in await self._records(QUEUE, "Default")
+            if "traceparent" in record.get("headers", {})
+        }
+        assert parents == {id: [spans[id]["trace"], spans[id]["id"]] for id in ids}
+        assert len({trace for trace, _ in parents.values()}) == len(ids)

@@ -1,0 +1,134 @@
+/** Sends the requests of a `Schedule`. A request outlives a caller whose signal is aborted. */
+
+import { AsyncResource } from "node:async_hooks";
+import { CONNECT_SECONDS } from "./connections.js";
+import { Rejected, Unavailable } from "./errors.js";
+import type { MessageHeaders, Push, PushResult } from "./messages.js";
+import { type Channel, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
+import { now, onAbort } from "./time.js";
+import { hasContext } from "./tracing.js";
+import { backOff, RESPONSE_SECONDS, type Transport } from "./transport.js";
+
+type Stored = { message_id: string; transaction_id: string; offset: number; status: string; payloadDiffers?: true };
+
+/** A message whose `data` is JSON text. */
+export type Encoded = Push & { data: string };
+
+function rejectsHeaders(error: unknown): boolean {
+  if (!(error instanceof Rejected)) return false;
+  return (
+    error.code === "cluster_upgrade_pending" || ([400, 413].includes(error.status) && error.message.includes("header"))
+  );
+}
+
+function encode(pushes: Encoded[], context?: MessageHeaders): string {
+  const items = pushes.map((push) => {
+    const { queue, partition, transactionId, data } = push;
+    const all = { ...push.headers, ...(hasContext(push) ? {} : context) };
+    const fields = JSON.stringify({
+      queue,
+      partition,
+      transactionId,
+      headers: Object.keys(all).length ? all : undefined,
+    });
+    return `${fields.slice(0, -1)},"payload":${data}}`;
+  });
+  return items.join();
+}
+
+export class Producer {
+  readonly #waiting = new Map<Entry, { resolve(outcome: Outcome): void; scope: AsyncResource }>();
+  readonly #schedule = new Schedule(
+    // The callers that are runnable join the request before it is filled.
+    (entry, channel) =>
+      this.#waiting.get(entry)?.scope.runInAsyncScope(() => process.nextTick(() => void this.#send(channel))),
+    (entry, outcome) => this.#waiting.get(entry)?.resolve(outcome),
+  );
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(
+    private readonly transport: Transport,
+    private readonly retryFor: number,
+  ) {}
+
+  /** Stores the messages of one call, with the trace context `context`. */
+  async store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
+    const { transport } = this;
+    const entry = this.#schedule.add(pushes, encode(pushes, context), now() + this.retryFor);
+    try {
+      for (let failures = 0; ;) {
+        try {
+          // The token function may depend on the caller's context.
+          return await this.#submit(entry, await transport.token(signal), failures > 0, signal);
+        } catch (error) {
+          signal?.throwIfAborted();
+          if (context && rejectsHeaders(error)) {
+            // Tracing must not fail a push.
+            [entry.items, context] = [encode(pushes), undefined];
+            continue;
+          }
+          const neverFits = error instanceof Rejected && error.neverFits;
+          if (neverFits || !transport.mayResend(error) || now() >= entry.resendUntil) throw error;
+          transport.warn(error);
+        }
+        await backOff(++failures, signal);
+      }
+    } finally {
+      this.#schedule.remove(entry);
+    }
+  }
+
+  async #submit(entry: Entry, token: string | undefined, alone: boolean, signal?: AbortSignal): Promise<PushResult[]> {
+    const ended = new Promise<Outcome>((resolve) =>
+      this.#waiting.set(entry, { resolve, scope: new AsyncResource("CombPush") }),
+    );
+    this.#timer ??= setInterval(() => this.#checkAll(), SLOW_SECONDS * 1000);
+    this.#schedule.submit(entry, token, alone);
+    const unlisten = onAbort(signal, () => this.#withdraw(entry, "aborted"));
+    const outcome = await ended;
+    unlisten();
+    this.#waiting.delete(entry);
+    if (!this.#waiting.size) {
+      clearInterval(this.#timer);
+      this.#timer = undefined;
+    }
+    if (!Array.isArray(outcome)) throw outcome;
+    return outcome;
+  }
+
+  #withdraw(entry: Entry, cause: string): void {
+    this.#schedule.remove(entry);
+    this.#waiting.get(entry)?.resolve(new Unavailable(`no response from ${this.transport.nodes.current}: ${cause}`));
+  }
+
+  /** Lets waiting calls pass a slow request. Ends each when a request of its own would have timed out. */
+  #checkAll(): void {
+    const expired = now() - (CONNECT_SECONDS + RESPONSE_SECONDS) * this.transport.nodes.urls.length;
+    for (const entry of this.#waiting.keys()) {
+      if (entry.resendUntil > expired) this.#schedule.offer(entry);
+      else this.#withdraw(entry, "timed out");
+    }
+  }
+
+  async #send(channel: Channel): Promise<void> {
+    const request = this.#schedule.take(channel);
+    let outcome: Outcome;
+    try {
+      const body = `{"items":[${request.entries.map(({ items }) => items).join()}]}`;
+      const limits = { retryFor: 0, token: channel.token };
+      const results = request.messages ? await this.transport.send<Stored[]>("POST", "/api/v1/push", body, limits) : [];
+      if (!Array.isArray(results) || results.length !== request.messages)
+        throw new Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb");
+      outcome = results.map((result) => ({
+        messageId: result.message_id,
+        transactionId: result.transaction_id,
+        offset: result.offset,
+        duplicate: result.status === "duplicate",
+        payloadDiffers: result.payloadDiffers ?? false,
+      }));
+    } catch (error) {
+      outcome = error as Error;
+    }
+    this.#schedule.finish(request, outcome);
+  }
+}

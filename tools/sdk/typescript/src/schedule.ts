@@ -1,0 +1,202 @@
+/**
+ * Decides which pushes share a request. It does no I/O; see docs/adr/0080-libraries-combine-requests.md.
+ *
+ * A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+ */
+
+import { Rejected } from "./errors.js";
+import type { Push, PushResult } from "./messages.js";
+import { now } from "./time.js";
+
+const MAX_MESSAGES = 1000;
+const MAX_BYTES = 512 * 1024;
+const MAX_REQUESTS = 4;
+const MAX_TOKENS = 1024;
+/** After this time, a request no longer delays the calls for other partitions. */
+export const SLOW_SECONDS = 1;
+
+export type Outcome = PushResult[] | Error;
+
+/** One call of `push` or `pushMany`. */
+export interface Entry {
+  /** The queue, partition and transaction id of each message. */
+  readonly ids: string[];
+  /** Its messages as JSON, separated by commas. */
+  items: string;
+  readonly resendUntil: number;
+  partitions: Partition[];
+  /** Set while the caller is waiting for an outcome. */
+  channel: Channel | undefined;
+  isSent: boolean;
+}
+
+interface Partition {
+  readonly key: string;
+  /** The unfinished calls, oldest first. */
+  readonly entries: Entry[];
+  /** How many of them are in flight. */
+  sent: number;
+}
+
+/** Calls that may share a request. */
+export class Channel {
+  /** The unsent calls that are first in all their partitions. */
+  readonly ready = new Set<Entry>();
+  requests = 0;
+  busyUntil = 0;
+
+  constructor(readonly token: string | undefined) {}
+}
+
+interface Request {
+  readonly channel: Channel;
+  readonly entries: Entry[];
+  readonly partitions: Set<Partition>;
+  messages: number;
+}
+
+function concernsAll(error: Error): boolean {
+  if (!(error instanceof Rejected)) return true;
+  return error.status >= 500 && !["encryption_key_missing", "storage_full"].includes(error.code);
+}
+
+export class Schedule {
+  readonly #partitions = new Map<string, Partition>();
+  readonly #shared = new Map<string | undefined, Channel>();
+
+  /** `start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller. */
+  constructor(
+    private readonly start: (entry: Entry, channel: Channel) => void,
+    private readonly notify: (entry: Entry, outcome: Outcome) => void,
+  ) {}
+
+  /** Gives a call its position, which it keeps across resends until `remove`. */
+  add(pushes: Push[], items: string, resendUntil: number): Entry {
+    const entry: Entry = { ids: [], items, resendUntil, partitions: [], channel: undefined, isSent: false };
+    for (const push of pushes) {
+      const key = `${push.queue}\0${push.partition}`;
+      entry.ids.push(`${key}\0${push.transactionId}`);
+      let partition = this.#partitions.get(key);
+      if (!partition) this.#partitions.set(key, (partition = { key, entries: [], sent: 0 }));
+      if (partition.entries.at(-1) === entry) continue;
+      partition.entries.push(entry);
+      entry.partitions.push(partition);
+    }
+    return entry;
+  }
+
+  submit(entry: Entry, token: string | undefined, alone: boolean): void {
+    if (this.#shared.size > MAX_TOKENS) this.#shared.clear();
+    if (!this.#shared.has(token)) this.#shared.set(token, new Channel(token));
+    entry.channel = alone ? new Channel(token) : this.#shared.get(token);
+    this.offer(entry);
+  }
+
+  /** Withdraws a call. One that is in flight holds its partitions until the request ends. */
+  remove(entry: Entry): void {
+    entry.channel?.ready.delete(entry);
+    entry.channel = undefined;
+    if (!entry.isSent) for (const partition of this.#unlink(entry)) this.#advance(partition);
+  }
+
+  #unlink(entry: Entry): Partition[] {
+    for (const { entries } of entry.partitions) entries.splice(entries.indexOf(entry), 1);
+    return entry.partitions.splice(0);
+  }
+
+  #advance({ key, entries }: Partition): void {
+    if (entries[0]) this.offer(entries[0]);
+    else this.#partitions.delete(key);
+  }
+
+  /** Starts a request for this call if nothing is in its way. */
+  offer(entry: Entry): void {
+    const { channel } = entry;
+    if (!channel || entry.isSent) return;
+    if (!channel.ready.has(entry) && entry.partitions.some(({ entries }) => entries[0] !== entry)) return;
+    channel.ready.add(entry);
+    this.#wake(channel);
+  }
+
+  #wake(channel: Channel): void {
+    if (!channel.ready.size || now() < channel.busyUntil || channel.requests >= MAX_REQUESTS) return;
+    const [first] = channel.ready;
+    channel.busyUntil = now() + SLOW_SECONDS;
+    this.start(first!, channel);
+  }
+
+  /** Fills a request. Pass it to `finish`, even if it is empty. */
+  take(channel: Channel): Request {
+    const request: Request = { channel, entries: [], partitions: new Set(), messages: 0 };
+    const followers: Entry[] = [];
+    const ids = new Set<string>();
+    function* candidates() {
+      yield* channel.ready;
+      for (const entry of followers) {
+        const isNext = (each: Partition) =>
+          each.entries[each.sent] === entry && (!each.sent || request.partitions.has(each));
+        if (entry.channel !== channel || !entry.partitions.every(isNext)) continue;
+        // The daemon merges equal ids within a request, even in a queue without deduplication.
+        if (!entry.ids.some((id) => ids.has(id))) yield entry;
+      }
+    }
+    let bytes = 0;
+    for (const entry of candidates()) {
+      bytes += Buffer.byteLength(entry.items);
+      if (request.messages && (bytes > MAX_BYTES || request.messages + entry.ids.length > MAX_MESSAGES)) {
+        channel.busyUntil = 0;
+        break;
+      }
+      channel.ready.delete(entry);
+      entry.isSent = true;
+      for (const id of entry.ids) ids.add(id);
+      request.entries.push(entry);
+      request.messages += entry.ids.length;
+      for (const partition of entry.partitions) {
+        request.partitions.add(partition);
+        const next = partition.entries[++partition.sent];
+        if (next) followers.push(next);
+      }
+    }
+    channel.requests++;
+    this.#wake(channel);
+    return request;
+  }
+
+  finish(request: Request, outcome: Outcome): void {
+    const { channel, entries, partitions } = request;
+    if (Array.isArray(outcome)) {
+      let end = 0;
+      for (const entry of entries) {
+        entry.channel = undefined;
+        this.notify(entry, outcome.slice(end, (end += entry.ids.length)));
+      }
+      for (const partition of partitions) partition.entries.splice(0, partition.sent);
+    } else {
+      this.#split(request, outcome);
+    }
+    channel.requests--;
+    channel.busyUntil = 0;
+    for (const partition of partitions) {
+      partition.sent = 0;
+      this.#advance(partition);
+    }
+    this.#wake(channel);
+  }
+
+  /** Sends each half again, so that a call fails only for its own reasons. */
+  #split({ channel, entries }: Request, error: Error): void {
+    const [first, second] = [new Channel(channel.token), new Channel(channel.token)];
+    entries.forEach((entry, index) => {
+      entry.isSent = false;
+      if (!entry.channel) {
+        this.#unlink(entry);
+      } else if (entries.length === 1 || (concernsAll(error) && now() >= entry.resendUntil)) {
+        entry.channel = undefined;
+        this.notify(entry, error);
+      } else {
+        entry.channel = 2 * index < entries.length ? first : second;
+      }
+    });
+  }
+}
