@@ -14,6 +14,7 @@ import contracts
 import failover
 import growth
 import keys
+import libraries
 import partitions
 import pool
 import security
@@ -31,5 +32,5 @@ if __name__ == "__main__":
     comparison.publish(check)
     failover.publish(check)
     queues = (backlog, partitions, stalls, catchup, growth, sustained, steady, contracts, security)
-    for module in (*queues, console, state, timers, pool, keys, cluster, archive, compressed, tiering):
+    for module in (*queues, console, state, timers, pool, libraries, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)
