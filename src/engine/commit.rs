@@ -207,6 +207,7 @@ pub struct Engine<R: Ring> {
     pub(super) compression: super::compression::Link,
     pub(crate) frame_sizes: FrameSizes,
     pub(crate) unwanted_filters: super::removal::UnwantedFilters,
+    pub(crate) extractions: super::extraction::Extractions,
     pub(crate) table_queues: super::tables::work::TableQueues,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
     pub(super) wanted: std::cell::Cell<u64>,
@@ -280,6 +281,7 @@ impl<R: Ring> Engine<R> {
             compression: Default::default(),
             frame_sizes: FrameSizes::default(),
             unwanted_filters: Default::default(),
+            extractions: Default::default(),
             table_queues: Default::default(),
             wanted: std::cell::Cell::new(0),
             replication: None,
@@ -504,7 +506,7 @@ impl<R: Ring> Engine<R> {
     /// Something can be seen to have ended, or begun, because time passed. It is written down as soon as a watermark would be, so
     /// that no start behind that takes it back.
     pub fn time_passed(&mut self) {
-        // In a cluster every response waits for a commit, and that carries the time.
+        // A leader commits the time before a response that depends on it.
         self.time_passed = self.replication.is_none();
     }
 
