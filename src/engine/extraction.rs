@@ -127,7 +127,7 @@ impl Extraction {
 }
 
 fn verify(run: &RunHeader, stored: &[u8]) -> Result<(), Box<dyn Error>> {
-    run.check_place(stored)?;
+    run.check_identity(stored)?;
     let body = stored.get(RUN_HEADER_BYTES..).unwrap_or_default();
     if run.packing.is_packed() {
         Packed::open(run, body)?;

@@ -66,7 +66,7 @@ impl Unpack {
             Bytesource::File(file, position) => {
                 let begins = position - RUN_HEADER_BYTES as u64;
                 let mut read = file.read_at(begins, RUN_HEADER_BYTES + self.run.bytes as usize)?;
-                let checked = self.run.check_place(&read);
+                let checked = self.run.check_identity(&read);
                 checked.map_err(|error| io::Error::other(format!("{place}: {error}")))?;
                 read.advance(RUN_HEADER_BYTES);
                 read

@@ -118,7 +118,7 @@ pub enum DecodeError {
     /// Other messages stand where these should.
     #[error(
         "found messages of partition {partition} from offset {offset} instead of the expected ones: a write \
-         went to the wrong place"
+         went to the wrong place or was lost"
     )]
     Misplaced {
         /// Whose partition.

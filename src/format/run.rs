@@ -202,8 +202,17 @@ impl RunHeader {
     /// # Errors
     /// There is no header, or that of another run.
     pub fn check_place(&self, bytes: &[u8]) -> Result<(), DecodeError> {
+        self.check_by(bytes, |run| (run.partition, run.base, run.count, run.bytes))
+    }
+
+    /// Like `check_place`, and compares the times too. After a lost write, the place can hold a run of the same
+    /// offsets and size that an earlier recovery discarded.
+    pub(crate) fn check_identity(&self, bytes: &[u8]) -> Result<(), DecodeError> {
+        self.check_by(bytes, |run| (run.partition, run.base, run.count, run.bytes, run.created, run.logged))
+    }
+
+    fn check_by<T: Eq>(&self, bytes: &[u8], identity: impl Fn(&RunHeader) -> T) -> Result<(), DecodeError> {
         let found = RunHeader::decode(bytes)?;
-        let identity = |run: &RunHeader| (run.partition, run.base, run.count, run.bytes);
         match identity(&found) == identity(self) {
             true => Ok(()),
             false => Err(DecodeError::Misplaced { partition: found.partition, offset: found.base }),

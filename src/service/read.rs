@@ -147,7 +147,7 @@ pub(crate) fn load_now(pieces: Vec<Piece>) -> Vec<Loaded> {
 
 /// Checks that the bytes start with the header of the piece's run, and removes it.
 fn without_header(piece: &Piece, mut run: Bytes) -> Result<Bytes, Error> {
-    piece.run.check_place(&run).map_err(|error| damaged(piece, 0, &error))?;
+    piece.run.check_identity(&run).map_err(|error| damaged(piece, 0, &error))?;
     run.advance(RUN_HEADER_BYTES);
     Ok(run)
 }
