@@ -113,19 +113,16 @@ fn a_partition_per_order_survives_in_a_small_container() {
     println!("cgroup {}, OOM kills {}, restarts {done}", mib(limit), memory.oom_kills());
     println!("at the peak: accounted {}, anonymous {}", mib(accounted), mib(anonymous));
     println!("idle {}, and {} after {:.0?} of rest", mib(idle), mib(after), resting.elapsed());
-    // The state of the short form is small beside the free memory that its large requests leave.
-    let tolerance = if limit >= 256 * MIB { 20 } else { 40 };
-    let percent = results["accountedPercentUnderPressure"]["median"].as_u64();
+    // Paging keeps the state small, so the difference is compared with the limit. Most of it does not grow with the limit.
+    let tolerance = (limit / MIB / 5).max(32);
+    let unaccounted = results["unaccountedMibUnderPressure"]["median"].as_u64();
     let checks = [
         (memory.oom_kills() == 0, "the kernel killed the daemon"),
         (load.0.wait().unwrap().success(), "combload failed"),
         (results["storedPartitionsMax"].as_u64() >= Some(stored), "the backlog did not outgrow the memory"),
         (results["counts"]["deadLetters"].as_u64() > Some(0), "nothing was dead-lettered"),
         (after <= idle + RETAINED_MAX, "memory did not return to within 20 MiB of idle"),
-        (
-            percent.is_some_and(|percent| percent.abs_diff(100) <= tolerance),
-            "accounted memory is too far off",
-        ),
+        (unaccounted.is_some_and(|mib| mib <= tolerance), "accounted memory is too far off"),
     ];
     let failed: Vec<&str> = checks.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text).collect();
     assert!(failed.is_empty(), "{failed:#?}");

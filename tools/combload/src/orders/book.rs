@@ -43,6 +43,8 @@ pub(super) struct Book {
     pub(super) stored_partitions_max: u64,
     /// Accounted memory as a percentage of anonymous memory, while the daemon rejects or has partitions on disk.
     percentages: BTreeMap<u64, u64>,
+    /// The same samples, by the MiB between accounted and anonymous memory.
+    differences: BTreeMap<u64, u64>,
 }
 
 fn is_open(flags: u8) -> bool {
@@ -91,6 +93,10 @@ impl Book {
         self.stored_partitions_max = self.stored_partitions_max.max(memory.stored_partitions);
         if memory.rejecting || memory.stored_partitions > 0 {
             *self
+                .differences
+                .entry(memory.accounted_bytes.abs_diff(memory.anonymous_bytes) >> 20)
+                .or_default() += 1;
+            *self
                 .percentages
                 .entry(memory.accounted_bytes * 100 / memory.anonymous_bytes.max(1))
                 .or_default() += 1;
@@ -102,15 +108,13 @@ impl Book {
 
     pub(super) fn results(&self) -> Value {
         let with = |flag: u8| self.orders.iter().filter(|flags| *flags & flag != 0).count();
-        let percentages: Vec<u64> =
-            self.percentages.iter().flat_map(|(percent, count)| (0..*count).map(|_| *percent)).collect();
+
         json!({
             "confirmed": with(CONFIRMED), "completed": with(COMPLETED), "writtenOff": with(WRITTEN_OFF), "missing": self.open,
             "counts": self.counts, "rejections": self.rejections, "peak": self.peak,
             "anonymousBytesMax": self.anonymous_bytes_max, "storedPartitionsMax": self.stored_partitions_max,
-            "accountedPercentUnderPressure": {
-                "min": percentages.first(), "median": percentages.get(percentages.len() / 2), "max": percentages.last(),
-            },
+            "accountedPercentUnderPressure": spread(&self.percentages),
+            "unaccountedMibUnderPressure": spread(&self.differences),
         })
     }
 
@@ -132,6 +136,11 @@ impl Book {
         .map(|(count, text)| format!("{count} {text}"))
         .collect()
     }
+}
+
+fn spread(counts: &BTreeMap<u64, u64>) -> Value {
+    let values: Vec<u64> = counts.iter().flat_map(|(value, count)| (0..*count).map(|_| *value)).collect();
+    json!({ "min": values.first(), "median": values.get(values.len() / 2), "max": values.last() })
 }
 
 #[cfg(test)]
