@@ -207,7 +207,10 @@ impl RunHeader {
 
     /// Like `check_place`, and compares the times too. After a lost write, the place can hold a run of the same
     /// offsets and size that an earlier recovery discarded.
-    pub(crate) fn check_identity(&self, bytes: &[u8]) -> Result<(), DecodeError> {
+    ///
+    /// # Errors
+    /// There is no header, or that of another run.
+    pub fn check_identity(&self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.check_by(bytes, |run| (run.partition, run.base, run.count, run.bytes, run.created, run.logged))
     }
 

@@ -208,6 +208,7 @@ async fn a_damaged_missing_or_misplaced_message_is_500_with_its_place_and_goes_b
         (run, damaged, format!("position {}", 100 + second)),
         (run, entries[..second].to_vec(), "position 100".to_owned()),
         (other, entries.to_vec(), "a write went to the wrong place".to_owned()),
+        (RunHeader { logged: run.logged.plus_us(1), ..run }, entries.to_vec(), "or was lost".to_owned()),
         (run, elsewhere.split_off(RUN_HEADER_BYTES), format!("position {}", 100 + second)),
     ];
     for (there, bytes, place) in cases {

@@ -255,7 +255,7 @@ impl Messages {
         let bytes = file
             .and_then(|file| file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok());
         let body = bytes
-            .filter(|bytes| header.check_place(bytes).is_ok())
+            .filter(|bytes| header.check_identity(bytes).is_ok())
             .map(|bytes| bytes.slice(RUN_HEADER_BYTES..));
         let (mut lost, mut next, last) = (Vec::new(), run.base, Offset(run.end().0 - 1));
         while let Some(body) = body.as_ref().filter(|_| next <= last) {
@@ -302,7 +302,7 @@ pub(crate) fn decode_run(
     each: impl FnMut(Offset, &Entry<'_>),
 ) -> Result<(), Failure> {
     let (header, body) = (run.header(partition), bytes.get(RUN_HEADER_BYTES..).unwrap_or_default());
-    let read = header.check_place(bytes).map_err(|error| Damage { at: 0, error });
+    let read = header.check_identity(bytes).map_err(|error| Damage { at: 0, error });
     read.and_then(|()| header.messages(body, first, last, each)).map_err(|damage| {
         let (path, begins) =
             (layout.path(FileKind::Segment, run.place.segment), run.place.position + RUN_HEADER_BYTES as u64);

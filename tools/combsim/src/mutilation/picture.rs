@@ -111,7 +111,7 @@ impl Reader {
         let file = self.fs.open(&path, OpenMode::Read).and_then(comb::unstable::Content::new).ok()?;
         let read = file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok()?;
         let header = run.header(partition);
-        header.check_place(&read).ok()?;
+        header.check_identity(&read).ok()?;
         let mut hash = None;
         let read = header.messages(read.get(RUN_HEADER_BYTES..)?, offset, offset, |_, entry| {
             hash = Some(xxh3_64(format!("{entry:?}").as_bytes()));
