@@ -655,7 +655,17 @@ impl Index {
         }
         let keys: SmallVec<[Keys; 4]> =
             hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
-        let mut may = self.tiers.may_hold_each(&keys, not_before);
+        self.or_resident(self.tiers.may_hold_each(&keys, not_before), &hashes, not_before)
+    }
+
+    /// Adds the ids that are in the resident rows of segments without a filter.
+    #[inline]
+    fn or_resident(
+        &self,
+        mut may: Vec<bool>,
+        hashes: &(impl Iterator<Item = (PartitionId, IdHash)> + Clone),
+        not_before: LogTime,
+    ) -> Vec<bool> {
         // Of a sealed segment the filter has told already.
         for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
             let like: SmallVec<[bool; 16]> =

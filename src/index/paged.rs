@@ -1,7 +1,7 @@
 //! Bounds the memory of the Bloom filters. A segment whose filter is not in memory is searched in its index file.
 //!
 //! Filters are kept for the newest segments within the deduplication window. Older ones return while they are searched
-//! often. If they exceed the bound, they first become *lean*: each segment keeps only its own filter, a third of the memory,
+//! often. If they exceed the bound, they first become *lean*: older segments keep only one filter, a third of the memory,
 //! and a search asks only the segments of its partition. Without that, one large queue would make every push read files.
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use super::resting::FilterChange;
 use super::spans::{Span, Spans};
 use super::tiers::{Candidates, Keys};
 use super::{Index, Segment};
-use crate::types::{FileNumber, LogTime};
+use crate::types::{FileNumber, IdHash, LogTime, PartitionId};
 
 /// Older filters are loaded if their absence could cause so many reads between two checks.
 const READS_MAX: u64 = 2_000;
@@ -74,13 +74,35 @@ impl Index {
         self.paged.is_lean || (!self.paged.segments.is_empty() && not_before <= self.paged.newest)
     }
 
+    /// Like `may_know_each`, and selective with lean or paged filters too. An id comes with the spans of its partition,
+    /// unless retention has removed some.
+    #[inline]
+    pub(crate) fn may_know_in<'a>(
+        &self,
+        ids: impl Iterator<Item = (PartitionId, IdHash, Option<&'a Spans>)> + Clone,
+        since: LogTime,
+    ) -> Vec<bool> {
+        let hashes = ids.clone().map(|(partition, hash, _)| (partition, hash));
+        if !self.lacks_filters(since) {
+            return self.may_know_each(hashes, since);
+        }
+        let keys: Vec<_> = hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
+        self.resting.count(keys.len());
+        let mut may: Vec<_> = ids.clone().map(|(.., spans)| spans.is_none()).collect();
+        let spans = ids.enumerate().filter_map(|(index, (.., spans))| Some((index, spans?)));
+        let pairs =
+            spans.flat_map(|(index, spans)| recent(spans, since).map(move |segment| (index, segment)));
+        self.tiers.mark_held(&keys, pairs, |segment| self.resident(segment).is_none(), &mut may);
+        self.or_resident(may, &hashes, since)
+    }
+
     /// Like `elsewhere`, for messages that are in these spans.
     pub(crate) fn elsewhere_in(&self, spans: &Spans, query: &IdQuery) -> Candidates {
         self.resting.count(1);
         self.paged.count(1, query.since);
         let keys = Keys::of(query.partition, query.hash);
-        let recent = spans.iter().rev().take_while(|span| span.last_logged >= query.since).map(Span::segment);
-        let mut candidates: Candidates = recent
+
+        let mut candidates: Candidates = recent(spans, query.since)
             .filter(|number| {
                 !self.tiers.rules_out(*number, keys)
                     && self.segments.get(number).is_some_and(|it| it.rows.is_none())
@@ -146,6 +168,11 @@ impl Index {
         let released = (!released.is_empty()).then_some(FilterChange::Release(released));
         released.into_iter().chain((!loaded.is_empty()).then_some(FilterChange::Load(loaded)))
     }
+}
+
+/// The segments of the spans that were appended to at or after a time.
+fn recent(spans: &Spans, since: LogTime) -> impl Iterator<Item = FileNumber> {
+    spans.iter().rev().take_while(move |span| span.last_logged >= since).map(Span::segment)
 }
 
 #[cfg(test)]

@@ -237,12 +237,17 @@ impl Tiers {
         self.leaf(segment).is_some_and(|leaf| !leaf.may_hold(keys))
     }
 
-    /// Keeps only the first filter of each segment.
+    /// Drops the shared filters, and the second filters of all but the newest segments. Those have messages of every
+    /// active partition, so a false hit in one of them would suspend most large pushes.
     fn make_lean(&mut self) {
-        for group in self.0.values_mut().map(Arc::make_mut) {
+        let mut seconds = 0;
+        for group in self.0.values_mut().rev().map(Arc::make_mut) {
             (group.low, group.high) = Default::default();
-            for leaf in group.leaves.iter_mut().flatten().filter(|leaf| leaf.second.is_some()) {
-                *leaf = Arc::new(Leaf::new(leaf.filter.clone(), leaf.messages, leaf.last_logged));
+            for leaf in group.leaves.iter_mut().rev().flatten().filter(|leaf| leaf.second.is_some()) {
+                seconds += 1;
+                if seconds > LOW {
+                    *leaf = Arc::new(Leaf::new(leaf.filter.clone(), leaf.messages, leaf.last_logged));
+                }
             }
         }
     }

@@ -12,6 +12,9 @@ use crate::types::PartitionId;
 /// The hash of the name, and the halves of the id.
 type Entry = [u32; 3];
 
+/// Maximum names for `Names::candidates`: their table entries must stay in the cache until they are used.
+pub(in crate::broker) const NAMES_TOGETHER: usize = 128;
+
 /// The table.
 #[derive(Debug, Default)]
 pub struct Names {
@@ -56,15 +59,16 @@ impl Names {
     }
 
     /// For each name, a partition whose name has the same hash. The caller compares the names.
-    pub(in crate::broker) fn candidates<'a>(
+    pub(in crate::broker) fn candidates<'a, 'p>(
         &self,
+        partitions: &'p Table<PartitionId, Partition>,
         names: impl Iterator<Item = &'a str>,
-    ) -> Vec<Option<PartitionId>> {
+    ) -> Vec<Option<&'p Partition>> {
+        // In separate loops, the cache misses overlap.
         let hashes: Vec<u32> = names.map(|name| self.hash(name)).collect();
-        hashes
-            .into_iter()
-            .map(|hash| self.resident.find(spread(hash), |entry| entry[0] == hash).map(id_of))
-            .collect()
+        let find = |hash| self.resident.find(spread(hash), |entry| entry[0] == hash).map(id_of);
+        let ids: Vec<_> = hashes.into_iter().map(find).collect();
+        ids.into_iter().map(|id| partitions.get(&id?)).collect()
     }
 
     /// Adds a partition under a name that no other one has.

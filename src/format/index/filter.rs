@@ -75,8 +75,13 @@ impl Filter {
 
     /// Loads the blocks of these probes into the processor's cache.
     pub(crate) fn prefetch(&self, probes: &[Probe]) {
-        let bytes = probes.iter().filter_map(|probe| self.bits.get(self.block(probe.key)));
+        let bytes = probes.iter().filter_map(|probe| self.line(probe.key));
         std::hint::black_box(bytes.fold(0, |sum, byte| sum | byte));
+    }
+
+    /// A byte in the cache line of a key.
+    pub(crate) fn line(&self, key: u64) -> Option<&u8> {
+        self.bits.get(self.block(key))
     }
 
     /// Like `may_hold`, for a prepared key.

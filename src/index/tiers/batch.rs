@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::{Candidates, Group, Keys, LOW, Members, Tiers};
 use crate::format::index::{Filter, Probe};
-use crate::types::LogTime;
+use crate::types::{FileNumber, LogTime};
 
 /// Ids that are checked together: one bit of a `u64` each.
 const CHUNK: usize = 64;
@@ -33,6 +33,36 @@ impl Tiers {
             }
         }
         held
+    }
+
+    /// Sets `held[index]` for each pair of an index and a segment whose filter may hold `keys[index]`, or that has no
+    /// filter and `is_unknown`.
+    pub(in crate::index) fn mark_held(
+        &self,
+        keys: &[Keys],
+        pairs: impl Iterator<Item = (usize, FileNumber)>,
+        is_unknown: impl Fn(FileNumber) -> bool,
+        held: &mut [bool],
+    ) {
+        let mut pairs = pairs
+            .filter_map(|(index, segment)| {
+                let (keys, leaf) = (*keys.get(index)?, self.leaf(segment));
+                let line = leaf.and_then(|leaf| leaf.filter.line(keys.leaf));
+                (leaf.is_some() || is_unknown(segment)).then_some((index, keys, leaf, line))
+            })
+            .peekable();
+        let mut chunk = Vec::new();
+        while pairs.peek().is_some() {
+            chunk.extend(pairs.by_ref().take(CHUNK));
+            std::hint::black_box(chunk.iter().filter_map(|(.., line)| *line).fold(0, |sum, byte| sum | byte));
+            for (index, keys, leaf, _) in chunk.drain(..) {
+                if leaf.is_none_or(|leaf| leaf.may_hold(keys))
+                    && let Some(held) = held.get_mut(index)
+                {
+                    *held = true;
+                }
+            }
+        }
     }
 }
 

@@ -74,7 +74,7 @@ pub struct Builder {
     sharing: Option<Sharing>,
     /// What may have become complete: tier and first segment.
     to_share: BTreeSet<(Tier, u64)>,
-    /// No second or shared filters are kept.
+    /// See `Tiers::make_lean`.
     is_lean: bool,
 }
 
@@ -85,7 +85,7 @@ impl Builder {
         Arc::new(self.tiers.clone())
     }
 
-    /// Drops the second and shared filters, or has the shared ones built again. Returns whether that is a change.
+    /// Makes the filters lean, or has the shared ones built again. Returns whether that is a change.
     pub(crate) fn set_lean(&mut self, is_lean: bool) -> bool {
         if std::mem::replace(&mut self.is_lean, is_lean) == is_lean {
             return false;
@@ -129,7 +129,11 @@ impl Builder {
         self.failed.remove(&segment);
         // What is being filled was begun with what was there before.
         self.sharing.take_if(|sharing| sharing.of.holds(segment) && sharing.is_about(segment));
-        self.tiers.insert(segment, Leaf { second: leaf.second.filter(|_| !self.is_lean), ..leaf });
+        let has_second = leaf.second.is_some();
+        self.tiers.insert(segment, leaf);
+        if self.is_lean && has_second {
+            self.tiers.make_lean();
+        }
     }
 
     /// A segment was sealed and has its leaf.

@@ -239,3 +239,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn lean_filters_find_every_id_and_are_most_selective_for_the_newest_segments() {
+    let (files, mut builder) = (thousand_segments(), Builder::default());
+    builder.set_lean(true);
+    files.0.keys().for_each(|segment| builder.insert_sealed(*segment, files.leaf(*segment)));
+    let tiers = builder.tiers();
+    assert!(tiers.bytes() < SEGMENTS * MESSAGES * 17 / 10, "{}", tiers.bytes());
+    let hits = |keys: &[u64], segments: std::ops::RangeInclusive<u64>, is_unknown: bool| {
+        let keys: Vec<_> = keys.iter().copied().map(Keys::from_leaf).collect();
+        let mut held = vec![false; keys.len()];
+        let pairs = (0..keys.len()).flat_map(|index| segments.clone().map(move |it| (index, FileNumber(it))));
+        tiers.mark_held(&keys, pairs, |_| is_unknown, &mut held);
+        held.into_iter().filter(|held| *held).count()
+    };
+    let absent: Vec<_> = (0..2000).map(|number| key(1 << 40 | number)).collect();
+    assert_eq!(hits(&files.0[&FileNumber(7)], 1..=16, false), 500);
+    assert!(hits(&absent, 1..=16, true) > 50);
+    assert!(hits(&absent, 985..=1000, true) < 5);
+    assert_eq!((hits(&absent, 1001..=1001, true), hits(&absent, 1001..=1001, false)), (2000, 0));
+}

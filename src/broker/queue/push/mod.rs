@@ -356,7 +356,9 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
     let hashes = group.items.iter().map(|item| item.hash);
     let is_looked_for = window > 0 && group.items.iter().any(|item| !item.minted);
     let known = match partition.filter(|_| is_looked_for) {
-        Some(partition) => cx.state.index.may_know(partition.id, hashes, since),
+        Some(partition) => {
+            cx.state.index.may_know_in(hashes.map(|hash| probe::id_in(partition, hash)), since)
+        }
         None => Vec::new(),
     };
     for (index, (item, entry)) in messages(group).enumerate() {

@@ -6,13 +6,13 @@
 use crate::broker::protocol::PushGroup;
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::staging::Staging;
+use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::names::NAMES_TOGETHER;
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
-use crate::types::{Offset, PartitionId};
-
-/// Maximum partitions that are probed together: their table entries must stay in the cache until they are used.
-const PARTITIONS_MAX: usize = 128;
+use crate::index::spans::Spans;
+use crate::types::{IdHash, Offset, PartitionId};
 
 /// An existing partition that holds none of a batch's ids. It is valid until the partition is appended to.
 #[derive(Clone, Copy, Debug)]
@@ -26,14 +26,14 @@ pub(super) struct Unseen {
 /// result is empty if there is nothing to gain.
 pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
     let (state, now) = (&*cx.state, cx.now);
-    let batches = batches.get(..PARTITIONS_MAX).unwrap_or(batches);
+    let batches = batches.get(..NAMES_TOGETHER).unwrap_or(batches);
     let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()
     else {
         return Vec::new();
     };
     let Some(queue) = state.queue_named(&first.queue) else { return Vec::new() };
-    let candidates = queue.partitions.candidates(batches.iter().map(|batch| batch.partition.as_str()));
-    let partitions: Vec<_> = candidates.into_iter().map(|id| state.partitions.get(&id?)).collect();
+    let partitions =
+        queue.partitions.candidates(&state.partitions, batches.iter().map(|batch| batch.partition.as_str()));
     // The ids of a predecessor are under another partition id.
     let has_successors = state.attributes.count::<Predecessors>() > 0;
     let is_successor =
@@ -52,17 +52,22 @@ pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Ve
     }
     let window = u64::from(queue.options.dedup_window_seconds);
     let mut ids = Vec::with_capacity(batches.len());
-    for (index, (probe, batch)) in probes.iter().zip(batches).enumerate() {
-        if let Some(probe) = probe.filter(|_| window > 0) {
+    for (index, ((probe, partition), batch)) in probes.iter().zip(&partitions).zip(batches).enumerate() {
+        if let Some(partition) = partition.filter(|_| probe.is_some() && window > 0) {
             let sent = batch.items.iter().filter(|item| !item.minted);
-            ids.extend(sent.map(|item| (index, (probe.partition, item.hash))));
+            ids.extend(sent.map(|item| (index, id_in(partition, item.hash))));
         }
     }
-    let known = state.index.may_know_each(ids.iter().map(|(_, id)| *id), now.minus_seconds(window));
+    let known = state.index.may_know_in(ids.iter().map(|(_, id)| *id), now.minus_seconds(window));
     for ((index, _), is_known) in ids.iter().zip(known) {
         if is_known && let Some(probe) = probes.get_mut(*index) {
             *probe = None;
         }
     }
     probes
+}
+
+/// An id as `Index::may_know_in` takes it.
+pub(super) fn id_in(partition: &Partition, hash: IdHash) -> (PartitionId, IdHash, Option<&Spans>) {
+    (partition.id, hash, (partition.start == Offset(0)).then_some(&partition.spans))
 }

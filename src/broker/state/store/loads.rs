@@ -10,6 +10,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::{RETRY_US, Store};
 use crate::broker::protocol::step::Block;
+use crate::broker::state::names::NAMES_TOGETHER;
 use crate::broker::state::{Partition, Queue, State};
 use crate::engine::machine::Impossible;
 use crate::engine::tables::fetch::{Hits, Query};
@@ -232,13 +233,21 @@ impl State {
         if !self.store.is_used() {
             return Ok(());
         }
-        let (mut wanted, mut has_new, mut queue) = (Wanted::default(), false, None::<&Queue>);
-        for (queue_name, name) in names {
-            queue = queue.filter(|queue| *queue.name == *queue_name).or_else(|| self.queue_named(queue_name));
-            if let Some(queue) = queue.filter(|queue| queue.partitions.get(&self.partitions, name).is_none())
-            {
-                wanted.names.extend(self.undecided(queue, name));
-                has_new = true;
+        let (mut wanted, mut has_new) = (Wanted::default(), false);
+        let names: Vec<_> = names.into_iter().collect();
+        for names in
+            names.chunk_by(|one, other| one.0 == other.0).flat_map(|names| names.chunks(NAMES_TOGETHER))
+        {
+            let Some(queue) = names.first().and_then(|(queue, _)| self.queue_named(queue)) else { continue };
+            let candidates =
+                queue.partitions.candidates(&self.partitions, names.iter().map(|(_, name)| *name));
+            for ((_, name), candidate) in names.iter().zip(candidates) {
+                if candidate.is_none_or(|it| {
+                    it.name != *name && queue.partitions.get(&self.partitions, name).is_none()
+                }) {
+                    wanted.names.extend(self.undecided(queue, name));
+                    has_new = true;
+                }
             }
         }
         if wanted.len() > 0 || (has_new && self.store.loads.is_congested) {
