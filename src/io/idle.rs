@@ -3,7 +3,9 @@
 use std::cell::OnceCell;
 use std::io;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -30,7 +32,11 @@ impl IdleThread {
                 let (sender, jobs) = mpsc::channel::<Job>();
                 super::spawn(self.name, move || {
                     super::schedule::run_when_idle();
-                    jobs.into_iter().for_each(|job| job());
+                    for job in jobs {
+                        let (cpu, began) = (cpu_time(), Instant::now());
+                        job();
+                        std::thread::sleep(rest(cpu_time().saturating_sub(cpu), began.elapsed()));
+                    }
                 })?;
                 self.jobs.get_or_init(|| sender)
             }
@@ -47,5 +53,30 @@ impl IdleThread {
                 }
             }
         }
+    }
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// The pause after a job. One that got less than half of a core has run in the short gaps of busy threads, which slows
+/// them down even at idle priority. The thread then takes a tenth of a core.
+fn rest(cpu: Duration, elapsed: Duration) -> Duration {
+    if elapsed <= 2 * cpu {
+        return Duration::ZERO;
+    }
+    (10 * cpu).saturating_sub(elapsed).min(Duration::from_secs(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_thread_rests_only_if_it_competes_and_is_not_starved() {
+        let rest =
+            |cpu, elapsed| rest(Duration::from_millis(cpu), Duration::from_millis(elapsed)).as_millis();
+        assert_eq!([rest(10, 11), rest(10, 25), rest(10, 500), rest(1000, 3000)], [0, 75, 0, 1000]);
     }
 }
