@@ -200,7 +200,8 @@ async fn every_counter_moves_by_what_happened() {
         "queen_stream_",
         "queen_table_",
         "queen_timers_",
-        // These need compression, a problem, a quota, or partitions on disk.
+        // These need compaction, compression, a problem, a quota, or partitions on disk.
+        "queen_compaction_",
         "queen_compress",
         "queen_dead_letter_loads",
         "queen_partition_",
