@@ -76,8 +76,11 @@ impl World {
                 self.oracle.abandoned(id);
                 Ok(())
             }
-            // What was stored before the room was lost stays.
-            (Asked::Push(groups), Reply::Failed(BrokerError::StorageFull { .. })) if groups.len() > 1 => {
+            // A push to several partitions is not atomic: what was stored before the failure stays.
+            (
+                Asked::Push(groups),
+                Reply::Failed(BrokerError::StorageFull { .. } | BrokerError::IndexUnreadable(_)),
+            ) if groups.len() > 1 => {
                 self.oracle.abandoned(id);
                 Ok(())
             }
