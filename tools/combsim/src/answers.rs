@@ -8,6 +8,7 @@ use comb::broker::deliveries::Delivered;
 use comb::broker::handle::DeliveryGuard;
 use comb::format::entry::Entry;
 use comb::format::id_hash;
+use comb::format::run::RUN_HEADER_BYTES;
 use comb::types::Offset;
 
 use crate::failure::{Failure, Invariant, check};
@@ -18,13 +19,16 @@ use crate::payload;
 use crate::profile::{NEWEST, Options, Weather};
 use crate::world::{Asked, Holding, Outstanding, World};
 
-/// The entries of a piece, if they could be read.
+/// The entries of a piece, if they could be read. The header is checked as the daemon does.
 pub(crate) fn read(piece: &Piece) -> Result<bytes::Bytes, String> {
     match &piece.source {
         Source::Memory(bytes) => Ok(bytes.clone()),
         Source::File { file, position, bytes } => {
             let bytes = usize::try_from(*bytes).map_err(|error| error.to_string())?;
-            file.read_at(*position, bytes).map_err(|error| error.to_string())
+            let run = file.read_at(position - RUN_HEADER_BYTES as u64, RUN_HEADER_BYTES + bytes);
+            let run = run.map_err(|error| error.to_string())?;
+            piece.run.check_identity(&run).map_err(|error| error.to_string())?;
+            Ok(run.slice(RUN_HEADER_BYTES..))
         }
     }
 }
