@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
@@ -43,8 +43,8 @@ async fn copies_include_the_commits_of_the_raft_log() {
     for _ in 0..12 {
         lane.api.push_items(hundred(&lane)).await;
     }
-    for _ in 0..70 {
-        lane.partition("empty").pop(1).await;
+    for limit in 0..70 {
+        lane.configure(json!({"retryLimit": limit})).await;
     }
     lane.complete(&lane.pop(1).await).await;
     let (_home, online) = target();
