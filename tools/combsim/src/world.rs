@@ -33,7 +33,7 @@ use crate::oracle::model::{CommandId, Lane};
 use crate::oracle::moves::Change;
 use crate::oracle::{Oracle, SentAck, SentGroup};
 use crate::process::Process;
-use crate::profile::{self, Options, Profile, Weather};
+use crate::profile::{self, NEWEST, Options, Profile, Weather};
 use crate::requests::Requests;
 
 /// One in so many steps everything on the disk is looked at.
@@ -499,6 +499,12 @@ impl World {
         let left = self.outstanding.remove(index);
         self.note(format_args!("the client of {} leaves", left.id));
         self.requests.iter_mut().for_each(|requests| requests.cancel(left.id));
+        // Otherwise it could resume after its group is deleted, and register it with the other policy.
+        if let Asked::Pop { group: Some(group), conflation, presence, .. } = &left.asked
+            && *conflation != (*group == NEWEST)
+        {
+            presence.leave();
+        }
         if matches!(left.asked, Asked::Transaction(..) | Asked::Push(_) | Asked::Replay(..)) {
             self.left_writes += 1;
         }
