@@ -16,6 +16,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use self::blocks::Blocks;
+#[cfg(feature = "unstable")]
 pub use self::write::compress_segment;
 pub(crate) use self::write::{Inline, Runner, Staged, expand};
 use super::offloaded::Offloaded;
@@ -102,6 +103,7 @@ impl<File: FsFile> Content<File> {
     }
 
     /// The bytes that reads have decompressed.
+    #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only the tools use it"))]
     pub fn decoded_bytes(&self) -> u64 {
         self.blocks.as_ref().map_or(0, |blocks| blocks.decoded_bytes())
     }
@@ -131,6 +133,7 @@ impl<File: FsFile> Content<File> {
     }
 
     /// Starts loading a range into the page cache.
+    #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only the tools use it"))]
     pub fn prefetch(&self, position: u64, bytes: usize) {
         let Some(file) = self.file.descriptor() else { return };
         self.read_through(position, &mut vec![0; bytes], &mut |position, stored| {

@@ -270,6 +270,7 @@ impl<F: Fs> Writer<F> {
 ///
 /// # Errors
 /// A file is corrupt, or cannot be read or written.
+#[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only the tools use it"))]
 pub fn compress_segment<F: Fs>(fs: &F, layout: &Layout, log: LogId, segment: FileNumber) -> io::Result<()> {
     Staged::segment(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)?;
     Staged::index(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)
