@@ -18,6 +18,11 @@ use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset, W
 #[error("impossible record: {0}")]
 pub struct Impossible(pub String);
 
+impl Impossible {
+    /// Marks a record that failed only because of a read. The type is released, so the text carries the kind.
+    pub(crate) const NOT_LOADED: &str = "cannot be loaded";
+}
+
 /// State that is changed by records and by nothing else, live and in recovery alike.
 pub trait Machine {
     /// Applies one record of a cursor frame or checkpoint.

@@ -91,7 +91,7 @@ pub enum RecoveryError {
         error: Impossible,
     },
     /// A record that no writer writes.
-    #[error("{path}: frame at byte {position}, seq {seq}: {error}; this is a bug or tampering; {REMEDY}")]
+    #[error("{path}: frame at byte {position}, seq {seq}: {}; {REMEDY}", replay_cause(.error))]
     Impossible {
         /// The file.
         path: PathBuf,
@@ -227,4 +227,16 @@ pub(super) enum LoadError {
     Decode(#[from] DecodeError),
     #[error("{0}")]
     Impossible(#[from] Impossible),
+}
+
+/// A record also fails if its partition table cannot be read, which can be temporary.
+fn replay_cause(error: &str) -> String {
+    if error.contains(Impossible::NOT_LOADED) {
+        format!(
+            "{}; if the disk reported a read error, try to start again first",
+            error.trim_start_matches("impossible record: ")
+        )
+    } else {
+        format!("{error}; this is a bug or tampering")
+    }
 }

@@ -644,7 +644,8 @@ impl World {
             StartError::Io(_) | StartError::Recovery(RecoveryError::Io(_)) => faults,
             // Neither of the two could be read.
             StartError::Recovery(RecoveryError::Checkpoint { .. }) => faults,
-            StartError::Recovery(_) => false,
+            // Nor could both copies of a partition table.
+            StartError::Recovery(error) => faults && error.to_string().contains("try to start again"),
         };
         check(excused, Invariant::Recovery, || format!("the start is refused: {error}"))
     }

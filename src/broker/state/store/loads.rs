@@ -337,7 +337,7 @@ impl State {
     #[cold]
     pub(super) fn load_now(&mut self, id: PartitionId) -> Result<(), Impossible> {
         self.read_now(&Wanted { ids: vec![id], ..Wanted::default() })
-            .map_err(|error| Impossible(format!("partition {id} cannot be loaded: {error}")))
+            .map_err(|error| Impossible(format!("partition {id} {}: {error}", Impossible::NOT_LOADED)))
     }
 
     pub(super) fn read_now(&mut self, wanted: &Wanted) -> Result<(), String> {

@@ -215,7 +215,7 @@ impl State {
     ) -> Result<Option<DeadLetter>, Impossible> {
         if let Some(wanted) = self.wanted_letters([id]) {
             self.read_now(&wanted).map_err(|error| {
-                Impossible(format!("dead letter {} cannot be loaded: {error}", id.text()))
+                Impossible(format!("dead letter {} {}: {error}", id.text(), Impossible::NOT_LOADED))
             })?;
         }
         let letters = &mut self.store.letters;
