@@ -129,7 +129,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
         return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
     }
     recovery.checks.complete(&mut recovery.machine)?;
-    recovery.judge_tail(&replayable)?;
+    recovery.judge_tail(version, &replayable)?;
     recovery.finish(version)
 }
 

@@ -35,7 +35,11 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
-    pub(super) fn judge_tail(&mut self, replayable: &std::ops::Range<Seq>) -> Result<(), RecoveryError> {
+    pub(super) fn judge_tail(
+        &mut self,
+        version: u16,
+        replayable: &std::ops::Range<Seq>,
+    ) -> Result<(), RecoveryError> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
         let mut found = Findings { vouched: self.vouched, ..Findings::default() };
@@ -94,6 +98,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     "{} is corrupt at byte {cursor_from}; applying the commits from seq {stop} again from the Raft log. Check the disk",
                     cursor.display()
                 );
+                self.withdraw_unread_checkpoint(version)?;
                 for (kind, index, from, to) in std::mem::take(&mut dirty) {
                     let files = if kind == FileKind::Segment { &self.segments } else { &self.cursors };
                     let Some(listed) = files.get(index) else { continue };
@@ -134,8 +139,24 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             Verdict::CleanEnd => {}
         }
+        self.withdraw_unread_checkpoint(version)?;
         for (kind, index, from, to) in dirty {
             self.cut(kind, index, from, to)?;
+        }
+        Ok(())
+    }
+
+    /// Must precede every repair: those can remove frames, or reopen a segment, that the unread checkpoint relies on.
+    fn withdraw_unread_checkpoint(&mut self, version: u16) -> Result<(), RecoveryError> {
+        if std::mem::take(&mut self.is_newest_unread) {
+            superblock::WrittenVersion::new(version).write(
+                self.fs,
+                self.layout,
+                &mut self.superblock,
+                |block| {
+                    block.checkpoint = std::mem::take(&mut block.previous_checkpoint);
+                },
+            )?;
         }
         Ok(())
     }
@@ -344,10 +365,6 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             |block| {
                 block.epoch = epoch;
                 block.clean_seq = Seq(0);
-                // The log may now continue in a segment that the unread checkpoint treats as sealed.
-                if self.is_newest_unread {
-                    block.checkpoint = std::mem::take(&mut block.previous_checkpoint);
-                }
             },
         )?;
         let segments = self.open_lane(FileKind::Segment)?;
