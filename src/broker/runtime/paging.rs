@@ -130,7 +130,8 @@ impl<W: Waiter> Pager<W> {
         // A checkpoint that is due gets its turn between two tables.
         let may_flush = !is_scanning && (state.store.is_flushing() || !engine.awaits_checkpoint());
         self.has_more = may_flush && state.flush_partitions(now);
-        self.has_more |= !is_scanning && state.flush_letters(now, |read| engine.read_reasons(read, None));
+        self.has_more |= !is_scanning
+            && state.flush_letters(now, engine.may_move_reasons(), |read| engine.read_reasons(read, None));
         if !has_tables && !self.has_more && self.queued.is_empty() {
             return;
         }

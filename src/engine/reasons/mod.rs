@@ -167,6 +167,11 @@ impl<R: Ring> Engine<R> {
         };
     }
 
+    /// Whether a checkpoint may have copies of reasons that the state does not know yet.
+    pub(crate) fn may_move_reasons(&self) -> bool {
+        self.is_checkpointing() || self.reasons.is_moving()
+    }
+
     /// Tells the state a bounded number of new locations.
     pub(crate) fn place_reasons(&mut self, machine: &mut impl Machine, totals: ReasonTotals) {
         self.reasons.totals = totals;

@@ -73,10 +73,11 @@ impl State {
     pub(in crate::broker) fn flush_letters(
         &mut self,
         now: LogTime,
+        may_move: bool,
         read: impl FnOnce(Arc<ReasonRead>),
     ) -> bool {
         if self.store.letters.is_flushing() {
-            return self.continue_letters(now);
+            return self.continue_letters(now, may_move);
         }
         let is_due = !self.dead_letters.is_empty() && self.are_letters_due();
         is_due.then(|| self.select_letters(TABLE_LETTERS).map(read)).is_some()
@@ -87,14 +88,14 @@ impl State {
         let Some(directory) = self.store.directory.clone() else { return };
         while self.store.letters.retry.is_none() && self.storable_letters().next().is_some() {
             self.select_letters(4 * TABLE_LETTERS).inspect(|read| read.run_now(&directory));
-            self.continue_letters(LogTime(0));
+            self.continue_letters(LogTime(0), false);
             if let Some(TableJob::Write(mut writer)) =
                 self.store.jobs.pop_if(|job| matches!(job, TableJob::Write(_)))
                 && let Some(result) = writer.step().transpose()
             {
                 self.store.end_letter_write(writer.file.number, result);
             }
-            self.continue_letters(LogTime(0));
+            self.continue_letters(LogTime(0), false);
             self.store.checkpoints_owed = 1;
         }
     }
@@ -141,9 +142,13 @@ impl State {
         is_needed.then_some(read)
     }
 
-    fn continue_letters(&mut self, now: LogTime) -> bool {
+    /// While reasons `may_move`, a failed read waits: a checkpoint can remove their file before the state learns of the copy.
+    fn continue_letters(&mut self, now: LogTime, may_move: bool) -> bool {
         let is_ready = |flush: &mut Flush| match &flush.phase {
-            Phase::Reading(ids, read) => ids.is_empty() || read.texts().is_some(),
+            Phase::Reading(ids, read) => {
+                ids.is_empty()
+                    || read.texts().is_some_and(|texts| !may_move || texts.iter().all(Result::is_ok))
+            }
             Phase::Writing(_) => false,
             Phase::Ended(_) => true,
         };
