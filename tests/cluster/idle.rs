@@ -109,7 +109,7 @@ async fn idle_consumers_and_reads_write_no_byte_on_any_node() {
     let all = || Vec::from_iter(cluster.nodes.iter().map(written));
     // The first pass registers the groups, and the writes of the setup can end late. A request that writes fails every pass.
     let mut passes = vec![all()];
-    while !passes.last_chunk().is_some_and(|[before, after]| before == after) {
+    while passes.last_chunk().is_none_or(|[before, after]| before != after) {
         assert!(passes.len() < 10, "{passes:#?}");
         read_through_every_node(&cluster).await;
         passes.push(all());
