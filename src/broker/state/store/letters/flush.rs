@@ -199,11 +199,13 @@ impl State {
         for ((at, key), row) in keys.iter().enumerate().zip(self.store.next_rows()) {
             let text = texts.next_if(|(id, _)| **id == key.1).map(|(_, text)| text);
             let Some((letter, partition)) = self.storable(key) else { continue };
-            let error = match (text, self.reasons.get(letter.id)) {
+            let stored = self.reasons.get(letter.id);
+            // A failure counts only if the reason has not moved meanwhile. An equal reason can replace it.
+            let text = text.and_then(|text| if text.is_ok() { Some(text) } else { read.get(stored?) });
+            let error = match (text, stored) {
                 (Some(Ok(text)), _) => Arc::clone(text),
                 (_, None) => Arc::clone(&letter.error),
-                // A failure counts only if the reason has not moved meanwhile.
-                (Some(Err(cause)), Some(stored)) if read.get(stored).is_some() => match is_lost(cause) {
+                (Some(Err(cause)), Some(_)) => match is_lost(cause) {
                     true => reason::placeholder(&letter.error).into(),
                     false => return Err(io::Error::new(cause.kind(), cause.to_string())),
                 },
