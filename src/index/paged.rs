@@ -18,8 +18,6 @@ use crate::types::{FileNumber, IdHash, LogTime, PartitionId};
 const READS_MAX: u64 = 2_000;
 /// They then stay for this long.
 const WANTED_SECONDS: u64 = 600;
-/// A search walks at most this many more spans than there are segments.
-const EXTRA_SPANS_MAX: usize = 256;
 
 /// Which filters may be in memory.
 #[derive(Clone, Copy, Debug)]
@@ -90,26 +88,16 @@ impl Index {
         }
         let keys: Vec<_> = hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
         self.resting.count(keys.len());
-        let ids = ids.map(|(.., spans)| spans.filter(|spans| !self.is_fragmented(spans)));
-        let mut may: Vec<_> = ids.clone().map(|spans| spans.is_none()).collect();
-        let spans = ids.enumerate().filter_map(|(index, spans)| Some((index, spans?)));
+        let mut may: Vec<_> = ids.clone().map(|(.., spans)| spans.is_none()).collect();
+        let spans = ids.enumerate().filter_map(|(index, (.., spans))| Some((index, spans?)));
         let pairs =
             spans.flat_map(|(index, spans)| recent(spans, since).map(move |segment| (index, segment)));
         self.tiers.mark_held(&keys, pairs, |segment| self.resident(segment).is_none(), &mut may);
         self.or_resident(may, &hashes, since)
     }
 
-    /// Whether asking every segment is cheaper than walking the spans. Each run that compaction moves is a span of its
-    /// own until the rows of its segment leave memory.
-    fn is_fragmented(&self, spans: &Spans) -> bool {
-        spans.iter().len() > self.segments.len() + EXTRA_SPANS_MAX
-    }
-
     /// Like `elsewhere`, for messages that are in these spans.
     pub(crate) fn elsewhere_in(&self, spans: &Spans, query: &IdQuery) -> Candidates {
-        if self.is_fragmented(spans) {
-            return self.elsewhere(query.partition, query.hash, query.since);
-        }
         self.resting.count(1);
         self.paged.count(1, query.since);
         let keys = Keys::of(query.partition, query.hash);
@@ -190,25 +178,6 @@ fn recent(spans: &Spans, since: LogTime) -> impl Iterator<Item = FileNumber> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Offset, WallTime};
-
-    #[test]
-    fn a_search_asks_every_segment_instead_of_walking_very_many_spans() {
-        let (mut index, mut spans) = (Index::default(), Spans::default());
-        index.known(FileNumber(1));
-        index.unknown.extend([1, 2].map(FileNumber));
-        let mut searched = |offsets: std::ops::Range<u64>| {
-            for at in offsets {
-                index.attach(
-                    &mut spans,
-                    Span::cold(FileNumber(2), Offset(at), Offset(at + 1), WallTime(0), LogTime(0)),
-                );
-            }
-            index.elsewhere_in(&spans, &IdQuery::newest(PartitionId(1), IdHash(1))).to_vec()
-        };
-        assert_eq!(searched(0..100), [FileNumber(2)]);
-        assert_eq!(searched(100..1000), [2, 1].map(FileNumber));
-    }
 
     #[test]
     fn filters_follow_the_window_the_bound_and_the_searches() {

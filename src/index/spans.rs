@@ -101,6 +101,19 @@ impl Span {
         Span { base, count: narrow(end.0 - base.0), bytes: UNKNOWN, ..self.clone() }
     }
 
+    /// Adds a run that continues this span in the same segment, if it has a list of rows. Returns whether it did.
+    #[inline]
+    fn extend(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> bool {
+        if self.end() != run.base || self.segment() != run.place.segment || self.rows == RowList::NONE {
+            return false;
+        }
+        lists.push(&mut self.rows, row);
+        self.count = narrow(run.end().0 - self.base.0);
+        self.last_logged = run.logged;
+        self.bytes = self.bytes.saturating_add(narrow(run.stored_bytes()));
+        true
+    }
+
     /// Takes in a span that continues this one in the same segment, if the rows of neither are resident; whether it did.
     fn join(&mut self, next: &Span) -> bool {
         let is_one = self.end() == next.base && self.segment == next.segment;
@@ -141,20 +154,22 @@ impl Spans {
     /// Places a run whose row in its segment has this number. Nothing where it continues the last span; otherwise what
     /// its own span covers.
     pub(super) fn place(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> Option<Covered> {
-        if let Some(last) = self.0.last_mut()
-            && last.end() == run.base
-            && last.segment() == run.place.segment
-            && last.rows != RowList::NONE
-        {
-            lists.push(&mut last.rows, row);
-            last.count = narrow(run.end().0 - last.base.0);
-            last.last_logged = run.logged;
-            last.bytes = last.bytes.saturating_add(narrow(run.stored_bytes()));
+        if self.0.last_mut().is_some_and(|last| last.extend(run, row, lists)) {
             return None;
         }
         let rows = RowList::of(row);
         let cold = Span::cold(run.place.segment, run.base, run.end(), run.created, run.logged);
-        Some(self.attach(Span { rows, bytes: narrow(run.stored_bytes()), ..cold }))
+        let covered = self.attach(Span { rows, bytes: narrow(run.stored_bytes()), ..cold });
+        // Compaction would otherwise leave a span per run. A span that was just cut still lists the rows that it lost.
+        let is_moved = !covered.is_empty() || self.end() > Some(run.end());
+        if is_moved && covered.iter().all(|(segment, _)| *segment != run.place.segment) {
+            let at = self.0.partition_point(|span| span.base < run.base);
+            let before = at.checked_sub(1).and_then(|before| self.0.get_mut(before));
+            if before.is_some_and(|before| before.extend(run, row, lists)) {
+                self.0.remove(at);
+            }
+        }
+        Some(covered)
     }
 
     /// Puts a span in its place, over whatever is there.
@@ -305,6 +320,8 @@ impl Spans {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::run::Packing;
+    use crate::index::runs::Place;
 
     fn span(segment: u64, base: u64, end: u64) -> Span {
         Span::cold(FileNumber(segment), Offset(base), Offset(end), WallTime(0), LogTime(0))
@@ -325,6 +342,36 @@ mod tests {
         spans.forget_rows(FileNumber(2));
         let left: Vec<_> = spans.iter().map(|span| (span.segment().0, span.base.0, span.end().0)).collect();
         assert_eq!(left, [(1, 0, 1), (2, 1, 4), (1, 4, 5)]);
+    }
+
+    /// Moves single messages to segment 3, and returns the first offset and the rows of each span there.
+    fn moved(spans: &mut Spans, offsets: impl IntoIterator<Item = u64>) -> Vec<(u64, Vec<u32>)> {
+        let mut lists = RowLists::default();
+        for (row, offset) in (0..).zip(offsets) {
+            let place = Place { segment: FileNumber(3), position: row.into() };
+            let (base, created, logged) = (Offset(offset), WallTime(0), LogTime(0));
+            let run = Run { base, count: 1, bytes: 10, packing: Packing::NONE, created, logged, place };
+            spans.place(&run, row, &mut lists);
+        }
+        spans.iter().filter_map(|span| Some((span.base.0, lists.get(&span.rows)?.to_vec()))).collect()
+    }
+
+    #[test]
+    fn consecutive_moved_runs_share_a_span_at_once() {
+        // In the last case, a start replays the move after the old segment was removed.
+        for old in
+            [vec![span(1, 0, 1000)], vec![span(1, 0, 400), span(2, 400, 2000)], vec![span(2, 1000, 2000)]]
+        {
+            let mut spans = Spans(old.into());
+            assert_eq!(moved(&mut spans, 0..1000), [(0, (0..1000).collect())]);
+            assert_eq!(spans.holding(Offset(999)).map(Span::messages), Some(1000));
+        }
+    }
+
+    #[test]
+    fn a_second_copy_or_a_gap_starts_another_span() {
+        let mut spans = Spans(vec![span(1, 0, 9)].into());
+        assert_eq!(moved(&mut spans, [0, 1, 1, 2, 4]), [(0, vec![0, 1]), (1, vec![2, 3]), (4, vec![4])]);
     }
 
     /// Retention took the front of a span, and a rewrite moves what is left of it: nothing may name the old segment.
