@@ -170,6 +170,7 @@ pub struct ViewFile {
 
 impl ViewFile {
     /// Starts loading a range into the page cache.
+    #[cfg(feature = "unstable")]
     pub fn prefetch(&self, position: u64, bytes: usize) {
         self.disk.iter().for_each(|disk| disk.prefetch(position, bytes));
     }
