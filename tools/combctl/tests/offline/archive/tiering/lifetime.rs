@@ -26,17 +26,15 @@ async fn a_deleted_queue_leaves_the_store_and_its_neighbour_stays() {
 
 #[tokio::test]
 async fn one_remaining_message_does_not_keep_a_remote_segment() {
-    let archive = Archive::new(&[TIERED, HASTY].concat());
+    let archive = Archive::new(&[TIERED, HASTY, &["--log-retention-sweep-ms=200"]].concat());
     let (daemon, lane) = archive.start().await;
     let lasting = Lane::on(Arc::clone(&daemon), "lasting");
     lasting.push(&["stays"]).await;
     fill(std::slice::from_ref(&lane), MESSAGES).await;
     eventually(async || is_stub(&daemon.data(), FIRST_SEGMENT).then_some(())).await;
     lane.configure(json!({"retentionEnabled": true, "retentionSeconds": 1})).await;
-    eventually(async || {
-        (lane.pop(1).await.messages.is_empty() && copy_of(&archive, 1).is_empty()).then_some(())
-    })
-    .await;
+    eventually(async || copy_of(&archive, 1).is_empty().then_some(())).await;
+    assert!(lane.pop(1).await.messages.is_empty());
     assert_eq!(lasting.ids().await, ["stays"]);
 }
 
