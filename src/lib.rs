@@ -47,7 +47,7 @@
 //!
 //! The features `unstable` and `sim` expose internals to the repository's tools, and can change in any release.
 
-#![cfg_attr(not(feature = "unstable"), allow(unreachable_pub, reason = "that feature exports these items"))]
+#![cfg_attr(not(feature = "sim"), allow(unreachable_pub, reason = "features export these items"))]
 
 // Calls only go down: `http`, `embedded` → `service` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
 // The hidden modules are public for released programs; new exports for the tools go in `unstable`.
