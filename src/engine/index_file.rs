@@ -131,16 +131,39 @@ pub fn read_due<F: Fs>(
     tiers: &mut tiers::Builder,
 ) -> Result<Option<bool>, (FileNumber, IndexError)> {
     let Some(due) = tiers.due() else { return Ok(None) };
+    read_one(fs, layout, log, due, tiers).map(Some).inspect_err(|_| tiers.fail(due))
+}
+
+/// Loads the stored filters of these segments. Those that must be built from ids, or cannot be read, stay due.
+pub(crate) fn preload_filters(
+    fs: &impl Fs,
+    layout: &Layout,
+    log: LogId,
+    segments: &[FileNumber],
+    tiers: &mut tiers::Builder,
+) {
+    tiers.want(segments.iter().copied());
+    for segment in segments {
+        if let due @ Due::Filter(_) = tiers.due_for(*segment) {
+            // The maintenance thread tries again, and reports the error.
+            let _ = read_one(fs, layout, log, due, tiers);
+        }
+    }
+}
+
+fn read_one(
+    fs: &impl Fs,
+    layout: &Layout,
+    log: LogId,
+    due: Due,
+    tiers: &mut tiers::Builder,
+) -> Result<bool, (FileNumber, IndexError)> {
     let (Due::Filter(segment) | Due::Leaf(segment) | Due::Ids(segment)) = due;
-    let read = fs
-        .open(&layout.index(segment), OpenMode::Cached)
+    fs.open(&layout.index(segment), OpenMode::Cached)
         .map_err(IndexError::from)
         .and_then(|file| Sealed::open(file, log, segment))
-        .and_then(|sealed| read_into(&sealed, due, tiers));
-    read.map(Some).map_err(|error| {
-        tiers.fail(due);
-        (segment, error)
-    })
+        .and_then(|sealed| read_into(&sealed, due, tiers))
+        .map_err(|error| (segment, error))
 }
 
 fn read_into<File: FsFile>(

@@ -19,6 +19,10 @@ const READS_MAX: u64 = 2_000;
 /// They then stay for this long.
 const WANTED_SECONDS: u64 = 600;
 
+/// A start loads at most this many filters before it serves, and at most this many bytes of them.
+const START_FILTERS_MAX: usize = 512;
+const START_BYTES_MAX: u64 = 64 << 20;
+
 /// Which filters may be in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FilterBound {
@@ -129,6 +133,17 @@ impl Index {
         self.unknown.range(first..).rev().copied().filter(is_recent)
     }
 
+    /// The segments, written to at or after a time, whose filters a start loads before it serves. Newest first.
+    pub(crate) fn filters_for_start(&self, since: LogTime) -> Vec<FileNumber> {
+        let mut bytes = 0;
+        let fits = |number: &FileNumber| {
+            bytes += self.segments.get(number).map_or(0, |segment| segment.filter_bytes(true));
+            bytes <= START_BYTES_MAX
+        };
+        let wanted = self.unfiltered_since(since).filter(|number| !self.is_paged(*number));
+        wanted.take(START_FILTERS_MAX).take_while(fits).collect()
+    }
+
     /// Decides which filters are released or loaded.
     pub(crate) fn page_filters(
         &mut self,
@@ -178,6 +193,23 @@ fn recent(spans: &Spans, since: LogTime) -> impl Iterator<Item = FileNumber> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_loads_a_bounded_number_of_the_newest_filters() {
+        for (messages, since, oldest) in [(10, 991, 991), (10, 0, 489), (1 << 20, 0, 959)] {
+            let mut index = Index::default();
+            for number in 1..=1000 {
+                let segment = index.known(FileNumber(number));
+                (segment.messages, segment.last_logged) = (messages, LogTime(number));
+                index.unknown.insert(FileNumber(number));
+            }
+            index.paged.segments.insert(FileNumber(1001));
+            index.known(FileNumber(1001)).last_logged = LogTime(1001);
+            index.unknown.insert(FileNumber(1001));
+            let expected: Vec<_> = (oldest..=1000).rev().map(FileNumber).collect();
+            assert_eq!(index.filters_for_start(LogTime(since)), expected);
+        }
+    }
 
     #[test]
     fn filters_follow_the_window_the_bound_and_the_searches() {

@@ -367,6 +367,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
+    super::upkeep::preload_filters(&mut state, &mut maintenance, engine.log_time());
     let workers = Workers {
         maintenance,
         compressor,

@@ -171,9 +171,7 @@ impl Builder {
     /// What is to be read next, if anything.
     pub fn due(&mut self) -> Option<Due> {
         if let Some(segment) = self.wanted.last() {
-            // Where a shared filter comes soon, a second one of its own would be read for nothing.
-            let is_open = self.newest.0 / LOW == segment.0 / LOW && !self.is_over(Tier::Low, segment.0);
-            return Some(if is_open && !self.is_lean { Due::Leaf(*segment) } else { Due::Filter(*segment) });
+            return Some(self.due_for(*segment));
         }
         loop {
             if let Some(sharing) = &self.sharing {
@@ -184,6 +182,13 @@ impl Builder {
             }
             self.sharing = Some(self.begin()?);
         }
+    }
+
+    /// How the leaf of a segment is read.
+    pub(crate) fn due_for(&self, segment: FileNumber) -> Due {
+        // Where a shared filter comes soon, a second one of its own would be read for nothing.
+        let is_open = self.newest.0 / LOW == segment.0 / LOW && !self.is_over(Tier::Low, segment.0);
+        if is_open && !self.is_lean { Due::Leaf(segment) } else { Due::Filter(segment) }
     }
 
     /// Whether a group of segments can take no more.

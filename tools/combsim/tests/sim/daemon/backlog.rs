@@ -70,3 +70,14 @@ fn index_pages_per_message_are_bounded_for_skewed_random_keys() {
     let (pages, lookups) = drain(&mut bench, "g", 64, 40_000);
     assert!(pages > 0.0 && pages < 0.5 && lookups < 1.5, "{pages} pages, {lookups} lookups");
 }
+
+#[test]
+fn the_first_push_after_a_start_searches_only_the_newest_segments() {
+    // More than 30 segments.
+    let mut bench = backlog(50_000, |_| 0);
+    bench.restart(true);
+    let push = bench.message("q", "0", 50_000, 100);
+    assert!(matches!(bench.call(Command::Push(vec![push])), Reply::Push(_)));
+    let lookups = bench.process.handle.status().meters().steps.lookups.get();
+    assert!(lookups <= 16, "{lookups} lookups");
+}
