@@ -7,11 +7,13 @@ The scenarios with 20 million partitions share one directory. They need root, 25
 
 import signal
 import statistics
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from itertools import count
+from pathlib import Path
 
 from harness import Benchmark, Daemon, Json, Options, interleave, median_range, memory_cgroup, running, scaled
 from keys import resting_bytes
@@ -61,6 +63,8 @@ class Scenarios:
         self.options, self.stack = options, stack
         self.partitions = scaled(options, 20_000_000)
         self.cgroup = stack.enter_context(memory_cgroup(LIMIT))
+        # combload lists the pushed ids in 700 MB. On the daemon's disk, their writeback would stall every fsync.
+        self.ledger = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))) / "ledger"
 
     def limit(self, daemon: Daemon, page_cache: bool = False) -> float:
         """Restarts a daemon under the limit, which includes the page cache unless that is allowed."""
@@ -80,7 +84,7 @@ class Scenarios:
     def large(self) -> tuple[Daemon, Json]:
         daemon = self.stack.enter_context(running(self.options))
         self.limit(daemon)
-        return daemon, fill(daemon, self.partitions, ledger=daemon.home / "ledger")
+        return daemon, fill(daemon, self.partitions, ledger=self.ledger)
 
     @cached_property
     def resident(self) -> Daemon:
@@ -90,7 +94,7 @@ class Scenarios:
     def capacity(self) -> list[Json]:
         daemon, pushed = self.large
         start = round(self.limit(daemon), 2)
-        shape = {"ledger": daemon.home / "ledger", "seconds": 7200}
+        shape = {"ledger": self.ledger, "seconds": 7200}
         drained = probed(daemon, partial(daemon.drain, ["all"], pushed["messages"], **shape))
         return [{"pushed": {**pushed, "start_s": start}, "drained": drained}]
 
