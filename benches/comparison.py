@@ -8,8 +8,6 @@ import chart
 from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, median_range, update_block
 
 RUN = RESULTS / "compare.jsonl"
-# Longer rounds against Redis alone, for the loads that vary most in RUN. docs/PERFORMANCE.md has the command.
-SINGLE_PUSHES = RESULTS / "single-pushes.jsonl"
 CHART = ROOT / "docs" / "comparison.svg"
 COMB, HTTP = "comb", "HTTP alone"
 QUEUES = (
@@ -127,15 +125,6 @@ class Comparison:
                 rows.append([title, *(median_range(values) if values else "–" for values in ratios)])
         return markdown(["Comb relative to", *QUEUES], rows)
 
-    def pair_table(self, peer: str) -> str:
-        """Comb beside one peer, for the shapes that both ran."""
-        rows = [
-            [title, self.cell(COMB, shape), self.cell(peer, shape), median_range(ratios)]
-            for shape, title in TITLES.items()
-            if (ratios := self.ratios(peer, shape))
-        ]
-        return f"{markdown(['load', COMB, peer, 'ratio (range)'], rows)}\n\n{caption(self.lines[0]['build'])}"
-
     def svg(self) -> str:
         panels: chart.Panels = {}
         for shape in CHARTED:
@@ -144,24 +133,16 @@ class Comparison:
                 panels[TITLES[shape]] = {peer: values for peer, values in rates.items() if values}
         return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
-    def headline(self, longer: "Comparison | None" = None) -> str:
-        """The main figures, and every load on which another queue is ahead.
-
-        A load that `longer` repeats takes its figures from there. If the short rounds had another winner, it says so.
-        """
+    def headline(self) -> str:
+        """The main figures, and every load on which another queue is ahead."""
         rows = []
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
             usual = usual_form(shape)
-            run = longer if longer and longer.medians(COMB, shape) else self
-            ahead = [f"{peer} ({run.cell(peer, usual, False)})" for peer in QUEUES if run.is_ahead(peer, shape)]
-            ahead_in_short = sum(self.is_ahead(peer, shape) for peer in QUEUES)
-            if run.medians(COMB, shape) and (ahead or ahead_in_short or shape in HEADLINES):
-                compared = [peer for peer in QUEUES if run.medians(peer, usual)]
-                verdict = ", ".join(ahead) or ("none" if compared else "not compared")
-                if run is not self:
-                    verdict = f"long rounds, against {', '.join(compared)} only: {verdict}"
-                    verdict += f". Short, noisier rounds: {ahead_in_short} of {len(self.present & set(QUEUES))} queues"
-                rows.append([TITLES[shape], run.cell(COMB, shape, False), verdict])
+            ahead = [f"{peer} ({self.cell(peer, usual, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
+            if self.medians(COMB, shape) and (ahead or shape in HEADLINES):
+                is_compared = any(self.medians(peer, usual) for peer in QUEUES)
+                verdict = ", ".join(ahead) or ("none" if is_compared else "not compared")
+                rows.append([TITLES[shape], self.cell(COMB, shape, False), verdict])
         text = f"{markdown(['load', 'Comb', 'ahead of Comb'], rows)}\n\n{caption(self.lines[0]['build'])}"
         for label, present in (("Compared with", True), ("Absent from this run", False)):
             if peers := [peer for peer in QUEUES if (peer in self.present) == present]:
@@ -170,11 +151,10 @@ class Comparison:
 
 
 def publish(check: bool = False) -> None:
-    comparison, longer = Comparison.read(RUN), Comparison.read(SINGLE_PUSHES)
+    comparison = Comparison.read(RUN)
     update_block(PAGE, "compare", comparison.table(), check)
     update_block(PAGE, "ratios", comparison.ratio_table(), check)
-    update_block(PAGE, "single-pushes", longer.pair_table("redis streams"), check)
-    update_block(ROOT / "README.md", "headline", comparison.headline(longer), check)
+    update_block(ROOT / "README.md", "headline", comparison.headline(), check)
     if not check:
         CHART.write_text(comparison.svg())
     elif CHART.read_text() != comparison.svg():

@@ -45,13 +45,6 @@ class Reports(unittest.TestCase):
         self.assertIn("| queen on PostgreSQL (p50 / p99 1.0 / 4.0 ms) |", headline)
         self.assertIn("| redis streams (1.00 s) |", headline)
 
-    def test_the_headline_has_one_figure_for_a_repeated_load(self) -> None:
-        short = Comparison([line("comb", "push-1x1", messages_per_s=44), line("redis streams", "push-1x1")])
-        longer = Comparison([line("comb", "push-1x1", messages_per_s=107), line("redis streams", "push-1x1")])
-        headline = short.headline(longer)
-        self.assertIn("| 107/s | long rounds, against redis streams only: none. Short, noisier rounds: 1 of", headline)
-        self.assertNotIn("44", headline)
-
     def test_ratios_are_formed_within_rounds(self) -> None:
         rest = {"p99_ms": 1, "resident_mib": 1, "anonymous_mib": 1}
         rates = ((100, 10), (200, 180), (50, 40))
