@@ -89,7 +89,8 @@ class Comparison:
             return theirs["seconds"] < ours["seconds"]
         if shape in PACED:
             return any(theirs[key] < ours[key] for key in ("p50_ms", "p99_ms"))
-        return theirs["messages_per_s"] > ours["messages_per_s"]
+        loses_rounds = statistics.median(self.ratios(peer, shape) or [1]) < 1
+        return loses_rounds or theirs["messages_per_s"] > ours["messages_per_s"]
 
     def table(self) -> str:
         peers = (COMB, *self.present & {HTTP}, *QUEUES)

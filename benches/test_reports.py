@@ -45,6 +45,11 @@ class Reports(unittest.TestCase):
         self.assertIn("| queen on PostgreSQL (p50 / p99 1.0 / 4.0 ms) |", headline)
         self.assertIn("| redis streams (1.00 s) |", headline)
 
+    def test_a_peer_that_wins_most_rounds_is_ahead(self) -> None:
+        rates = {"comb": (10, 20, 30), "redis streams": (11, 19, 31)}
+        lines = [line(peer, "push-1x1", round=n, messages_per_s=rates[peer][n]) for peer in rates for n in range(3)]
+        self.assertIn("| 20/s | redis streams (19/s) |", Comparison(lines).headline())
+
     def test_ratios_are_formed_within_rounds(self) -> None:
         rest = {"p99_ms": 1, "resident_mib": 1, "anonymous_mib": 1}
         rates = ((100, 10), (200, 180), (50, 40))
