@@ -409,25 +409,37 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     fn attach_index(&mut self, segment: FileNumber) -> Result<bool, RecoveryError> {
         let log = self.superblock.0.log;
         let path = self.layout.index(segment);
-        if let Err(error) = self.attach_spans(&path, segment) {
+        let mut is_attached = false;
+        if let Err(error) = self.attach_spans(&path, segment, &mut is_attached) {
             if matches!(error, IndexError::Header(DecodeError::Version { .. })) {
                 return Err(RecoveryError::index(path, error));
             }
             tracing::warn!("rebuilding {}: {error}", path.display());
             match index_file::rebuild(self.fs, self.layout, log, segment) {
                 Ok(()) => self.rebuilt.push(segment),
-                Err(IndexFileError::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {
-                    tracing::warn!("the index of segment {segment} stays in memory: {error}");
+                Err(IndexFileError::Io(full)) if full.kind() == io::ErrorKind::StorageFull => {
+                    // The segment's frames cannot be applied on top of a part of its index.
+                    if is_attached {
+                        return Err(RecoveryError::index(path, error));
+                    }
+                    tracing::warn!("the index of segment {segment} stays in memory: {full}");
                     return Ok(false);
                 }
                 Err(error) => return Err(error.into()),
             }
-            self.attach_spans(&path, segment).map_err(|error| RecoveryError::index(path, error))?;
+            self.attach_spans(&path, segment, &mut is_attached)
+                .map_err(|error| RecoveryError::index(path, error))?;
         }
         Ok(true)
     }
 
-    fn attach_spans(&mut self, path: &Path, segment: FileNumber) -> Result<(), IndexError> {
+    /// Sets `is_attached` once a failure would leave a part of the index in the state.
+    fn attach_spans(
+        &mut self,
+        path: &Path,
+        segment: FileNumber,
+        is_attached: &mut bool,
+    ) -> Result<(), IndexError> {
         let file = self.fs.open(path, OpenMode::Read)?;
         let sealed = Sealed::open(file, self.superblock.0.log, segment)?;
         if self.has_spans {
@@ -437,6 +449,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         // Checked as a whole before anything of it is taken in.
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
+        *is_attached = true;
         let mut sizes = RunSizes::default();
         if sealed.content().offloaded_by().is_some() || sealed.each_run(&mut |run| sizes.push(&run)).is_err()
         {
