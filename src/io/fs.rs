@@ -27,6 +27,7 @@ use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
 use super::filesystem::{FileSystem, allocate_zeroed, disable_copy_on_write};
 use super::progress::{Progress, Step, Sync};
+use super::reclaim::Reclaimer;
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
 };
@@ -45,6 +46,7 @@ const CHECKED_READ_BYTES: usize = 1 << 20;
 pub struct OsFs {
     direct: bool,
     sync: SyncMode,
+    reclaimer: Option<Reclaimer>,
 }
 
 impl OsFs {
@@ -63,18 +65,23 @@ impl OsFs {
         } else {
             SyncMode::LinkedFsync
         };
-        Ok(OsFs { direct, sync })
+        Ok(OsFs { direct, sync, reclaimer: None })
+    }
+
+    /// Like `new`, for a disk that commits are written to: the space of removed files is freed gradually.
+    pub(crate) fn for_serving(dir: &Path) -> io::Result<OsFs> {
+        Ok(OsFs { reclaimer: Some(Reclaimer::default()), ..OsFs::new(dir)? })
     }
 
     /// Always through the page cache.
     #[must_use]
     pub fn buffered() -> OsFs {
-        OsFs { direct: false, sync: SyncMode::LinkedFsync }
+        OsFs { direct: false, sync: SyncMode::LinkedFsync, reclaimer: None }
     }
 
     /// For reading the medium without first probing the file system; `open` falls back if direct I/O is unsupported.
     pub(crate) fn uncached() -> OsFs {
-        OsFs { direct: true, sync: SyncMode::LinkedFsync }
+        OsFs { direct: true, sync: SyncMode::LinkedFsync, reclaimer: None }
     }
 
     /// Whether files bypass the page cache.
@@ -87,6 +94,13 @@ impl OsFs {
     #[must_use]
     pub fn sync_mode(&self) -> SyncMode {
         self.sync
+    }
+
+    fn delete(&self, path: &Path, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        match &self.reclaimer {
+            Some(reclaimer) => reclaimer.delete(path, unlink),
+            None => unlink(),
+        }
     }
 }
 
@@ -385,11 +399,11 @@ impl Fs for OsFs {
     }
 
     fn replace(&self, from: &Path, to: &Path) -> io::Result<()> {
-        std::fs::rename(from, to).map_err(|error| with_path(&error, "replacing", to))
+        self.delete(to, || std::fs::rename(from, to)).map_err(|error| with_path(&error, "replacing", to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        std::fs::remove_file(path).map_err(|error| with_path(&error, "removing", path))
+        self.delete(path, || std::fs::remove_file(path)).map_err(|error| with_path(&error, "removing", path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -401,7 +415,8 @@ impl Fs for OsFs {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
             .map_err(|errno| with_path(&io::Error::from(errno), "reading the free space of", path))?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        let pending = self.reclaimer.as_ref().map_or(0, |reclaimer| reclaimer.pending_bytes(path));
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_add(pending))
     }
 }
 

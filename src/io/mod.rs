@@ -32,6 +32,7 @@ mod pool;
 pub(crate) mod preflight;
 mod process;
 mod progress;
+mod reclaim;
 mod released;
 pub(crate) mod remote;
 pub(crate) mod schedule;

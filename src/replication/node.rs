@@ -62,7 +62,8 @@ impl Node {
         Layout::new(&settings.data).check_location()?;
         create_data_dir(&settings.data)?;
         let lock = Arc::new(LockGuard::acquire(&settings.data)?);
-        let (fs, layout, clock) = (OsFs::new(&settings.data)?, Layout::new(&settings.data), Clock::system());
+        let (fs, layout, clock) =
+            (OsFs::for_serving(&settings.data)?, Layout::new(&settings.data), Clock::system());
         let ids = IdSource::system(clock.clone());
         let (inputs, inputs_receiver) = mpsc::channel();
         let (orders, orders_receiver) = mpsc::channel();

@@ -103,7 +103,7 @@ fn offload(
     if tier.fetcher.is_closed() {
         return Ok(());
     }
-    let (fs, clock) = (OsFs::new(layout.root())?, Clock::system());
+    let (fs, clock) = (OsFs::for_serving(layout.root())?, Clock::system());
     let log = superblock::read(&fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?.0.log;
     let (pins, layout) = (status.pins().clone(), layout.clone());
     let node = Node { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };

@@ -457,7 +457,7 @@ impl Start {
         Layout::new(root).check_location()?;
         seam::create_data_dir(root)?;
         let _lock = LockGuard::acquire(root)?;
-        let fs = OsFs::new(root)?;
+        let fs = OsFs::for_serving(root)?;
         reject_member(&fs, root)?;
         let ring = open_ring(&fs, settings.backend, &status)?;
         let waker = ring.waker();
