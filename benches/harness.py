@@ -276,6 +276,23 @@ def memory_cgroup(limit: int) -> Iterator[Path]:
             group.rmdir()
 
 
+def await_quiet_disk(directory: Path, seconds: float, timeout: float = 120) -> None:
+    """Waits until no fsync has stalled for `seconds`.
+
+    A virtual machine can stall its disk while it returns the memory of an ended process to the host.
+    """
+    with tempfile.TemporaryFile(dir=directory) as file:
+        began = quiet_since = time.monotonic()
+        while (before := time.monotonic()) < quiet_since + seconds:
+            if before > began + timeout:
+                raise BenchmarkError("the disk stalls without any load; stop other programs, or pass --data")
+            os.pwrite(file.fileno(), b"x", 0)
+            os.fdatasync(file)
+            if time.monotonic() - before > 0.05:
+                quiet_since = time.monotonic()
+            time.sleep(0.02)
+
+
 def scaled(options: Options, count: int) -> int:
     return max(1, round(count * float(options.scale)))
 

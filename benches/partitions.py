@@ -15,19 +15,31 @@ from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
 
-from harness import Benchmark, Daemon, Json, Options, interleave, median_range, memory_cgroup, running, scaled
+from harness import (
+    Benchmark,
+    Daemon,
+    Json,
+    Options,
+    await_quiet_disk,
+    interleave,
+    median_range,
+    memory_cgroup,
+    running,
+    scaled,
+)
 from keys import resting_bytes
 from stalls import samples_through, start_probe, window
 
 LIMIT = 512 << 20
 PAYLOAD = 80
 SEEDS = count(1)
-# A restarted daemon loads its Bloom filters in the background. Only the scenario `capacity` includes that.
-SETTLING_SECONDS = 3
+# Longer than the interval at which Linux reports free pages to a hypervisor.
+QUIET_SECONDS = 4
 
 
 def probed(daemon: Daemon, work: Callable[[], Json]) -> Json:
     """Adds the p99 of the other queue's pushes to a measurement."""
+    await_quiet_disk(daemon.home, QUIET_SECONDS * min(1, daemon.options.scale))
     probe, path = start_probe(daemon)
     start = time.time()
     sample = work()
@@ -36,7 +48,7 @@ def probed(daemon: Daemon, work: Callable[[], Json]) -> Json:
     probe.terminate()
     probe.communicate()
     daemon.settle()
-    return {**sample, "other_p99_ms": other["p99_ms"]}
+    return {**sample, "other_p99_ms": other["p99_ms"], "other_max_ms": other["max_ms"]}
 
 
 def fill(daemon: Daemon, partitions: int, **values: object) -> Json:
@@ -89,7 +101,11 @@ class Scenarios:
     @cached_property
     def resident(self) -> Daemon:
         """With enough memory and no restart, every partition stays in memory."""
-        return self.stack.enter_context(self.filled(self.partitions))
+        daemon = self.stack.enter_context(self.filled(self.partitions))
+        # The new group's scan of all partitions would slow the baseline down and flatter the ratio.
+        daemon.pop("load", "recent", "new")
+        daemon.settle(timeout=180)
+        return daemon
 
     def capacity(self) -> list[Json]:
         daemon, pushed = self.large
@@ -109,9 +125,9 @@ class Scenarios:
         if page_cache:
             for table in (measured.home / "data").rglob("*.tab"):
                 # A merge can remove it meanwhile.
-                with suppress(FileNotFoundError):
-                    table.read_bytes()
-        time.sleep(SETTLING_SECONDS)
+                with suppress(FileNotFoundError), table.open("rb") as file:
+                    while file.read(1 << 20):
+                        pass
         return interleave(
             self.options.rounds,
             baseline=partial(pipeline, baseline, partitions),
@@ -158,7 +174,7 @@ BENCHMARK = Benchmark(
 )
 
 if __name__ == "__main__":
-    arguments = BENCHMARK.parser(__doc__, seconds=5.0).parse_args()
+    arguments = BENCHMARK.parser(__doc__, seconds=5.0, rounds=5).parse_args()
     with ExitStack() as resources:
         scenarios = Scenarios(arguments, resources)
         BENCHMARK.run(arguments, lambda name: getattr(scenarios, name)())
