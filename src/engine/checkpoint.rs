@@ -27,7 +27,8 @@ use crate::engine::reasons::Reasons;
 use crate::engine::reasons::copy::{Copied, Copier};
 use crate::engine::tables::work::TableJob;
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
-use crate::format::table::manifest::EncodedManifest;
+use crate::format::record::Record;
+use crate::format::table::manifest::{EncodedManifest, SpanList};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
 use crate::log::files::Layout;
 use crate::types::{FileNumber, Seq, WallTime};
@@ -305,6 +306,12 @@ impl<R: Ring> Engine<R> {
                     "too new for the cluster: {record:?}"
                 );
                 copier.push(encoder, machine, record);
+                // Each span can belong to another partition.
+                if let Record::Attribute(attribute) = record
+                    && let Some(SpanList(spans)) = attribute.value()
+                {
+                    records += spans.len() / 2;
+                }
             });
             records += STRIDE;
         }
