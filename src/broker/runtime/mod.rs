@@ -23,6 +23,7 @@ pub(crate) mod storage;
 mod task_queue;
 mod timeline;
 mod traces;
+mod turns;
 mod upkeep;
 
 #[cfg(test)]

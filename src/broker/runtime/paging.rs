@@ -93,6 +93,10 @@ impl<W: Waiter> Pager<W> {
         tending.into_iter().chain(state.store.due()).min()
     }
 
+    pub(super) fn has_batch_arrived(&self) -> bool {
+        self.reading.as_ref().is_some_and(|batch| batch.fetched.has_ended())
+    }
+
     /// Takes in a batch that has been read. Returns its waiters, each with the cause if its load failed.
     #[inline]
     pub(super) fn finish_batch(&mut self, state: &mut State, now: LogTime) -> Vec<(W, Option<String>)> {

@@ -101,7 +101,8 @@ thread_local! {
     pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, letters: 0, blocking: 0 }) };
 }
 
-/// Sets `memory.partitions` for every broker that `run` starts on this thread.
+/// Sets `memory.partitions` for every broker that `run` starts on this thread. With 3, every step also counts as
+/// too long, so that it does only one kind of bulk work.
 pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, Loads) {
     let (outer, before) = (RESIDENT.replace(Some(resident)), LOADS.get());
     let (result, after) = (run(), LOADS.get());

@@ -21,6 +21,7 @@ use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::{Arrivals, Queued};
 use super::timeline::TimelineRecorder;
+use super::turns::{Turns, Work};
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
 use crate::broker::protocol::step::{Block, Caller};
@@ -152,6 +153,7 @@ pub struct Storage<R: Ring> {
     closing: bool,
     last_step_us: u64,
     hold: Hold,
+    turns: Turns,
     pub(super) timeline: TimelineRecorder,
 }
 
@@ -193,6 +195,7 @@ impl<R: Ring> Storage<R> {
             closing: false,
             last_step_us: 0,
             hold: Hold::default(),
+            turns: Turns::new(),
             timeline: TimelineRecorder::default(),
         }
     }
@@ -243,16 +246,22 @@ impl<R: Ring> Storage<R> {
         self.account();
         self.finish_loads();
         self.finish_lookups();
-        self.finish_partition_loads();
+        if self.has_turn(Work::Loads) {
+            self.finish_partition_loads();
+        }
         self.retry_remote();
         self.go_on();
         self.start_spawned();
         let drained = self.take_tasks();
-        if let Some(job) = self.yielded.pop_front() {
+        if self.has_turn(Work::Yielded)
+            && let Some(job) = self.yielded.pop_front()
+        {
             self.carry_on(job);
         }
         self.handle_signals();
-        self.resume();
+        if self.has_turn(Work::Resumed) {
+            self.resume();
+        }
         if !stopping {
             let before = self.core.state.swept_entries();
             self.core.sweep();
@@ -274,7 +283,9 @@ impl<R: Ring> Storage<R> {
         }
         let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
-        self.checkpoint_and_page();
+        if self.has_turn(Work::Tables) {
+            self.checkpoint_and_page();
+        }
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
         self.publish();
@@ -295,6 +306,11 @@ impl<R: Ring> Storage<R> {
     /// Time since the start of this step.
     fn step_us(&self) -> u64 {
         self.core.journal.log_time().0.saturating_sub(self.core.now.0)
+    }
+
+    #[inline]
+    fn has_turn(&mut self, work: Work) -> bool {
+        self.turns.allows(work, self.core.state.store.is_used().then(|| self.step_us()))
     }
 
     /// The tasks that were started and are neither parked nor answered.
@@ -342,7 +358,9 @@ impl<R: Ring> Storage<R> {
             return Some(Duration::ZERO);
         }
         let pause = Duration::from_micros((self.last_step_us / 2).min(PAUSE_US_MAX));
-        if has_more || self.pager.has_more || self.core.state.has_remains() {
+        // A batch can have arrived after its turn, and its wake-up is used up then.
+        let awaits_turn = self.turns.is_interrupted() || self.pager.has_batch_arrived();
+        if has_more || awaits_turn || self.pager.has_more || self.core.state.has_remains() {
             return Some(pause);
         }
         let space = self.space.next_due(self.core.state.index.changes());
@@ -367,7 +385,7 @@ impl<R: Ring> Storage<R> {
     /// Takes tasks while the open group has room; whether all that came were taken.
     fn take_tasks(&mut self) -> bool {
         let are_forwarded = self.channels.forward(&self.status.tasks);
-        if !self.take_for_a_while(Arrivals::take) {
+        if !self.has_turn(Work::NewTasks) || !self.take_for_a_while(Arrivals::take) {
             self.take_for_a_while(Arrivals::take_quick);
         }
         are_forwarded && self.tasks.is_empty()
@@ -590,7 +608,9 @@ impl<R: Ring> Storage<R> {
                     self.remote.missed_at(job.fetches);
                     self.await_fetch(job, remote, cause);
                 }
-                None if self.step_us() >= TASKS_US && !job.entry.task.is_quick() => {
+                None if (self.turns.is_interrupted() || self.step_us() >= TASKS_US)
+                    && !job.entry.task.is_quick() =>
+                {
                     self.resumed.push_back(job)
                 }
                 None => self.carry_on(job),

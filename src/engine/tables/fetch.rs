@@ -68,6 +68,10 @@ impl Fetched {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn has_ended(&self) -> bool {
+        self.lock().is_some()
+    }
+
     /// `Some` once the batch has ended, and `Some(None)` if no thread could run it.
     pub(crate) fn take(&self) -> Option<Option<Vec<Hits>>> {
         self.lock().take()

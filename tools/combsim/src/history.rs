@@ -58,7 +58,8 @@ impl History {
         if !(FEW_PARTITIONS..SMALL_MEMORY).contains(&self.seed) {
             return self.run_world();
         }
-        match comb::broker::sim::with_few_partitions(1 + self.seed as usize % 2, || self.run_world()) {
+        let resident = if self.seed % 8 == 4 { 3 } else { 1 + self.seed as usize % 2 };
+        match comb::broker::sim::with_few_partitions(resident, || self.run_world()) {
             (Ok(_), loads) if loads.blocking > 0 => {
                 let failure = Failure::new(Invariant::Progress, "the storage thread waited for a partition");
                 Err(Box::new(Broken { history: self.clone(), failure }))

@@ -1,4 +1,4 @@
-//! Every kind of history, with memory for only one or two partitions.
+//! Every kind of history, with memory for only one to three partitions.
 
 use comb::broker::sim::{Loads, with_few_partitions};
 use combsim::history::History;
@@ -13,7 +13,8 @@ pub(crate) fn seeds() -> u64 {
 pub(crate) fn check<T, E: std::fmt::Display>(count: u64, run: impl Fn(u64) -> Result<T, E>) {
     let (mut loaded, mut failures) = (0, Vec::new());
     for seed in 0..count {
-        let (result, Loads { all, blocking, .. }) = with_few_partitions(1 + seed as usize % 2, || run(seed));
+        let (result, Loads { all, blocking, .. }) =
+            with_few_partitions([1, 3, 2][seed as usize % 3], || run(seed));
         failures.extend(result.err().map(|failure| format!("seed {seed}: {failure}")));
         failures.extend((blocking > 0).then(|| format!("seed {seed}: {blocking} blocking loads")));
         loaded += all;
