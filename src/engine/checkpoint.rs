@@ -86,6 +86,8 @@ enum Stage {
 #[derive(Debug)]
 struct Scanning {
     info: CheckpointInfo,
+    /// With the number of its next record, until all are taken. They precede the state's.
+    manifest: Option<(EncodedManifest, usize)>,
     cursor: Snapshot,
     encoder: Encoder,
     copier: Copier,
@@ -271,14 +273,15 @@ impl<R: Ring> Engine<R> {
         };
         self.checkpointing.cursor_bytes = 0;
         self.checkpointing.message_bytes = 0;
-        let (mut encoder, manifest) =
+        let (encoder, manifest) =
             (Encoder::new(self.log, seq), std::mem::take(&mut self.checkpointing.manifest));
-        if !manifest.files.is_empty() {
-            manifest.records().for_each(|record| encoder.push_record(&record));
-            self.send_table_job(TableJob::Listed(seq, manifest.files));
-        }
+        let manifest = (!manifest.files.is_empty()).then(|| {
+            self.send_table_job(TableJob::Listed(seq, manifest.files.clone()));
+            (manifest, 0)
+        });
         let copier = Copier::new(&self.reasons);
-        let scanning = Scanning { info, cursor: Snapshot::default(), encoder, copier, is_taken: false };
+        let scanning =
+            Scanning { info, manifest, cursor: Snapshot::default(), encoder, copier, is_taken: false };
         self.checkpointing.stage = Stage::Scanning(Box::new(scanning));
         self.send_checkpoint(Job::CheckpointBegin { seq });
     }
@@ -292,12 +295,19 @@ impl<R: Ring> Engine<R> {
         if self.checkpointing.chunks_in_flight >= CHUNKS_IN_FLIGHT || scanning.copier.is_reading() {
             return Stage::Scanning(scanning);
         }
-        let Scanning { cursor, encoder, copier, is_taken, .. } = &mut *scanning;
+        let Scanning { manifest, cursor, encoder, copier, is_taken, .. } = &mut *scanning;
         if let Err(error) = copier.release(encoder) {
             self.checkpointing.failed(&error, self.clock.boot_us());
             return Stage::Idle;
         }
         let full = encoder.bytes() + SLICE_BYTES;
+        while encoder.bytes() < full
+            && let Some((encoded, next)) = manifest.take()
+            && let Some(record) = encoded.record(next)
+        {
+            encoder.push_record(&record);
+            *manifest = Some((encoded, next + 1));
+        }
         let mut records = 0;
         while !*is_taken && records < SLICE_RECORDS && encoder.bytes() + copier.held_bytes() < full {
             *is_taken = cursor.slice(machine, STRIDE, &mut |record| {

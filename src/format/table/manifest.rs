@@ -111,7 +111,9 @@ impl EncodedManifest {
         seed: u64,
         summaries: impl ExactSizeIterator<Item = (&'a QueueId, &'a Summary)>,
     ) -> EncodedManifest {
-        let mut encoded = EncodedManifest::default();
+        let (mut encoded, tables) = (EncodedManifest::default(), tables.collect::<Vec<_>>());
+        // Growing would copy megabytes on the storage thread. The summaries are usually the smaller part.
+        encoded.bytes.reserve(2 * tables.iter().map(|(_, live)| live.bytes() as usize).sum::<usize>());
         for (file, live) in tables {
             encoded.files.push(file);
             live.put(&mut encoded.bytes);
@@ -135,12 +137,19 @@ impl EncodedManifest {
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = Record<'static>> {
-        let keys = (0..).map(|id| Key::new(Owner::Log, id));
-        let files = keys.clone().zip(&self.files).map(|(key, file)| AttributeRecord::set(key, *file));
-        let parts = keys.zip(self.bytes.chunks(PART_BYTES));
-        files
-            .chain(parts.map(|(key, part)| AttributeRecord::set(key, ManifestPart(part.to_vec()))))
-            .map(Record::Attribute)
+        (0..).map_while(|number| self.record(number))
+    }
+
+    /// One of `records`: the files come first, and then the parts.
+    pub(crate) fn record(&self, number: usize) -> Option<Record<'static>> {
+        let key = |id: usize| Key::new(Owner::Log, id as u128);
+        Some(Record::Attribute(match number.checked_sub(self.files.len()) {
+            None => AttributeRecord::set(key(number), *self.files.get(number)?),
+            Some(part) => AttributeRecord::set(
+                key(part),
+                ManifestPart(self.bytes.chunks(PART_BYTES).nth(part)?.to_vec()),
+            ),
+        }))
     }
 
     /// Adds a record of a checkpoint if it belongs to the manifest, and returns whether it does.
@@ -170,4 +179,19 @@ impl EncodedManifest {
 pub fn reencode_manifest(bytes: &[u8]) -> Option<Vec<u8>> {
     let manifest = EncodedManifest { files: Vec::new(), bytes: bytes.to_vec() }.decode().ok()?;
     Some(EncodedManifest::new(std::iter::empty(), manifest.seed, manifest.summaries.iter()).bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manifest_of_several_parts_is_collected_whole() {
+        let files = (1..=3).map(|number| TableFile { number, rows: 1, bytes: 4096 }).collect();
+        let bytes = (0..=250).cycle().take(2 * PART_BYTES + 1).collect();
+        let (written, mut read) = (EncodedManifest { files, bytes }, EncodedManifest::default());
+        assert_eq!(written.records().filter(|record| read.collect(record)).count(), 6);
+        assert_eq!(read.files.iter().map(|file| file.number).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(read.bytes == written.bytes);
+    }
 }

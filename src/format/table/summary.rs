@@ -215,10 +215,11 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
 
 impl Field for IdSet {
     fn put(&self, out: &mut Vec<u8>) {
-        let mut bytes = Vec::new();
-        self.bits.serialize_into(&mut bytes).expect("writing to memory cannot fail");
-        put_varint(out, bytes.len() as u64);
-        out.append(&mut bytes);
+        let length = self.bits.serialized_size();
+        put_varint(out, length as u64);
+        let start = out.len();
+        self.bits.serialize_into(&mut *out).expect("writing to memory cannot fail");
+        assert_eq!(out.len() - start, length, "a bitmap has the size that it announced");
     }
 
     fn get(reader: &mut Reader<'_>) -> Result<IdSet, DecodeError> {
