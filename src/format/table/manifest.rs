@@ -136,6 +136,7 @@ impl EncodedManifest {
         self
     }
 
+    #[cfg(any(test, feature = "unstable"))]
     pub(crate) fn records(&self) -> impl Iterator<Item = Record<'static>> {
         (0..).map_while(|number| self.record(number))
     }
