@@ -258,6 +258,13 @@ impl Simulation {
                     self.summary.responses += 1;
                 }
                 None | Some((503, _)) if crashes => self.summary.interrupted += 1,
+                // The power failed while the request was reading a partition.
+                Some((500, body))
+                    if self.machine.disk.crashed()
+                        && body.get("code").is_some_and(|code| code == "unreadable") =>
+                {
+                    self.summary.interrupted += 1;
+                }
                 other => return Err(Failure::new(Invariant::Progress, format!("{call:?}: {other:?}"))),
             }
         }

@@ -61,6 +61,11 @@ fn keys_locks_timers_and_streams() {
 }
 
 #[test]
+fn a_power_cut_during_the_load_of_a_partition_interrupts_the_transaction() {
+    with_few_partitions(1, || combsim::state::run(6)).0.unwrap();
+}
+
+#[test]
 fn every_task_type() {
     check(seeds() / 100, |seed| combsim::tour::run(seed, include_str!("../../tour.txt")));
 }
