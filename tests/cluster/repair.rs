@@ -118,8 +118,9 @@ async fn a_node_whose_history_was_outvoted_says_so_and_can_be_replaced() {
 
     truthful.daemon.launch();
     let api = truthful.api();
-    let health =
-        eventually(async || api.try_get("/health").await.filter(|it| it.text.contains("has diverged"))).await;
+    // The other follower's report can list the problem before the leader's report makes this node stop serving.
+    let is_blocked = |health: &Value| health["cause"].as_str().is_some_and(|it| it.contains("has diverged"));
+    let health = eventually(async || api.try_get("/health").await.filter(|it| is_blocked(&it.json()))).await;
     assert_eq!(health.status, 503);
     testkit::problems::expect(&api, "diverged").await;
     let status = lagging.wait_for(|status| status["problems"].to_string().contains("diverged")).await;
