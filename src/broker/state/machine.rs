@@ -135,6 +135,7 @@ impl Machine for State {
             )));
         };
         let end = Offset(run.base.0 + u64::from(run.count));
+        let mut follows_sealed = None;
         if run.form != RunForm::Pushed {
             if end > partition.next {
                 return Err(impossible(format!(
@@ -143,6 +144,10 @@ impl Machine for State {
                 )));
             }
         } else if run.base == partition.next {
+            let last = partition.spans.iter().next_back();
+            follows_sealed = last
+                .filter(|span| span.segment() != place.segment && span.end() == run.base)
+                .map(|_| partition.last_created);
             partition.next = end;
             partition.last_created = run.created;
             partition.last_logged = run.logged;
@@ -164,6 +169,9 @@ impl Machine for State {
             if self.catching_up {
                 self.discount_copies(run.partition, place.segment, run.base, end);
             }
+        }
+        if let Some(previous) = follows_sealed.filter(|_| !self.catching_up) {
+            self.seed_at_push(run, previous);
         }
         Ok(())
     }

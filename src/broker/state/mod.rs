@@ -26,6 +26,7 @@ pub(crate) mod names;
 pub(super) mod policies;
 mod reasons;
 pub mod rows;
+mod seeds;
 pub(super) mod slack;
 mod snapshot;
 pub(crate) mod store;
@@ -59,7 +60,7 @@ use crate::format::attribute::Owner;
 use crate::format::delta::{Cause, CursorDelta, CursorState, GroupDef, PartitionDef, QueueDef, StartPolicy};
 use crate::format::subscription::Subscription;
 use crate::index::spans::Spans;
-use crate::index::{Index, Lookup, RunsFrom};
+use crate::index::{Index, RunsFrom};
 use crate::types::{
     DeadLetterId, FileNumber, GroupId, LeaseId, LogId, LogTime, Offset, PartitionId, QueueId, QueueOptions,
     WallTime,
@@ -292,7 +293,7 @@ pub struct State {
     pub leases: HashMap<LeaseId, SmallVec<[(PartitionId, GroupId); 1]>>,
     /// Where messages are, and which transaction ids were seen.
     pub index: Index,
-    /// Where groups that begin at a time begin, as far as it had to be looked up: it can be looked up again.
+    /// A cache of the offsets at which groups with a start time begin. Each can be looked up again.
     pub seeds: HashMap<(PartitionId, GroupId), Offset>,
     /// Segments that hold nothing that counts any more: ranges that do not touch, from first to last.
     pub dropped: BTreeMap<FileNumber, FileNumber>,
@@ -410,42 +411,6 @@ impl State {
     #[must_use]
     pub fn runs<'a>(&'a self, partition: &'a Partition, offset: Offset) -> RunsFrom<'a> {
         self.index.runs(partition.id, &partition.spans, offset)
-    }
-
-    /// The cursor of a group in a partition: the stored one, or where the group's policy makes it begin.
-    ///
-    /// # Errors
-    /// What has to be looked up first; the answer goes to `seeds`.
-    pub fn cursor_or_seed(&self, partition: &Partition, group: &Group) -> Result<CursorState, Lookup> {
-        let key = (partition.id, group.id);
-        if let Some(cursor) = self.cursors.get(&key) {
-            let mut cursor = cursor;
-            cursor.next = cursor.next.max(partition.start);
-            return Ok(cursor);
-        }
-        let next = match group.start {
-            StartPolicy::All => partition.start,
-            // The usual case: a group that begins at new messages, and none came.
-            StartPolicy::From(time) if time > partition.last_created => partition.next,
-            StartPolicy::From(time) => match self.seeds.get(&key) {
-                Some(seed) => *seed,
-                None => {
-                    self.index.first_created_from(partition.id, &partition.spans, time, partition.next)?
-                }
-            },
-        };
-        Ok(CursorState { next: next.max(partition.start), ..CursorState::default() })
-    }
-
-    /// Takes in where groups of a partition that begin at this time begin.
-    pub fn seed(&mut self, partition: PartitionId, time: WallTime, offset: Offset) {
-        let queue = self.partitions.get(&partition).and_then(|partition| self.queues.get(&partition.queue));
-        for group in queue.into_iter().flat_map(|queue| queue.groups.values()) {
-            let begins = self.groups.get(group).is_some_and(|group| group.start == StartPolicy::From(time));
-            if begins && !self.cursors.contains_key(&(partition, *group)) {
-                self.seeds.insert((partition, *group), offset);
-            }
-        }
     }
 
     /// Whether the id of a message that was appended at `logged` to `offset` is still known to acknowledgements: it is

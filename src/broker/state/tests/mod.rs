@@ -7,6 +7,7 @@
 
 mod attributes;
 mod random;
+mod seeds;
 
 use super::State;
 use crate::engine::machine::{Impossible, Machine, Snapshot};
