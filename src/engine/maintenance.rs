@@ -192,9 +192,9 @@ impl<F: Fs> Maintenance<F> {
         self.removal.frame_sizes.clone()
     }
 
-    /// Where the engine names the filters to release.
-    pub(crate) fn unwanted_filters(&self) -> super::removal::UnwantedFilters {
-        self.removal.unwanted_filters.clone()
+    /// Where the engine requests changes of the filters.
+    pub(crate) fn filter_requests(&self) -> super::removal::FilterRequests {
+        self.removal.filter_requests.clone()
     }
 
     /// Works until the other end is gone or `Close` was done.
@@ -322,10 +322,11 @@ impl<F: Fs> Maintenance<F> {
     }
 
     fn tend_filters(&mut self) -> Outcome<F::File> {
-        let unwanted = std::mem::take(&mut *self.removal.unwanted_filters.lock());
-        let is_lean = self.removal.unwanted_filters.is_lean.load(std::sync::atomic::Ordering::Relaxed);
-        if self.filters.set_lean(is_lean) || !unwanted.is_empty() {
-            unwanted.into_iter().for_each(|segment| self.filters.remove(segment));
+        let requests = std::mem::take(&mut *self.removal.filter_requests.lock());
+        requests.doubled.into_iter().for_each(|segment| self.filters.double(segment));
+        let is_lean = self.removal.filter_requests.is_lean.load(std::sync::atomic::Ordering::Relaxed);
+        if self.filters.set_lean(is_lean) || !requests.released.is_empty() {
+            requests.released.into_iter().for_each(|segment| self.filters.remove(segment));
             return Outcome::Filtered { filters: Some(self.filters.tiers()), more: true };
         }
         match index_file::read_due(&self.fs, &self.layout, self.log, &mut self.filters) {

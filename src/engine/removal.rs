@@ -78,16 +78,22 @@ impl<File> Obsolete<File> {
 /// Frames of a segment: where each one's body begins, and the body.
 pub type Frames = Vec<(u64, bytes::Bytes)>;
 
-/// Segments whose filters the next `Job::Filters` releases. `Job` is a released type and cannot gain a variant.
+/// Changes that the next `Job::Filters` makes. `Job` is a released type and cannot gain a variant.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UnwantedFilters {
-    segments: Arc<Mutex<Vec<FileNumber>>>,
-    /// The second and shared filters of all segments are unwanted too.
+pub(crate) struct FilterRequests {
+    segments: Arc<Mutex<FilterSegments>>,
+    /// The second and shared filters of all segments are unwanted.
     pub(super) is_lean: Arc<std::sync::atomic::AtomicBool>,
 }
 
-impl UnwantedFilters {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<FileNumber>> {
+#[derive(Debug, Default)]
+pub(super) struct FilterSegments {
+    pub(super) released: Vec<FileNumber>,
+    pub(super) doubled: Vec<FileNumber>,
+}
+
+impl FilterRequests {
+    pub(super) fn lock(&self) -> MutexGuard<'_, FilterSegments> {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -103,7 +109,7 @@ pub struct Removal<File> {
     pub(super) history: History,
     pub(crate) tier: Arc<Tier>,
     pub(super) frame_sizes: FrameSizes,
-    pub(super) unwanted_filters: UnwantedFilters,
+    pub(super) filter_requests: FilterRequests,
     pub(super) headroom: Arc<Headroom>,
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,
@@ -139,7 +145,7 @@ impl<File> Removal<File> {
             owes: false,
             collecting: None,
             frame_sizes: FrameSizes::default(),
-            unwanted_filters: UnwantedFilters::default(),
+            filter_requests: FilterRequests::default(),
             headroom: Arc::default(),
         }
     }

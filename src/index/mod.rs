@@ -15,6 +15,7 @@
 //! Must not: do I/O, know queues or groups.
 
 pub mod cold;
+mod false_hits;
 pub(crate) mod id_query;
 pub(crate) mod memory;
 pub(crate) mod paged;
@@ -282,6 +283,7 @@ pub struct Index {
     searched: u64,
     resting: resting::Resting,
     paged: paged::Paged,
+    false_hits: false_hits::FalseHits,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.

@@ -144,7 +144,7 @@ impl Index {
         wanted.take(START_FILTERS_MAX).take_while(fits).collect()
     }
 
-    /// Decides which filters are released or loaded.
+    /// Decides which filters are released, loaded or doubled.
     pub(crate) fn page_filters(
         &mut self,
         now: LogTime,
@@ -181,7 +181,8 @@ impl Index {
             .find(|number| !paged.segments.contains(number))
             .unwrap_or(paged.unpaged);
         let released = (!released.is_empty()).then_some(FilterChange::Release(released));
-        released.into_iter().chain((!loaded.is_empty()).then_some(FilterChange::Load(loaded)))
+        let loaded = (!loaded.is_empty()).then_some(FilterChange::Load(loaded));
+        [released, loaded, self.filters_to_double(now)].into_iter().flatten()
     }
 }
 

@@ -19,6 +19,8 @@ const READS_MAX: u64 = 10_000;
 pub(crate) enum FilterChange {
     Release(Vec<FileNumber>),
     Load(Vec<FileNumber>),
+    /// Build a second filter for each of these segments.
+    Double(Vec<FileNumber>),
 }
 
 #[derive(Debug, Default)]

@@ -35,6 +35,9 @@ const LOW: u64 = 16;
 /// Segments that share a filter of the upper tier.
 const HIGH: u64 = LOW * LOW;
 
+/// Maximum older segments that have a second filter while the filters are lean.
+pub(super) const DOUBLED_MAX: usize = 16;
+
 /// Segments that may hold an id; almost always none or one.
 pub type Candidates = SmallVec<[FileNumber; 4]>;
 
@@ -237,13 +240,19 @@ impl Tiers {
         self.leaf(segment).is_some_and(|leaf| !leaf.may_hold(keys))
     }
 
-    /// Drops the shared filters, and the second filters of all but the newest segments. Those have messages of every
-    /// active partition, so a false hit in one of them would suspend most large pushes.
-    fn make_lean(&mut self) {
+    /// Drops the shared filters, and the second filters of all but the newest segments and `doubled`. Those have messages
+    /// of the active partitions, so a false hit in one of them would suspend most large pushes.
+    fn make_lean(&mut self, doubled: &[FileNumber]) {
         let mut seconds = 0;
-        for group in self.0.values_mut().rev().map(Arc::make_mut) {
+        for (number, group) in self.0.iter_mut().rev() {
+            let group = Arc::make_mut(group);
             (group.low, group.high) = Default::default();
-            for leaf in group.leaves.iter_mut().rev().flatten().filter(|leaf| leaf.second.is_some()) {
+            for (slot, leaf) in group.leaves.iter_mut().enumerate().rev() {
+                let segment = FileNumber(number * HIGH + slot as u64);
+                let Some(leaf) = leaf.as_mut().filter(|it| it.second.is_some()) else { continue };
+                if doubled.contains(&segment) {
+                    continue;
+                }
                 seconds += 1;
                 if seconds > LOW {
                     *leaf = Arc::new(Leaf::new(leaf.filter.clone(), leaf.messages, leaf.last_logged));

@@ -169,8 +169,11 @@ impl<J: Journal> Core<J> {
     pub fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
         let partition = lookup.partition();
         match (lookup, found) {
-            (Lookup::Find { .. }, found @ Found::Ids(_)) => {
-                self.finds.insert(lookup, found);
+            (Lookup::Find { segment, .. }, Found::Ids(ids)) => {
+                if ids.is_empty() {
+                    self.state.index.note_useless_search(segment);
+                }
+                self.finds.insert(lookup, Found::Ids(ids));
             }
             (Lookup::Runs { segment, .. }, Found::Runs(runs)) => {
                 self.state.index.cold.insert(segment, partition, runs);

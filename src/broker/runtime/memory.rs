@@ -144,6 +144,7 @@ impl Accountant {
             match change {
                 FilterChange::Release(segments) => engine.release_filters(segments),
                 FilterChange::Load(segments) => engine.load_filters(segments),
+                FilterChange::Double(segments) => engine.double_filters(segments),
             }
         }
         self.filters_due = state.index.filters_due(kept_bytes);

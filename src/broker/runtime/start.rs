@@ -341,7 +341,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         Channels { jobs, outcomes: outcomes_receiver, lookups: Lookups::new(asks, looked_up_receiver) };
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
     engine.frame_sizes = maintenance.frame_sizes();
-    engine.unwanted_filters = maintenance.unwanted_filters();
+    engine.filter_requests = maintenance.filter_requests();
     engine.extractions = maintenance.removal.extractions.clone();
     // A former leader compacts no more.
     status.meters().rewrites.waiting_segments.set(0);

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{HIGH, Keys, LOW, Leaf, Members, Tiers};
+use super::{DOUBLED_MAX, HIGH, Keys, LOW, Leaf, Members, Tiers};
 use crate::format::index::Filter;
 use crate::types::FileNumber;
 
@@ -76,6 +76,8 @@ pub struct Builder {
     to_share: BTreeSet<(Tier, u64)>,
     /// See `Tiers::make_lean`.
     is_lean: bool,
+    /// Segments that keep a second filter while the filters are lean, the oldest request first.
+    doubled: Vec<FileNumber>,
 }
 
 impl Builder {
@@ -90,12 +92,22 @@ impl Builder {
         if std::mem::replace(&mut self.is_lean, is_lean) == is_lean {
             return false;
         }
-        (self.sharing, self.to_share) = Default::default();
-        self.tiers.make_lean();
+        (self.sharing, self.to_share, self.doubled) = Default::default();
+        self.tiers.make_lean(&[]);
         for group in self.tiers.0.keys().copied().collect::<Vec<_>>() {
             (0..LOW).for_each(|row| self.note(FileNumber(group * HIGH + row * LOW)));
         }
         true
+    }
+
+    /// Has a second filter built for a segment that has a lean one. It replaces that of the oldest such request.
+    pub(crate) fn double(&mut self, segment: FileNumber) {
+        if self.is_lean && self.tiers.leaf(segment).is_some_and(|leaf| leaf.second.is_none()) {
+            self.doubled.retain(|other| *other != segment);
+            self.doubled.push(segment);
+            self.doubled.drain(..self.doubled.len().saturating_sub(DOUBLED_MAX));
+            self.wanted.insert(segment);
+        }
     }
 
     /// Names sealed segments that have an index file and no filter here.
@@ -132,7 +144,7 @@ impl Builder {
         let has_second = leaf.second.is_some();
         self.tiers.insert(segment, leaf);
         if self.is_lean && has_second {
-            self.tiers.make_lean();
+            self.tiers.make_lean(&self.doubled);
         }
     }
 
@@ -161,6 +173,7 @@ impl Builder {
     pub fn remove(&mut self, segment: FileNumber) {
         self.wanted.remove(&segment);
         self.failed.remove(&segment);
+        self.doubled.retain(|other| *other != segment);
         self.tiers.remove(segment);
         if let Some(sharing) = self.sharing.as_mut().filter(|sharing| sharing.is_about(segment)) {
             sharing.of.set(segment, false);
@@ -188,7 +201,8 @@ impl Builder {
     pub(crate) fn due_for(&self, segment: FileNumber) -> Due {
         // Where a shared filter comes soon, a second one of its own would be read for nothing.
         let is_open = self.newest.0 / LOW == segment.0 / LOW && !self.is_over(Tier::Low, segment.0);
-        if is_open && !self.is_lean { Due::Leaf(segment) } else { Due::Filter(segment) }
+        let has_second = if self.is_lean { self.doubled.contains(&segment) } else { is_open };
+        if has_second { Due::Leaf(segment) } else { Due::Filter(segment) }
     }
 
     /// Whether a group of segments can take no more.

@@ -260,3 +260,27 @@ fn lean_filters_find_every_id_and_are_most_selective_for_the_newest_segments() {
     assert!(hits(&absent, 985..=1000, true) < 5);
     assert_eq!((hits(&absent, 1001..=1001, true), hits(&absent, 1001..=1001, false)), (2000, 0));
 }
+
+#[test]
+fn a_doubled_filter_is_more_selective_and_outlasts_newer_segments() {
+    let (files, mut builder) = (thousand_segments(), Builder::default());
+    builder.set_lean(true);
+    builder.want((1..=100).map(FileNumber));
+    let absent: Vec<_> = (0..20_000).map(|number| Keys::from_leaf(key(1 << 40 | number))).collect();
+    let false_hits = |builder: &mut Builder, segment| {
+        while files.step(builder) {}
+        let (tiers, segment) = (builder.tiers(), FileNumber(segment));
+        assert!(files.0[&segment].iter().all(|key| !tiers.rules_out(segment, Keys::from_leaf(*key))));
+        absent.iter().filter(|keys| !tiers.rules_out(segment, **keys)).count()
+    };
+    assert!(false_hits(&mut builder, 7) > 30);
+    builder.double(FileNumber(7));
+    assert!(false_hits(&mut builder, 7) < 5);
+    (101..=200).map(FileNumber).for_each(|segment| builder.insert_sealed(segment, files.leaf(segment)));
+    assert!(false_hits(&mut builder, 7) < 5);
+
+    (21..=36).chain([500]).for_each(|segment| builder.double(FileNumber(segment)));
+    assert!(false_hits(&mut builder, 21) < 5);
+    assert!(false_hits(&mut builder, 7) > 30, "the oldest request gives way");
+    assert!(!builder.tiers().knows(FileNumber(500)));
+}
