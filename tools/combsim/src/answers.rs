@@ -88,6 +88,11 @@ impl World {
                 self.oracle.abandoned(id);
                 Ok(())
             }
+            // Nor is an ack of several partitions.
+            (Asked::Ack(acks), Reply::Failed(BrokerError::IndexUnreadable(_))) if acks.len() > 1 => {
+                self.oracle.abandoned(id);
+                Ok(())
+            }
             (asked, Reply::Failed(error)) => {
                 self.stats.memory_rejections += u64::from(error.to_string().contains("memory.limit"));
                 self.not_sent(id, asked)

@@ -135,6 +135,17 @@ impl World {
     pub(crate) fn rest(&mut self) -> Result<(), Failure> {
         self.stop_faults();
         self.run_dry()?;
+        let (began, noop_idle_us) = (self.now(), self.profile.settings.engine.noop_idle_us);
+        self.run_idle()?;
+        // Frequent retention sweeps can use up the steps before the noop that vouches for the last commit is due.
+        if self.now() < began + 2 * noop_idle_us {
+            self.pass(noop_idle_us);
+            self.run_idle()?;
+        }
+        Ok(())
+    }
+
+    fn run_idle(&mut self) -> Result<(), Failure> {
         for _ in 0..STEPS_TO_REST {
             if let Some(process) = &mut self.process {
                 while process.maintain() {}
