@@ -1,6 +1,6 @@
 //! The copies of segments that tiering makes, as snapshots, restores and retention use them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,6 +21,11 @@ impl Store {
     pub(super) fn receipts(&self) -> Result<BTreeSet<String>> {
         let is_receipt = |name: &String| segment_in(name).is_some() && !name.contains('.');
         self.names(FOLDER, None).filter(|name| name.as_ref().map_or(true, is_receipt)).collect()
+    }
+
+    /// The size of each object of the copies, by name.
+    pub(super) fn copy_sizes(&self) -> Result<BTreeMap<String, u64>> {
+        self.list(FOLDER, None).map(|object| object.map(|it| (it.name, it.bytes))).collect()
     }
 
     pub(super) fn copy(&self, name: &str) -> Result<RemoteCopy> {

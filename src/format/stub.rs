@@ -2,6 +2,7 @@
 //!
 //! A stub is a header, then the compressed excerpts of the file that a start needs, then zeros up to a whole block.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -144,6 +145,15 @@ impl RemoteCopy {
         chunks.for_each(|chunk| hash.update(&chunk.hash.to_le_bytes()));
         let extension = if half == Half::Index { "idx" } else { "seg" };
         format!("{}.{extension}.{number}.{:016x}", self.name(), hash.digest())
+    }
+
+    /// The objects of both files that a listing of sizes lacks, or has with another size.
+    pub(crate) fn absent_from(&self, listing: &BTreeMap<String, u64>) -> Vec<String> {
+        let absent = self.objects().filter_map(|(half, chunks)| {
+            let (name, range) = (self.object_name(half, chunks.start), self.file(half).range(&chunks));
+            (listing.get(&name) != Some(&(range.end - range.start))).then_some(name)
+        });
+        absent.collect()
     }
 
     /// The chunks of each object of both files.

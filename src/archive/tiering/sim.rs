@@ -54,6 +54,10 @@ impl Objects for Link<'_> {
         Ok(range.map_or(object.clone(), |range| object.slice(range.start as usize..range.end as usize)))
     }
 
+    fn list(&self, _: &str) -> io::Result<BTreeMap<String, u64>> {
+        self.request(|objects| objects.iter().map(|(name, data)| (name.clone(), data.len() as u64)).collect())
+    }
+
     fn create(&self, _: &str, name: &str, data: Bytes) -> io::Result<()> {
         let data = if self.0.corrupts.get() { vec![1; data.len()].into() } else { data };
         self.request(|objects| _ = objects.entry(name.to_owned()).or_insert(data))

@@ -1,7 +1,7 @@
 //! The archives that one thread reads offloaded segments from, by URL.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
 
@@ -73,6 +73,10 @@ impl Objects for Stores {
 
     fn read(&self, archive: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
         self.with(archive, false, |store| store.get_range(name, range))
+    }
+
+    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>> {
+        self.with(archive, false, Store::copy_sizes)
     }
 
     fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()> {

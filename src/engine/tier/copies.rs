@@ -2,6 +2,7 @@
 //!
 //! A copy is complete when its receipt exists: one object with both stubs, created after all others were read back.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -36,6 +37,9 @@ pub(crate) trait Objects {
 
     /// Reads an object or a part of it. `NotFound` means that the store is reachable and lacks the object.
     fn read(&self, archive: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
+
+    /// The size of each object under `segments/`, by name.
+    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>>;
 
     /// Stores an object durably and atomically. An existing one stays as it is.
     fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()>;

@@ -144,7 +144,7 @@ impl State {
                 let after = fields.get("continuation-token").or(fields.get("start-after"));
                 let names = self.objects.keys().filter(|name| name.starts_with(key) && Some(*name) > after);
                 let names: Vec<_> = names.take(PAGE).map(String::as_str).collect();
-                page(&names, names.get(PAGE - 1).copied())
+                sized_page(&names, names.get(PAGE - 1).copied(), |name| self.objects[name].len())
             }
             _ => self
                 .objects
@@ -155,8 +155,14 @@ impl State {
 }
 
 pub(super) fn page(keys: &[&str], next: Option<&str>) -> Reply {
-    let details = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
-    let items = keys.iter().map(|key| format!("<Contents><Key>{key}</Key>{details}</Contents>"));
+    sized_page(keys, next, |_| 1)
+}
+
+fn sized_page(keys: &[&str], next: Option<&str>, size: impl Fn(&str) -> usize) -> Reply {
+    let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+    let items = keys
+        .iter()
+        .map(|key| format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", size(key)));
     let next = next.map(|token| format!("<NextContinuationToken>{token}</NextContinuationToken>"));
     Reply::Whole(
         200,
