@@ -9,3 +9,7 @@ mod v0_1_0 {
 mod v0_2_0 {
     include!("../fixtures/release/0.2.0/public_api.in");
 }
+
+mod v0_3_0 {
+    include!("../fixtures/release/0.3.0/public_api.in");
+}

@@ -151,10 +151,12 @@ class Api:
             if kind == "assoc_const":
                 members.append(f"const {member['name']}: {self.syntax.type(inner['type'])} = {{ loop {{}} }};")
                 continue
-            generics, where = self.syntax.generics(inner["generics"])
-            inputs = ", ".join(f"{name}: {self.syntax.type(value)}" for name, value in inner["sig"]["inputs"])
-            result = self.syntax.type(inner["sig"]["output"])
-            members.append(f"fn {member['name']}{generics}({inputs}) -> {result}{where} {{ loop {{}} }}")
+            # No program can have overridden a method whose signature has a private type.
+            with suppress(UnnameableError):
+                generics, where = self.syntax.generics(inner["generics"])
+                inputs = ", ".join(f"{name}: {self.syntax.type(value)}" for name, value in inner["sig"]["inputs"])
+                result = self.syntax.type(inner["sig"]["output"])
+                members.append(f"fn {member['name']}{generics}({inputs}) -> {result}{where} {{ loop {{}} }}")
         return f"impl {path} for Implementor {{ {' '.join(members)} }}"
 
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-PROTOCOL_METHODS = {"__init__", "__call__", "__aenter__", "__aexit__", "__aiter__"}
+MODULES = ["comb_worker", "comb_worker.outbox", "comb_worker.testing"]
+PROTOCOL_METHODS = {"__init__", "__call__", "__enter__", "__exit__", "__aenter__", "__aexit__", "__aiter__"}
 
 
 def signature(name: str, function: Callable[..., Any]) -> Iterator[str]:
@@ -48,14 +49,15 @@ def members(name: str, cls: type) -> Iterator[str]:
 
 def interface() -> Iterator[str]:
     """List everything that the installed package exports."""
-    package = importlib.import_module("comb_worker")
-    for name in package.__all__:
-        value = getattr(package, name)
-        yield f"name {name}"
-        if inspect.isclass(value):
-            yield from members(name, value)
-        elif callable(value):
-            yield from signature(name, value)
+    for module in MODULES:
+        package = importlib.import_module(module)
+        for export in package.__all__:
+            name, value = f"{module}.{export}".removeprefix("comb_worker."), getattr(package, export)
+            yield f"name {name}"
+            if inspect.isclass(value):
+                yield from members(name, value)
+            elif callable(value):
+                yield from signature(name, value)
 
 
 def incompatibilities(released: set[str], current: set[str]) -> list[str]:

@@ -4,7 +4,7 @@ from typing import Any
 
 # External types whose public path cannot be derived from the path of their definition.
 REEXPORTS = {"clap_builder": "clap", "alloc": "std", "core": "std", "serde_core": "serde"}
-PUBLIC_PATHS = {"DeserializeOwned": "serde::de::DeserializeOwned"}
+PUBLIC_PATHS = {"DeserializeOwned": "serde::de::DeserializeOwned", "RawValue": "serde_json::value::RawValue"}
 PUBLIC_NESTED_MODULES = {"atomic", "mpsc", "fd"}
 
 

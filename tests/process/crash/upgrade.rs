@@ -185,10 +185,13 @@ async fn released_directories_survive_kills_during_the_first_start() {
 
 #[tokio::test]
 async fn the_directory_of_a_released_cluster_member_opens_and_its_cluster_is_upgraded() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/release/0.2.0/member");
-    let node = Node::new(&Authority::default(), &[]);
-    decompress(&fixture.join("files"), &node.daemon.data());
-    node.rejoin().await;
-    node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
-    check_and_continue(Arc::clone(&node.daemon), Daemon::restart_in_place, &fixture).await;
+    for version in ["0.2.0", "0.3.0"] {
+        let fixture =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/release/{version}/member"));
+        let node = Node::new(&Authority::default(), &[]);
+        decompress(&fixture.join("files"), &node.daemon.data());
+        node.rejoin().await;
+        node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
+        check_and_continue(Arc::clone(&node.daemon), Daemon::restart_in_place, &fixture).await;
+    }
 }

@@ -5,3 +5,7 @@
 mod v0_2_0 {
     include!("../../../../tests/fixtures/release/0.2.0/worker_api.in");
 }
+
+mod v0_3_0 {
+    include!("../../../../tests/fixtures/release/0.3.0/worker_api.in");
+}

@@ -3,6 +3,7 @@
 mod copies;
 mod lifetime;
 mod reads;
+mod released;
 
 use std::collections::BTreeMap;
 
