@@ -57,6 +57,11 @@ fn released_format_versions_gain_no_kinds() {
         numbers
     };
     assert_eq!(up_to(3), [64, 65, 66, 67, 72, 73, 74, 80, 81, 88, 96, 97, 108, 109, 110, 120]);
+    let added: Vec<u8> = up_to(4).into_iter().filter(|kind| !up_to(3).contains(kind)).collect();
+    assert_eq!(
+        added,
+        [75, 76, 89, 98, 100, 101, 102, 111, 112, 113, 114, 115, 116, 121, 122, 123, 124, 125, 126]
+    );
     assert_eq!(up_to(crate::format::FORMAT_VERSION).len(), KINDS.len());
 }
 

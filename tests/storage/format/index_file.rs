@@ -358,13 +358,13 @@ fn cut_extended_and_foreign_files_are_refused() {
 #[test]
 fn a_newer_version_is_refused_by_name() {
     let mut file = small().file(LOG, SEGMENT);
-    file[4..6].copy_from_slice(&5_u16.to_le_bytes());
+    file[4..6].copy_from_slice(&99_u16.to_le_bytes());
     assert!(matches!(open(&file), Err(IndexError::Header(DecodeError::Checksum { .. }))));
     let covered = [&file[..8], &file[12..BLOCK_BYTES]].concat();
     file[8..12].copy_from_slice(&crc32fast::hash(&covered).to_le_bytes());
     match open(&file) {
-        Err(IndexError::Header(error @ DecodeError::Version { got: 5, .. })) => {
-            assert!(error.to_string().contains("version 5"), "{error}");
+        Err(IndexError::Header(error @ DecodeError::Version { got: 99, .. })) => {
+            assert!(error.to_string().contains("version 99"), "{error}");
         }
         other => panic!("{:?}", other.map(|sealed| *sealed.info())),
     }

@@ -9,7 +9,6 @@ use comb::broker::state::State;
 use comb::engine::Layout;
 use comb::engine::machine::Snapshot;
 use comb::engine::recovery::recover;
-use comb::format::FORMAT_VERSION;
 use comb::io::sim::Crash;
 use comb::replication::sim::{SimNode, critical_problems, is_released_kind, outline, required_format};
 use comb::replication::{Change, ClusterStatus, Exit, NodeId, Role};
@@ -151,7 +150,7 @@ impl Cluster {
             while let Some((to, packet)) = self.network.arrival(self.round) {
                 // Release 0.2.0 ignores the packets of a newer format version.
                 let host = self.host(to);
-                let is_old = host.running_format < FORMAT_VERSION;
+                let is_old = host.running_format == 3;
                 if is_old && required_format(packet.clone()) > Some(host.running_format) {
                     continue;
                 }

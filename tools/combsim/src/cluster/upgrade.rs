@@ -1,4 +1,4 @@
-//! A rolling upgrade in the middle of a history: hosts start with the previous build and get the current one.
+//! A rolling upgrade in the middle of a history: hosts start with a released build and get the current one.
 
 use comb::format::FORMAT_VERSION;
 
@@ -12,11 +12,12 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// One history in three begins with the previous build on all hosts.
+    /// One history in three begins with a released build on all hosts: 0.2.0 or the last one.
     pub(super) fn new(seed: u64, cluster: &mut Cluster) -> Upgrade {
         let mut chance = Chance::new(seed, 29);
         if chance.one_in(3) {
-            cluster.hosts.iter_mut().for_each(|host| host.installed_format = FORMAT_VERSION - 1);
+            let format = if seed.is_multiple_of(2) { 3 } else { FORMAT_VERSION - 1 };
+            cluster.hosts.iter_mut().for_each(|host| host.installed_format = format);
         }
         Upgrade { chance }
     }

@@ -65,7 +65,12 @@ fn a_new_cluster_begins_at_the_newest_version() {
 
 #[test]
 fn a_mixed_cluster_keeps_the_old_protocol_and_files_until_the_last_member_is_upgraded() {
-    let (mut cluster, ..) = three_at(2, 0, OLD);
+    upgrade_from(3, &[1]);
+    upgrade_from(OLD, &[1, 2]);
+}
+
+fn upgrade_from(old: u16, protocols: &[u8]) {
+    let (mut cluster, ..) = three_at(2, 0, old);
     cluster.network.recorded = Some(Vec::new());
     install(&mut cluster, 0, NEW);
     install(&mut cluster, 1, NEW);
@@ -79,11 +84,15 @@ fn a_mixed_cluster_keeps_the_old_protocol_and_files_until_the_last_member_is_upg
     lead(&mut cluster, 0);
     rounds(&mut cluster, 3 * ELECTION_ROUNDS);
     let members = cluster.host(0).status().unwrap().members;
-    assert_eq!(Vec::from_iter(members.iter().map(|it| it.format_version)), [NEW, NEW, OLD].map(Some));
-    assert_eq!(committed(&cluster), [Some(OLD); 3]);
-    assert_eq!([0, 1, 2].map(|host| stored(&cluster, host)), [OLD; 3]);
+    assert_eq!(Vec::from_iter(members.iter().map(|it| it.format_version)), [NEW, NEW, old].map(Some));
+    assert_eq!(committed(&cluster), [Some(old); 3]);
+    assert_eq!([0, 1, 2].map(|host| stored(&cluster, host)), [old; 3]);
     let packets = cluster.network.recorded.take().unwrap();
-    assert_eq!(BTreeSet::from_iter(packets.iter().map(|(_, _, packet)| packet[0])), [1].into());
+    assert_eq!(
+        BTreeSet::from_iter(packets.iter().map(|(_, _, packet)| packet[0])),
+        protocols.iter().copied().collect()
+    );
+    assert!(packets.iter().all(|(_, _, packet)| required_format(packet.clone()) <= Some(old)));
 
     install(&mut cluster, 2, NEW);
     cluster.heal().unwrap();
