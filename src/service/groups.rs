@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Error, Service};
+use crate::broker::delivery::former_names::{FreeName, ListFormerNames};
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::rename::RenameGroup;
 pub(crate) use crate::broker::delivery::rename::{RenameRejection, Renamed};
@@ -14,6 +15,7 @@ pub(crate) use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX
 pub(crate) use crate::broker::delivery::unreadable::SeekOffset;
 use crate::broker::protocol::GroupReply;
 pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
+pub(crate) use crate::format::attribute::former_name::FormerName;
 use crate::types::WallTime;
 
 impl Service {
@@ -39,6 +41,16 @@ impl Service {
         queue: Option<String>,
     ) -> Result<Result<Renamed, RenameRejection>, Error> {
         self.run(RenameGroup::new(group.to_owned(), name.to_owned(), queue)).await
+    }
+
+    /// The reserved old names of renamed groups, and whether the list is truncated.
+    pub(crate) async fn former_names(&self, group: Option<String>) -> Result<(Vec<FormerName>, bool), Error> {
+        self.run(ListFormerNames(group)).await
+    }
+
+    /// Returns the number of reservations that ended.
+    pub(crate) async fn free_group_name(&self, group: String, queue: Option<String>) -> Result<u64, Error> {
+        self.run(FreeName { group, queue, freed: 0 }).await
     }
 
     /// The subscriptions of each group, and their last use.

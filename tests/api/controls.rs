@@ -175,7 +175,7 @@ async fn controls_follow_a_rename_and_a_reset_and_end_with_the_group() {
     assert_eq!(lane.ids().await, [""; 0]);
     control(&lane, "rename", json!({"name": "new"})).await;
     let new = lane.group("new");
-    assert_eq!((new.ids().await.len(), lane.ids().await.len()), (0, 1));
+    assert_eq!(new.ids().await, [""; 0]);
     for (forget, delivered) in [(false, 0), (true, 1)] {
         new.api
             .delete(&format!("/api/v1/consumer-groups/new/queues/{}?deleteMetadata={forget}", new.queue))

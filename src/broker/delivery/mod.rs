@@ -7,6 +7,7 @@ mod claim;
 pub(crate) mod contracts;
 pub(crate) mod controls;
 pub(crate) mod deliveries;
+pub(crate) mod former_names;
 pub(crate) mod group_health;
 pub(crate) mod groups;
 pub(super) mod lease;

@@ -31,6 +31,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
@@ -322,7 +323,7 @@ impl Dispatcher {
                 }
             },
             PopTarget::Discovery { .. } if self.view_filter(pop).is_some() => {
-                return Ok(self.view_groups(cx, pop));
+                return self.unless_renamed(cx, pop, self.view_groups(cx, pop));
             }
             PopTarget::Discovery { namespace, task } => {
                 subscribe_to_wanted(cx, pop)?;
@@ -336,11 +337,32 @@ impl Dispatcher {
                 groups.push((queue, group));
             }
         }
+        self.unless_renamed(cx, pop, groups)
+    }
+
+    /// A discovery pop skips the queues in which its group was renamed. If that leaves none, it is rejected.
+    fn unless_renamed(
+        &self,
+        cx: &Staging<'_, impl Journal>,
+        pop: &Pop,
+        groups: Groups,
+    ) -> Result<Groups, Stop> {
+        if groups.is_empty()
+            && let PopTarget::Discovery { namespace, task } = &pop.target
+            && cx.state.attributes.range::<FormerName>(FormerName::keys(&pop.group)).next().is_some()
+        {
+            let ids = self.ready.matching.queues(namespace.as_deref(), task.as_deref());
+            ids.iter()
+                .filter_map(|id| cx.state.queues.get(id))
+                .filter(|queue| pop.presence.scope.as_ref().is_none_or(|scope| scope.contains(&queue.name)))
+                .try_for_each(|queue| cx.state.check_group_name(&queue.name, &pop.group))
+                .map_err(Stop::Refused)?;
+        }
         Ok(groups)
     }
 
-    /// The pop's group in a queue; registered with the pop's start if it is new there. `None` where its name and the
-    /// queue's are too long together, which only a discovery pop can meet: it goes without that queue.
+    /// The pop's group in a queue; registered with the pop's start if it is new there. `None` if a discovery pop
+    /// skips the queue, because the names are too long together or the group was renamed there.
     pub(super) fn register(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
@@ -355,7 +377,9 @@ impl Dispatcher {
         if let Some(group) = known.groups.get(pop.group.as_str()) {
             return Ok(Some(*group));
         }
-        if name_bytes(&known.name, "", &pop.group) > cx.settings.name_bytes {
+        let is_skipped = matches!(pop.target, PopTarget::Discovery { .. })
+            && cx.state.later_names(&known.name, &pop.group).next().is_some();
+        if is_skipped || name_bytes(&known.name, "", &pop.group) > cx.settings.name_bytes {
             return Ok(None);
         }
         cx.room(DELTA_BYTES + pop.group.len() as u64)?;

@@ -2,10 +2,12 @@
 //!
 //! The group keeps its id, so its cursors, dead letters, review queue, contract and operations need no change. What refers to
 //! it by name moves in the same commit, one queue at a time. After a crash, the same request renames the remaining queues.
+//! The old name is reserved in the commit that gives it up, so no consumer can register it in between.
 
 use std::collections::BTreeMap;
 
 use super::controls::change::{rename_bytes, rename_controls};
+use super::former_names::reserve;
 use super::groups::def;
 use super::subscriptions::{move_subscription, subscribe_anew};
 use crate::broker::evidence::catalog;
@@ -17,6 +19,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::{Group, State};
 use crate::format::attribute::contract_options::SINCE_FORMAT;
+use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::attribute::policy::Audience;
 use crate::format::attribute::{Key, Owner};
@@ -50,6 +53,8 @@ pub(crate) struct Renamed {
     pub(crate) queues: u64,
     pub(crate) contracts: u64,
     pub(crate) subscriptions: u64,
+    /// The old name is not reserved, because an older member of the cluster could not read that.
+    pub(crate) is_unreserved: bool,
 }
 
 /// Why a group was not renamed in a queue.
@@ -84,6 +89,7 @@ impl Task for RenameGroup {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
         cx.require_format(SINCE_FORMAT, "renaming a consumer group")?;
+        self.renamed.is_unreserved |= !cx.allows_format(FormerName::SINCE_FORMAT);
         if self.unsearched > 0 {
             for queue in self.search(cx) {
                 match self.group_in(cx, queue)? {
@@ -102,6 +108,14 @@ impl Task for RenameGroup {
                 }
                 self.queues.pop();
             } else if !self.move_next_subscription(cx)? {
+                // A group that takes an earlier name back frees it only now, when it holds the name in every queue.
+                if self.moves_subscriptions(cx)
+                    && cx.state.renamed_to(FormerName::ALL_QUEUES, &self.from) == Some(&self.to)
+                    && self.check_new_name(cx.state, FormerName::ALL_QUEUES).is_ok()
+                {
+                    cx.room(DELTA_BYTES)?;
+                    cx.remove_attribute::<FormerName>(FormerName::key(FormerName::ALL_QUEUES, &self.to));
+                }
                 return Ok(Ok(self.renamed));
             }
         }
@@ -144,7 +158,14 @@ impl RenameGroup {
         if queue.groups.contains_key(self.to.as_str()) {
             return Ok(Err(RenameRejection::NameTaken { queue: queue.name.to_string() }));
         }
+        self.check_new_name(cx.state, &queue.name)?;
         Ok(Ok(cx.state.groups.get(group).cloned()))
+    }
+
+    /// Only the group that gave a reserved name up may take it.
+    fn check_new_name(&self, state: &State, queue: &str) -> Result<(), RequestError> {
+        let is_its_own = state.later_names(queue, &self.to).any(|name| name == self.from);
+        if is_its_own { Ok(()) } else { state.check_group_name(queue, &self.to) }
     }
 
     fn rename_in(
@@ -166,15 +187,19 @@ impl RenameGroup {
             .versions(queue, WallTime(0), WallTime(u64::MAX))
             .rfind(|known| known.def.group == group.id)
             .cloned();
-        let records = (6 + retired.len() + replays.len()) as u64;
+        let name = cx.state.queues.get(&queue).map(|queue| queue.name.to_string()).unwrap_or_default();
+        let records = (8 + retired.len() + replays.len()) as u64;
         let bytes = records * (DELTA_BYTES + self.from.len().max(self.to.len()) as u64)
+            + name.len() as u64
             + rename_bytes(cx.state, queue, &self.from, &self.to)
             + version.as_ref().map_or(0, |version| catalog::stored_bytes(cx, &version.def.contract));
         if !replays.is_empty() && matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. }) {
-            let queue = cx.state.queues.get(&queue).map(|queue| queue.name.to_string()).unwrap_or_default();
-            return Ok(Err(RenameRejection::TooManyReplays { queue }));
+            return Ok(Err(RenameRejection::TooManyReplays { queue: name }));
         }
         ledger_room(cx, bytes)?;
+        let reserved_in = if self.moves_subscriptions(cx) { FormerName::ALL_QUEUES } else { &name };
+        reserve(cx, reserved_in, &self.from, &self.to)?;
+        cx.remove_attribute::<FormerName>(FormerName::key(&name, &self.to));
         for (old, is_retired) in retired.iter().map(|old| (old, true)).chain([(&group, false)]) {
             let new = Group { name: self.to.as_str().into(), ..old.clone() };
             cx.stage(&Delta::Group(def(&new, new.id, new.start, is_retired, new.created)));
@@ -208,16 +233,18 @@ impl RenameGroup {
     }
 
     /// Returns whether there was one.
-    fn move_next_subscription(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Block> {
+    fn move_next_subscription(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Interrupt> {
         if !self.moves_subscriptions(cx) {
             return Ok(false);
         }
         let old = group_hash(cx.state.log(), &self.from);
         let left = self.subscriptions.get_or_insert_with(|| cx.state.subscriptions_of(old).collect());
         let Some(&subscription) = left.last() else { return Ok(false) };
-        cx.room(3 * DELTA_BYTES + self.to.len() as u64).map_err(|_| Block::Room)?;
+        cx.room(4 * DELTA_BYTES + (self.from.len() + 2 * self.to.len()) as u64)?;
+        self.check_new_name(cx.state, FormerName::ALL_QUEUES)?;
+        reserve(cx, FormerName::ALL_QUEUES, &self.from, &self.to)?;
         move_subscription(cx, subscription, &self.to);
-        left.pop();
+        self.subscriptions.as_mut().map(Vec::pop);
         self.renamed.subscriptions += 1;
         Ok(true)
     }

@@ -89,7 +89,10 @@ impl Task for SeekOffset {
         let (queue, partition) = (queue.id, partition.id);
         let group = match group {
             Some(group) => group.id,
-            None => dispatcher.register_at_first(cx, keeper, queue, &self.group)?,
+            None => {
+                cx.state.check_group_name(&self.queue, &self.group)?;
+                dispatcher.register_at_first(cx, keeper, queue, &self.group)?
+            }
         };
         seek(cx, (partition, group), self.offset, self.skip, &mut reply)?;
         Ok(Ok(reply))

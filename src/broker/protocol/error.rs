@@ -27,7 +27,7 @@ pub(crate) enum RequestError {
     /// The request needs a record that some member of the cluster cannot read yet.
     #[error("{0}")]
     UpgradePending(String),
-    /// A contract would share its operations with that of a renamed consumer group.
+    /// The request uses the old name of a renamed consumer group.
     #[error("{0}")]
     GroupRenamed(String),
     /// The request needs offloaded messages, and the archive does not deliver them.
@@ -79,7 +79,7 @@ impl RequestError {
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
-            RequestError::GroupRenamed(_) => "a renamed group's contract to end",
+            RequestError::GroupRenamed(_) => "the old name of a renamed group to be freed",
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))
     }

@@ -148,6 +148,7 @@ impl<J: Journal> Staging<'_, J> {
 
     /// Admits a queue that a consumer asks for, with its group.
     pub(in crate::broker) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), RequestError> {
+        self.state.check_group_name(queue, group)?;
         self.admit_one(Quota::Queues, queue)?;
         self.memory.admit(Priority::Consume, queue_bytes(2 * queue.len()) + group_bytes(group))
     }
@@ -160,6 +161,7 @@ impl<J: Journal> Staging<'_, J> {
         reads_backlog: bool,
     ) -> Result<(), RequestError> {
         let Some(queue) = self.state.queues.get(&queue) else { return Ok(()) };
+        self.state.check_group_name(&queue.name, name)?;
         if queue.groups.is_empty() && !queue.partitions.is_empty() {
             return self.admit_pop();
         }

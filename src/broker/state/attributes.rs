@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::{State, Touched, impossible};
 use crate::engine::machine::Impossible;
 use crate::format::attribute::delivery::Subscriber;
+use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
 use crate::types::{GroupId, PartitionId};
 
@@ -170,7 +171,7 @@ impl State {
         } else if !self.catching_up {
             return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner)));
         }
-        self.store.groups_version += u64::from(record.kind == Subscriber::KIND);
+        self.store.groups_version += u64::from(matches!(record.kind, Subscriber::KIND | FormerName::KIND));
         if record.kind == Subscriber::KIND && record.value.is_none() {
             self.subscriptions.remove(&Subscriber::subscription(key));
         }

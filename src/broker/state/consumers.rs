@@ -57,7 +57,8 @@ impl State {
             } else {
                 queue.groups.contains_key(&subscriber.group)
             };
-            if is_registered {
+            // A reserved name cannot read this queue, so it must not hold its messages.
+            if is_registered || self.renamed_to(&queue.name, &subscriber.group).is_some() {
                 return None;
             }
             // A group with several subscriptions is listed once, under the one that applies.

@@ -14,6 +14,7 @@ pub(super) mod audiences;
 pub(super) mod consumers;
 pub(crate) mod cursors;
 pub(crate) mod expiry;
+mod former_names;
 mod graveyard;
 mod groups;
 pub(crate) mod journal;

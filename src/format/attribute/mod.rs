@@ -11,6 +11,7 @@ pub(crate) mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
 pub(crate) mod excuse;
+pub(crate) mod former_name;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
@@ -51,6 +52,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::KeyRequired>(3),
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<team::TeamPolicy>(team::TeamPolicy::SINCE_FORMAT),
+    Kind::of::<former_name::FormerName>(former_name::FormerName::SINCE_FORMAT),
     Kind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
     Kind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),
     Kind::of::<timer_clock::ClockAnchor>(3),

@@ -1,5 +1,6 @@
 //! The admin plane against the real daemon over HTTP: numbers that are known, groups that are moved and deleted.
 
+mod former_names;
 mod partitions;
 mod policies;
 

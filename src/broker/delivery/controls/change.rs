@@ -67,6 +67,7 @@ impl Task for ChangeControls {
         } else if stored != Some(&controls) {
             cx.require_format(SINCE_FORMAT, "pausing or limiting a consumer group")?;
             if stored.is_none() && group.is_none() {
+                cx.state.check_group_name(&self.queue, &self.group)?;
                 if cx.state.attributes.of::<GroupControls>(key.owner).count()
                     >= queue.groups.len() + UNREGISTERED_MAX
                 {

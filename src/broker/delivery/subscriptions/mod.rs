@@ -28,6 +28,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::delivery::Subscriber;
+use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
 use crate::types::{QueueId, WallTime};
@@ -117,6 +118,10 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
         Some(subscriber) if is_current(subscriber) => return Ok(()),
         known => known.is_none(),
     };
+    if is_new {
+        let queue = if let Wanted::Queue(queue) = wanted { queue } else { FormerName::ALL_QUEUES };
+        cx.state.check_group_name(queue, &pop.group).map_err(Stop::Refused)?;
+    }
     let limit = if matches!(wanted, Wanted::Queue(_)) { BY_NAME_MAX } else { SUBSCRIPTIONS_MAX };
     if is_new && cx.state.subscriptions.len() >= limit {
         return Err(Stop::Refused(RequestError::LimitReached(format!(

@@ -40,7 +40,10 @@ fn a_renamed_group_continues_at_its_cursor_and_keeps_its_subscriptions() {
     bench.complete(GROUP, &first);
     bench.push("shop.orders", "p", 1);
     bench.push("shop.refunds", "r", 1);
-    assert_eq!(bench.run_task(rename()), Ok(Renamed { queues: 1, contracts: 0, subscriptions: 1 }));
+    assert_eq!(
+        bench.run_task(rename()),
+        Ok(Renamed { queues: 1, contracts: 0, subscriptions: 1, is_unreserved: false })
+    );
     assert_eq!(bench.spans(named("new", pop("shop.orders"))), span("p", 1, 1));
     let poll = bench.park(waiting(named("new", pop("shop.orders"))));
     bench.push("shop.orders", "other", 1);

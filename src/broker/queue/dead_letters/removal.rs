@@ -127,6 +127,9 @@ pub(in crate::broker) fn replay_letter(
         return Ok(Replayed::Gone);
     };
     let audience = (scope == ReplayScope::Group).then(|| failed_in.name.clone());
+    if let Some(audience) = &audience {
+        cx.state.check_group_name(&group.queue, audience)?;
+    }
     if let Some(error) = refuse_names(cx, std::slice::from_ref(group)) {
         return Err(error.into());
     }

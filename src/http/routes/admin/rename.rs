@@ -1,12 +1,13 @@
-//! `POST /api/v1/consumer-groups/{group}/rename`: renames a consumer group in all queues, or in one.
+//! Renames a consumer group in all queues or in one, and lists and frees the old names.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
-use crate::service::groups::{RenameRejection, Renamed};
+use crate::service::groups::{FormerName, RenameRejection, Renamed};
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
 use crate::types::QUEUE_MODE_GROUP;
@@ -17,6 +18,11 @@ pub(super) fn routes() -> Vec<Route> {
             Route::post(path, rename).rules(Level::Admin, scope, Audit::As("group.rename"), Limit::Normal);
         route.body::<RenameRequest>().returns::<GroupRenamed>().example_body(r#"{"name":"payments"}"#)
     };
+    let freeing = |path, scope| {
+        Route::delete(path, free)
+            .rules(Level::Admin, scope, Audit::As("group.free"), Limit::Drain)
+            .returns::<NameFreed>()
+    };
     vec![
         route("/api/v1/consumer-groups/{group}/rename", Scope::Filtered)
             .id("renameConsumerGroup")
@@ -24,6 +30,19 @@ pub(super) fn routes() -> Vec<Route> {
         route("/api/v1/consumer-groups/{group}/queues/{queue}/rename", Scope::Named)
             .id("renameConsumerGroupInQueue")
             .summary("Rename a consumer group in a queue"),
+        Route::get("/api/v1/former-group-names", list)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
+            .id("listFormerGroupNames")
+            .summary("List the reserved old names of renamed consumer groups")
+            .query::<FormerNameQuery>()
+            .returns::<FormerNames>()
+            .example_query("consumerGroup=billing"),
+        freeing("/api/v1/consumer-groups/{group}/former-name", Scope::Filtered)
+            .id("freeGroupName")
+            .summary("Free the old name of a renamed consumer group in all queues"),
+        freeing("/api/v1/consumer-groups/{group}/queues/{queue}/former-name", Scope::Named)
+            .id("freeGroupNameInQueue")
+            .summary("Free the old name of a renamed consumer group in a queue"),
     ]
 }
 
@@ -48,7 +67,12 @@ pub(crate) struct GroupRenamed<'a> {
     contracts: u64,
     /// The number of subscriptions to future queues that were moved.
     subscriptions: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warnings: Option<Vec<&'static str>>,
 }
+
+const UNRESERVED: &str = "the old name is not reserved, because the cluster has members of an older release; stop every \
+    consumer that uses it, or it registers a new group and can receive finished messages again";
 
 async fn rename(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
@@ -69,7 +93,7 @@ async fn rename(request: &mut Request) -> Reply {
     }
     app.check_override(queue.as_deref(), Some(&group)).await?;
     let renamed = app.rename_group(&group, name, queue).await?;
-    let Renamed { queues, contracts, subscriptions } =
+    let Renamed { queues, contracts, subscriptions, is_unreserved } =
         renamed.map_err(|rejection| rejected(&rejection, name))?;
     if queues + subscriptions == 0 {
         return Err(
@@ -77,7 +101,15 @@ async fn rename(request: &mut Request) -> Reply {
         );
     }
     tracing::info!(from = ?group, to = ?name, queues, contracts, "a consumer group was renamed");
-    Ok(json_value(&GroupRenamed { success: true, consumer_group: name, queues, contracts, subscriptions }))
+    let warnings = is_unreserved.then(|| vec![UNRESERVED]);
+    Ok(json_value(&GroupRenamed {
+        success: true,
+        consumer_group: name,
+        queues,
+        contracts,
+        subscriptions,
+        warnings,
+    }))
 }
 
 fn rejected(rejection: &RenameRejection, name: &str) -> Error {
@@ -96,4 +128,53 @@ fn rejected(rejection: &RenameRejection, name: &str) -> Error {
             ),
         ),
     }
+}
+
+parameters!(FormerNameQuery {
+    /// Only this old name.
+    "consumerGroup" consumer_group: Option<String>,
+});
+
+/// Up to 1000 reserved names.
+#[derive(Serialize, JsonSchema)]
+struct FormerNames {
+    names: Vec<ReservedName>,
+    truncated: bool,
+}
+
+/// The old name of a renamed consumer group.
+#[derive(Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(rename_all = "camelCase")]
+struct ReservedName {
+    consumer_group: String,
+    /// Null for all queues, including future ones.
+    queue: Option<String>,
+    renamed_to: String,
+}
+
+/// The result of freeing a name.
+#[derive(Serialize, JsonSchema)]
+struct NameFreed {
+    success: bool,
+    /// The number of reservations that ended.
+    freed: u64,
+}
+
+async fn list(request: &mut Request) -> Reply {
+    let FormerNameQuery { consumer_group } = FormerNameQuery::read(&request.query()?)?;
+    let (names, truncated) = request.app.former_names(consumer_group).await?;
+    let row = |FormerName { queue, from, to }| ReservedName {
+        consumer_group: from,
+        queue: (queue != FormerName::ALL_QUEUES).then_some(queue),
+        renamed_to: to,
+    };
+    let mut names: Vec<_> = names.into_iter().map(row).collect();
+    names.sort_unstable();
+    Ok(json_value(&FormerNames { names, truncated }))
+}
+
+async fn free(request: &mut Request) -> Reply {
+    let (app, group, queue) = (&*request.app, request.param("group")?, request.optional_param("queue")?);
+    check_names(queue.as_deref().unwrap_or_default(), "", &group, app.config.limits.name_bytes)?;
+    Ok(json_value(&NameFreed { success: true, freed: app.free_group_name(group, queue).await? }))
 }

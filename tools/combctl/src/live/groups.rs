@@ -80,6 +80,12 @@ fn holder(holder: &Value) -> String {
     }
 }
 
+const FORMER: &[Column] = &[
+    ("OLD NAME", "/consumerGroup", plain),
+    ("RENAMED TO", "/renamedTo", plain),
+    ("QUEUE", "/queue", |queue| if queue.is_null() { "(all)".into() } else { plain(queue) }),
+];
+
 const MOVES: &[Column] =
     &[("PARTITION", "/partition", plain), (">FROM", "/from", plain), (">TO", "/to", plain)];
 
@@ -114,11 +120,29 @@ Examples:
     Seek(Seek),
     /// Rename a group, with its cursors, contracts, evidence and dead letters.
     ///
-    /// Stop its consumers first: one that still uses the old name registers a new group.
+    /// The old name is rejected until `groups free` frees it. Stop the consumers first, so that they can acknowledge
+    /// the messages that they hold.
     #[command(after_help = "\
 Example:
   combctl groups rename billing payments --queue orders")]
     Rename(Rename),
+    /// List the reserved old names of renamed groups.
+    Renamed {
+        /// Only this old name.
+        #[arg(value_parser = name)]
+        group: Option<String>,
+    },
+    /// Free the old name of a renamed group, so that a new group can take it.
+    Free {
+        /// The old name.
+        #[arg(value_parser = name)]
+        group: String,
+        /// Free it only in this queue, after a rename with --queue.
+        #[arg(short, long, value_parser = name)]
+        queue: Option<String>,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
     /// Delete a group's cursors, registration and contracts.
     #[command(alias = "rm")]
     Delete {
@@ -219,6 +243,10 @@ impl Command {
             Command::Control(command) => command.run(session),
             Command::Seek(seek) => seek.run(session),
             Command::Rename(rename) => rename.run(session),
+            Command::Renamed { group } => {
+                print::list(*output, "reserved names", FORMER, &former_names(client, group.as_deref())?)
+            }
+            Command::Free { group, queue, confirm } => free(session, queue.as_deref(), group, *confirm),
             Command::Delete { group, queue, force, confirm } => {
                 delete(session, queue.as_deref(), group, *force, *confirm)
             }
@@ -414,6 +442,40 @@ impl Rename {
             print::result(session.output, &response, &[text])
         })
     }
+}
+
+pub(super) fn former_names(client: &Client, group: Option<&str>) -> Result<Vec<Value>, Failure> {
+    let response: Value =
+        client.get(&Route::api(&["former-group-names"]).optional("consumerGroup", &group))?;
+    if response["truncated"] == true {
+        warn("more names are reserved than the daemon lists");
+    }
+    Ok(rows(&response["names"]).to_vec())
+}
+
+fn free(session: &Session, queue: Option<&str>, group: &str, confirm: Confirm) -> Result<bool, Failure> {
+    let not_reserved =
+        || Failure::NotFound(format!("found no such reservation of {group:?}; see `combctl groups renamed`"));
+    let mut names = former_names(&session.client, Some(group))?;
+    if names.is_empty() {
+        return Err(not_reserved());
+    }
+    names.retain(|row| queue.is_none_or(|queue| row["queue"] == queue));
+    let route = match queue {
+        Some(queue) => Route::api(&["consumer-groups", group, "queues", queue, "former-name"]),
+        None => Route::api(&["consumer-groups", group, "former-name"]),
+    };
+    let plan = Plan {
+        action: format!(
+            "free the name {group:?}, so that a consumer that still uses it can receive finished messages again"
+        ),
+        details: preview(FORMER, &names, names.len()),
+        affected: json!({"names": names}),
+    };
+    confirm.run(session, plan, || match session.client.change(Method::DELETE, &route, "")? {
+        response if response["freed"] == 0 => Err(not_reserved()),
+        response => print::result(session.output, &response, &[format!("Freed the name {group:?}.")]),
+    })
 }
 
 fn delete(

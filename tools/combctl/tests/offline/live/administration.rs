@@ -77,6 +77,10 @@ async fn a_group_is_renamed_with_its_contract() {
     let affected = cli.destroy("groups rename G payments -q Q", "contracts list -q Q -g payments");
     assert_eq!(affected["contracts"].as_array().unwrap().len(), 1);
     assert_eq!(cli.json("contracts show Q payments")["version"], 1);
+    let is_listed = |row: &serde_json::Value| row["renamedTo"] == "payments";
+    assert!(cli.rows("groups renamed G").iter().any(is_listed));
+    cli.destroy("groups free G -q Q", "groups renamed G");
+    cli.fails("groups free G -q Q --yes", 3, "no such reservation");
 }
 
 #[tokio::test]

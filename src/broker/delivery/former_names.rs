@@ -1,0 +1,105 @@
+//! Reserves, lists and frees the old names of renamed consumer groups (ADR 87).
+
+use std::ops::Bound::{Included, Unbounded};
+
+use crate::broker::protocol::RequestError;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::{Task, tasks};
+use crate::broker::state::Touched;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::former_name::FormerName;
+
+const NAMES_MAX: usize = 100_000;
+const LISTED_MAX: usize = 1000;
+const FREED_PER_STEP: usize = 256;
+
+/// Reserves `from`, if the cluster's format allows it. The caller has room for `DELTA_BYTES` and the three names.
+pub(super) fn reserve(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: &str,
+    from: &str,
+    to: &str,
+) -> Result<(), RequestError> {
+    if !cx.allows_format(FormerName::SINCE_FORMAT) || cx.state.renamed_to(queue, from) == Some(to) {
+        return Ok(());
+    }
+    if cx.state.attributes.count::<FormerName>() >= NAMES_MAX {
+        return Err(RequestError::LimitReached(format!(
+            "{NAMES_MAX} old names of renamed groups are reserved; list them with `combctl groups renamed`, and free \
+             some with `combctl groups free`"
+        )));
+    }
+    cx.serve_consumer();
+    cx.admit_memory(DELTA_BYTES + (queue.len() + from.len() + to.len()) as u64)?;
+    cx.set_attribute(
+        FormerName::key(queue, from),
+        FormerName { queue: queue.into(), from: from.into(), to: to.into() },
+    );
+    Ok(())
+}
+
+/// The reservations that the caller sees. A scoped token does not see those for all queues.
+fn visible<'a>(
+    cx: &'a Staging<'_, impl Journal>,
+    group: Option<&'a str>,
+) -> impl Iterator<Item = &'a FormerName> {
+    let keys = group.map(FormerName::keys);
+    let bounds = keys.map_or((Unbounded, Unbounded), |keys| (Included(*keys.start()), Included(*keys.end())));
+    let names = cx.state.attributes.range::<FormerName>(bounds).map(|(_, name)| name);
+    let scope = cx.scope();
+    names.filter(move |name| {
+        group.is_none_or(|group| name.from == group) && scope.is_none_or(|scope| scope.contains(&name.queue))
+    })
+}
+
+/// Lists the reservations of one name or of all, and returns whether there are more.
+pub(crate) struct ListFormerNames(pub(crate) Option<String>);
+
+tasks! {
+    impl Task for ListFormerNames => (Vec<FormerName>, bool) {
+        |ListFormerNames(group), cx| {
+            let mut names = visible(cx, group.as_deref());
+            Ok((names.by_ref().take(LISTED_MAX).cloned().collect(), names.next().is_some()))
+        };
+        const READ_ONLY: bool = true;
+    }
+}
+
+/// Frees a name in one queue, or in all that the caller sees.
+pub(crate) struct FreeName {
+    pub(crate) group: String,
+    pub(crate) queue: Option<String>,
+    pub(crate) freed: u64,
+}
+
+impl Task for FreeName {
+    type Output = u64;
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<u64, Interrupt> {
+        let FreeName { group, queue, freed } = self;
+        cx.require_format(FormerName::SINCE_FORMAT, "freeing the old name of a group")?;
+        let is_partial = queue.is_some() || cx.scope().is_some();
+        if is_partial && cx.state.renamed_to(FormerName::ALL_QUEUES, group).is_some() {
+            return Err(RequestError::GroupRenamed(format!(
+                "the name {group:?} is reserved in all queues; free it without a queue, and with a token that has no scope"
+            ))
+            .into());
+        }
+        let names = visible(cx, Some(group)).map(|name| &name.queue);
+        let selected = names.filter(|name| queue.as_ref().is_none_or(|queue| queue == *name));
+        let queues: Vec<String> = selected.take(FREED_PER_STEP).cloned().collect();
+        for name in &queues {
+            cx.room(DELTA_BYTES)?;
+            cx.remove_attribute::<FormerName>(FormerName::key(name, group));
+            if let Some(id) = cx.state.queue_named(name).map(|queue| queue.id) {
+                // Discovery pops and subscriptions of that name cover the queue again.
+                cx.state.touched.push(Touched::Queue(id));
+                cx.backlogs.forget(id);
+            }
+            *freed += 1;
+        }
+        if queues.len() < FREED_PER_STEP { Ok(*freed) } else { Err(Block::Yield.into()) }
+    }
+}
