@@ -15,14 +15,16 @@ use crate::broker::protocol::step::{Block, Interrupt};
 use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
 use crate::broker::rules::auto_partitions::remember_count;
 use crate::broker::rules::create::options_on_use;
-use crate::broker::rules::policy::{options_of, stage_policy};
+use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
+use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
+use crate::broker::staging::teams::Forcing;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::dispatch::{self, DispatchOptions};
 use crate::format::attribute::partitions::SINCE_FORMAT;
 use crate::format::attribute::policy::QueuePolicy;
-use crate::format::attribute::team::{AllOptions, Quota};
+use crate::format::attribute::team::{AllOptions, Field, Forced, OwnOptions, Quota};
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::types::{GroupId, QueueOptions, name_bytes};
@@ -42,6 +44,23 @@ pub(crate) struct QueueChange {
     /// What a reset of every option would give.
     pub(crate) defaults: Configuration,
     pub(crate) forced: Vec<ForcedOption>,
+    /// The queue's own options before and after the change, and their defaults. An unknown value that is still forced
+    /// appears as its default.
+    pub(crate) own: [Configuration; 3],
+}
+
+impl QueueChange {
+    /// The maximum size of its records.
+    pub(in crate::broker) fn bytes(&self, queue: &str) -> u64 {
+        let ((after, _), [_, (own, _), _]) = (&self.after, &self.own);
+        let texts = [
+            &after.namespace,
+            &after.task,
+            &after.options.retention_sink_hold,
+            &own.options.retention_sink_hold,
+        ];
+        2 * DELTA_BYTES + (queue.len() + texts.iter().map(|text| text.len()).sum::<usize>()) as u64
+    }
 }
 
 #[derive(Debug)]
@@ -55,16 +74,18 @@ pub(crate) struct ForcedOption {
 impl From<ConfigureReply> for QueueChange {
     fn from(reply: ConfigureReply) -> QueueChange {
         let after = (reply, QueuePolicy::default());
-        QueueChange { before: None, defaults: after.clone(), after, forced: Vec::new() }
+        let own = std::array::from_fn(|_| after.clone());
+        QueueChange { before: None, defaults: after.clone(), after, forced: Vec::new(), own }
     }
 }
 
-/// Decides a configure request without changing anything.
-pub(super) fn plan_change(
+/// Decides a configure request under some policies, without changing anything.
+pub(in crate::broker) fn plan_change(
     cx: &Staging<'_, impl Journal>,
+    forcing: &Forcing<'_>,
     change: &Configure,
     policy: &PolicyPatch,
-) -> Result<QueueChange, Interrupt> {
+) -> Result<(QueueChange, Resolved), Interrupt> {
     let limit = cx.settings.name_bytes;
     let bytes = name_bytes(&change.queue, "", "");
     if bytes > limit {
@@ -82,41 +103,94 @@ pub(super) fn plan_change(
         }
     }
     let known = cx.state.queue_named(&change.queue);
-    let forcing = cx.teams.forcing(&change.queue);
-    let defaults = forcing.over(AllOptions {
-        base: cx.defaults.over(QueueOptions::configured()),
-        extensions: cx.defaults.policy,
-    });
-    let stored = known.map(|queue| options_of(cx.state, queue));
-    let mut current = forcing.over(stored.clone().unwrap_or_else(|| defaults.clone()));
-    current.base.encryption_enabled |= cx.inherits_encryption(&change.queue);
-    let asked = AllOptions {
-        base: merged_options(&change.options, current.base, defaults.base.clone(), change.replace),
-        extensions: policy.apply(current.extensions, defaults.extensions, change.replace),
+    let patched = |current: &AllOptions, defaults: &AllOptions| {
+        let mut all = AllOptions {
+            base: merged_options(
+                &change.options,
+                current.base.clone(),
+                defaults.base.clone(),
+                change.replace,
+            ),
+            extensions: policy.apply(current.extensions, defaults.extensions, change.replace),
+        };
+        if !cx.allows_format(dispatch::SINCE_FORMAT) {
+            // Released clients send `retryDelay`, so it gets a warning instead of a rejection.
+            all.extensions.dispatch = DispatchOptions::default();
+        }
+        all
     };
-    let mut granted = forcing.over(asked.clone());
-    if !cx.allows_format(dispatch::SINCE_FORMAT) {
-        // Released clients send `retryDelay`, so it gets a warning instead of a rejection.
-        granted.extensions.dispatch = DispatchOptions::default();
+    let own_defaults =
+        AllOptions { base: cx.defaults.over(QueueOptions::configured()), extensions: cx.defaults.policy };
+    let defaults = forcing.over(own_defaults.clone());
+    let own = known
+        .map_or_else(|| OwnOptions::new(own_defaults.clone(), |_| false), |queue| own_options(cx, queue));
+    let Resolved { own: OwnOptions(mut before), .. } = Resolved::new(cx, forcing, &own);
+    before.values.base.encryption_enabled |= cx.inherits_encryption(&change.queue);
+    let asked = patched(&forcing.over(before.values.clone()), &defaults);
+    let granted = forcing.over(asked.clone());
+    let mut values = patched(&before.values, &own_defaults);
+    if forcing.over(values.clone()) != granted {
+        // The request sets an age limit, and relies on a policy to enable retention.
+        enable_retention(&mut values);
+        let unforced = Forced::new(granted.clone(), |name| !forcing.contains(name));
+        unforced.fields().for_each(|field| (field.copy)(&granted, &mut values));
     }
+    // An unknown value becomes known if the result of the request does not depend on it.
+    let from_defaults = patched(&own_defaults, &own_defaults);
+    let is_unknown = |field: &Field| (field.differs)(&values, &from_defaults) && before.contains(field.name);
+    let resolved = Resolved::new(cx, forcing, &OwnOptions::new(values.clone(), is_unknown));
+    let shown = |own: &Forced| {
+        let mut values = own.values.clone();
+        own.fields().for_each(|field| (field.copy)(&own_defaults, &mut values));
+        values
+    };
     let forced = forcing.fields().map(|(field, policy)| ForcedOption {
         name: field.name,
         policy: policy.to_owned(),
         overrides_request: (field.differs)(&asked, &granted),
     });
     let queue = known.map_or(cx.state.next_queue, |queue| queue.id);
-    let labelled = |namespace, task, all: AllOptions| {
+    let labelled = |(namespace, task): &(String, String), all: AllOptions| {
+        let (namespace, task) = (namespace.clone(), task.clone());
         (ConfigureReply { queue, namespace, task, options: all.base }, all.extensions)
     };
-    let (namespace, task) =
-        known.map(|queue| (queue.namespace.clone(), queue.task.clone())).unwrap_or_default();
-    let label = |patch, current| merged(patch, current, String::new(), change.replace);
-    Ok(QueueChange {
+    let old = known.map(|queue| (queue.namespace.clone(), queue.task.clone())).unwrap_or_default();
+    let label = |patch, current: &String| merged(patch, current.clone(), String::new(), change.replace);
+    let (new, none) = ((label(&change.namespace, &old.0), label(&change.task, &old.1)), Default::default());
+    let planned = QueueChange {
         forced: forced.collect(),
-        before: stored.map(|stored| labelled(namespace.clone(), task.clone(), stored)),
-        after: labelled(label(&change.namespace, namespace), label(&change.task, task), granted),
-        defaults: labelled(String::new(), String::new(), defaults),
-    })
+        before: known.map(|queue| labelled(&old, options_of(cx.state, queue))),
+        after: labelled(&new, resolved.effective.clone()),
+        defaults: labelled(&none, defaults),
+        own: [
+            labelled(&old, shown(&before)),
+            labelled(&new, shown(&resolved.own.0)),
+            labelled(&none, own_defaults),
+        ],
+    };
+    Ok((planned, resolved))
+}
+
+/// Stages a planned change. The caller has room for [`QueueChange::bytes`].
+pub(in crate::broker) fn stage_change(
+    cx: &mut Staging<'_, impl Journal>,
+    name: &str,
+    planned: &QueueChange,
+    resolved: &Resolved,
+) {
+    let (ConfigureReply { queue, namespace, task, options }, _) = &planned.after;
+    if planned.before.as_ref() != Some(&planned.after) {
+        let created = cx.state.queues.get(queue).map(|queue| queue.created).unwrap_or_else(|| cx.stamp());
+        cx.stage(&Delta::Queue(QueueDef {
+            queue: *queue,
+            name,
+            namespace,
+            task,
+            created,
+            options: options.clone(),
+        }));
+    }
+    resolved.stage(cx, *queue);
 }
 
 /// Creates a queue or changes one.
@@ -125,10 +199,9 @@ pub(in crate::broker) fn configure(
     change: &Configure,
     policy: &PolicyPatch,
 ) -> Result<QueueChange, Interrupt> {
-    let planned = plan_change(cx, change, policy)?;
-    let QueueChange { before, after: (after, policy), .. } = &planned;
-    let created = cx.state.queues.get(&after.queue).map(|queue| queue.created);
-    if before.as_ref() == Some(&planned.after) {
+    let (planned, resolved) = plan_change(cx, &cx.teams.forcing(&change.queue), change, policy)?;
+    let QueueChange { before, after: (after, _), .. } = &planned;
+    if before.as_ref() == Some(&planned.after) && resolved.has_own_stored(cx, after.queue) {
         if after.options.encryption_enabled {
             // The option may have been set before there was a key.
             cx.room(DELTA_BYTES)?;
@@ -139,8 +212,7 @@ pub(in crate::broker) fn configure(
     if before.is_none() {
         cx.admit_one(Quota::Queues, &change.queue)?;
     }
-    let texts = [&change.queue, &after.namespace, &after.task, &after.options.retention_sink_hold];
-    let bytes = 2 * DELTA_BYTES + texts.iter().map(|text| text.len() as u64).sum::<u64>();
+    let bytes = planned.bytes(&change.queue);
     match cx.journal.fits(0, bytes) {
         Fit::Now | Fit::Full { .. } => {}
         Fit::Later => return Err(Block::Room.into()),
@@ -152,22 +224,12 @@ pub(in crate::broker) fn configure(
     if before.is_none() || bytes > SMALL_RECORD_BYTES {
         cx.admit_memory(queue_bytes(bytes as usize))?;
     }
-    let created = created.unwrap_or_else(|| cx.stamp());
-    cx.stage(&Delta::Queue(QueueDef {
-        queue: after.queue,
-        name: &change.queue,
-        namespace: &after.namespace,
-        task: &after.task,
-        created,
-        options: after.options.clone(),
-    }));
-    stage_policy(cx, after.queue, *policy);
+    stage_change(cx, &change.queue, &planned, &resolved);
     if before.is_none() {
         // A suspended push may have been routed by the defaults.
         let assumed = options_on_use(cx, &change.queue).extensions.dispatch.auto_partitions;
         remember_count(cx, after.queue, assumed);
     }
-    cx.apply_encryption_option(after.queue);
     Ok(planned)
 }
 

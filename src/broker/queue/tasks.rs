@@ -65,7 +65,7 @@ tasks! {
         |ChangeQueue(options, policy), cx| configure(cx, options, policy);
     }
     impl Task for PreviewChange => QueueChange {
-        |PreviewChange(options, policy), cx| plan_change(cx, options, policy);
+        |PreviewChange(options, policy), cx| Ok(plan_change(cx, &cx.teams.forcing(&options.queue), options, policy)?.0);
         const READ_ONLY: bool = true;
     }
     impl Task for ReadPolicy => QueuePolicy {

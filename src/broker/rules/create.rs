@@ -1,9 +1,9 @@
 //! Creates queues and partitions on first use.
 
-use super::policy::stage_policy;
+use super::own_options::Resolved;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
-use crate::format::attribute::team::AllOptions;
+use crate::format::attribute::team::{AllOptions, OwnOptions};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
@@ -17,9 +17,13 @@ pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
 
 /// The options that a queue of this name gets if its first use creates it.
 pub(in crate::broker) fn options_on_use(cx: &Staging<'_, impl Journal>, name: &str) -> AllOptions {
+    cx.teams.forcing(name).over(own_on_use(cx, name))
+}
+
+fn own_on_use(cx: &Staging<'_, impl Journal>, name: &str) -> AllOptions {
     let mut base = cx.defaults.over(QueueOptions::created_on_use());
     base.encryption_enabled |= cx.inherits_encryption(name);
-    cx.teams.forcing(name).over(AllOptions { base, extensions: cx.defaults.policy })
+    AllOptions { base, extensions: cx.defaults.policy }
 }
 
 /// A queue by name, created if there is none. At most `DELTA_BYTES` and three times the name in records.
@@ -29,10 +33,11 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: 
     }
     let (namespace, task) = dotted(name);
     let (queue, created) = (cx.state.next_queue, cx.stamp());
-    let AllOptions { base: options, extensions } = options_on_use(cx, name);
+    let resolved =
+        Resolved::new(cx, &cx.teams.forcing(name), &OwnOptions::new(own_on_use(cx, name), |_| false));
+    let options = resolved.effective.base.clone();
     cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
-    stage_policy(cx, queue, extensions);
-    cx.apply_encryption_option(queue);
+    resolved.stage(cx, queue);
     queue
 }
 

@@ -5,5 +5,6 @@ pub(super) mod create;
 pub(crate) mod dead_letter;
 pub(crate) mod decide;
 pub(super) mod failures;
+pub(crate) mod own_options;
 pub(super) mod policy;
 pub(super) mod retry;

@@ -35,7 +35,16 @@ pub(in crate::broker) struct Cutoffs {
 
 impl Cutoffs {
     pub(in crate::broker) fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
-        let options = &queue.options;
+        Cutoffs::under(&queue.options, state, queue, now)
+    }
+
+    /// The cutoffs that a queue would have with these options.
+    pub(in crate::broker) fn under(
+        options: &QueueOptions,
+        state: &State,
+        queue: &Queue,
+        now: LogTime,
+    ) -> Cutoffs {
         let gate = options.retention_enabled;
         // There is no archive that could say what it has, so what is held for one is held for the longest time.
         let is_held = !options.retention_sink_hold.is_empty();

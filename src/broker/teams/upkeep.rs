@@ -12,7 +12,7 @@ use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
-use crate::format::attribute::team::TeamPolicy;
+use crate::format::attribute::team::{OwnOptions, TeamPolicy};
 use crate::meters::quotas::TeamReport;
 use crate::types::LogTime;
 
@@ -43,7 +43,8 @@ impl Feature for TeamUpkeep {
     type Uses<'a> = ();
 
     fn open(cx: View<'_>) -> TeamUpkeep {
-        let due = (cx.state.attributes.count::<TeamPolicy>() > 0).then_some(cx.now);
+        let attributes = &cx.state.attributes;
+        let due = (attributes.count::<TeamPolicy>() + attributes.count::<OwnOptions>() > 0).then_some(cx.now);
         TeamUpkeep { due, measuring: Weak::new(), published: Arc::default() }
     }
 

@@ -52,6 +52,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::KeyRequired>(3),
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
     Kind::of::<team::TeamPolicy>(team::TeamPolicy::SINCE_FORMAT),
+    Kind::of::<team::OwnOptions>(team::OwnOptions::SINCE_FORMAT),
     Kind::of::<former_name::FormerName>(former_name::FormerName::SINCE_FORMAT),
     Kind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
     Kind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),

@@ -145,8 +145,34 @@ pub(crate) struct Forced {
 
 impl Forced {
     pub(crate) fn new(values: AllOptions, is_forced: impl Fn(&str) -> bool) -> Forced {
-        let mask = FIELDS.iter().rev().fold(0, |mask, field| mask << 1 | u32::from(is_forced(field.name)));
+        Forced::matching(values, |field| is_forced(field.name))
+    }
+
+    fn matching(values: AllOptions, is_included: impl Fn(&Field) -> bool) -> Forced {
+        let mask = FIELDS.iter().rev().fold(0, |mask, field| mask << 1 | u32::from(is_included(field)));
         Forced { mask, values }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let AllOptions { base, extensions } = &self.values;
+        put_varint(out, extensions.partition_idle_seconds.map_or(0, |seconds| u64::from(seconds) + 1));
+        put_varint(out, self.mask.into());
+        options::encode(base, out);
+        extensions.dispatch.encode(out);
+        extensions.encode(out);
+    }
+
+    fn decode(mut reader: Reader<'_>) -> Result<Forced, DecodeError> {
+        let partition_idle_seconds = reader.varint32("idle time")?.checked_sub(1);
+        let mask = reader.varint32("forced options")?;
+        if mask >> FIELDS.len() != 0 {
+            return Err(reader.field("forced options", mask.into()));
+        }
+        let base = options::decode(&mut reader)?;
+        let dispatch = DispatchOptions::read(&mut reader)?;
+        let extensions =
+            QueuePolicy { partition_idle_seconds, dispatch, ..QueuePolicy::decode(reader.rest())? };
+        Ok(Forced { mask, values: AllOptions { base, extensions } })
     }
 
     pub(crate) fn fields(&self) -> impl Iterator<Item = &'static Field> {
@@ -198,14 +224,10 @@ impl Attribute for TeamPolicy {
         put_varint(out, self.patterns.len() as u64);
         self.patterns.iter().for_each(|pattern| put_varint_text(out, pattern));
         out.extend_from_slice(&self.priority.to_le_bytes());
-        let AllOptions { base, extensions } = &self.forced.values;
-        for optional in self.quotas.0.into_iter().chain([extensions.partition_idle_seconds.map(u64::from)]) {
-            put_varint(out, optional.map_or(0, |number| number.saturating_add(1)));
+        for quota in self.quotas.0 {
+            put_varint(out, quota.map_or(0, |number| number.saturating_add(1)));
         }
-        put_varint(out, self.forced.mask.into());
-        options::encode(base, out);
-        extensions.dispatch.encode(out);
-        extensions.encode(out);
+        self.forced.encode(out);
     }
 
     fn decode(bytes: &[u8]) -> Result<TeamPolicy, DecodeError> {
@@ -217,16 +239,32 @@ impl Attribute for TeamPolicy {
         for quota in &mut quotas.0 {
             *quota = reader.varint()?.checked_sub(1);
         }
-        let partition_idle_seconds = reader.varint32("idle time")?.checked_sub(1);
-        let mask = reader.varint32("forced options")?;
-        if mask >> FIELDS.len() != 0 {
-            return Err(reader.field("forced options", mask.into()));
-        }
-        let base = options::decode(&mut reader)?;
-        let dispatch = DispatchOptions::read(&mut reader)?;
-        let extensions =
-            QueuePolicy { partition_idle_seconds, dispatch, ..QueuePolicy::decode(reader.rest())? };
-        let forced = Forced { mask, values: AllOptions { base, extensions } };
-        Ok(TeamPolicy { name, patterns, priority, forced, quotas })
+        Ok(TeamPolicy { name, patterns, priority, forced: Forced::decode(reader)?, quotas })
+    }
+}
+
+/// The options that a queue has without its policies (ADR 87). The mask marks those whose own value is unknown,
+/// because a policy overwrote it before format version 5.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OwnOptions(pub(crate) Forced);
+
+impl OwnOptions {
+    pub(crate) const SINCE_FORMAT: u16 = 5;
+
+    pub(crate) fn new(values: AllOptions, is_unknown: impl Fn(&Field) -> bool) -> OwnOptions {
+        OwnOptions(Forced::matching(values, is_unknown))
+    }
+}
+
+impl Attribute for OwnOptions {
+    const KIND: u8 = 103;
+    const NAME: &'static str = "ownOptions";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<OwnOptions, DecodeError> {
+        Forced::decode(Reader::new(Self::NAME, bytes)).map(OwnOptions)
     }
 }

@@ -15,6 +15,13 @@ pub(crate) struct ValueChange {
     to: Value,
 }
 
+impl ValueChange {
+    /// The same change as a field of `parent`.
+    pub(crate) fn within(&self, parent: &str) -> ValueChange {
+        ValueChange { key: format!("{parent}.{}", self.key), from: self.from.clone(), to: self.to.clone() }
+    }
+}
+
 pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
     let keys: BTreeSet<_> =
         [from, to].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
@@ -23,7 +30,7 @@ pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
         let sides @ [from, to] = [from, to].map(|side| side.get(key).unwrap_or(&Value::Null));
         if sides.iter().all(|side| side.is_object() || side.is_null()) {
             let nested = changes(from, to).into_iter();
-            all.extend(nested.map(|inner| ValueChange { key: format!("{key}.{}", inner.key), ..inner }));
+            all.extend(nested.map(|inner| inner.within(key)));
         } else if from != to {
             all.push(ValueChange { key: key.clone(), from: from.clone(), to: to.clone() });
         }

@@ -1,6 +1,8 @@
 //! Queue options: their JSON form, validation and warnings.
 
+pub(crate) mod batch;
 pub(crate) mod changes;
+pub(crate) mod effect;
 mod plaintext;
 mod policy;
 mod settings;
@@ -68,6 +70,12 @@ impl Configured {
             [before.as_ref().unwrap_or(defaults), after].map(|it| to_value(&QueueSettings::of(it)));
         changes(&from, &to)
     }
+
+    /// The changes of the queue's own options, including those that a policy overrides.
+    pub(crate) fn own_changes(&self) -> Vec<ValueChange> {
+        let [before, after, _] = &self.change.own;
+        changes(&to_value(&QueueSettings::of(before)), &to_value(&QueueSettings::of(after)))
+    }
 }
 
 impl Service {
@@ -98,6 +106,16 @@ impl Service {
         let was_encrypted = self.encrypts(&queue);
         let sent_false = configure.options.encryption_enabled == Patch::Set(false);
         let change = self.run(task(configure, policy)).await?;
+        self.with_warnings(queue, change, was_encrypted, sent_false).await
+    }
+
+    async fn with_warnings(
+        &self,
+        queue: String,
+        change: QueueChange,
+        was_encrypted: bool,
+        sent_false: bool,
+    ) -> Result<Configured, Error> {
         let (reply, policy) = &change.after;
         let mut warnings = warnings(&reply.options, policy, self.keys());
         if !reply.options.encryption_enabled {
@@ -108,7 +126,7 @@ impl Service {
         }
         // Not an error, because the published clients send every option when they create a queue.
         warnings.extend(change.forced.iter().filter(|option| option.overrides_request).map(|option| {
-            format!("{} is forced by policy {:?}, so the requested value is ignored; an admin can change the policy", option.name, option.policy)
+            format!("{} is forced by policy {:?}, so the requested value is ignored while the policy applies; an admin can change the policy", option.name, option.policy)
         }));
         Ok(Configured { queue, change, warnings })
     }

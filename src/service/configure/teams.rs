@@ -7,10 +7,8 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::settings::QueueSettingsPatch;
-use super::warnings::warnings;
 use super::{Fields, QueueSettings, policy, wrong};
-pub(crate) use crate::broker::teams::PolicyEffect;
-use crate::broker::teams::{ChangePolicy, ListPolicies};
+use crate::broker::teams::ListPolicies;
 use crate::config::parse::size;
 use crate::format::attribute::team::{AllOptions, ByQuota, Forced, Quota, TeamPolicy};
 use crate::meters::quotas::TeamReport;
@@ -25,7 +23,7 @@ const PATTERNS_MAX: usize = 32;
 const PATTERN_BYTES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 /// The memory of a policy in its JSON form.
-const DOCUMENT_BYTES: usize = 16 << 10;
+pub(super) const DOCUMENT_BYTES: usize = 16 << 10;
 
 envelope!(
     /// The options and quotas of the queues that match some patterns.
@@ -114,14 +112,8 @@ impl Service {
         Ok(reports.iter().map(PolicyStatus::from).collect())
     }
 
-    /// Sets the policy that a JSON document describes. Returns it with its effect and warnings.
-    pub(crate) async fn put_policy(
-        &self,
-        name: String,
-        document: &[u8],
-        is_dry_run: bool,
-    ) -> Result<(Policy, PolicyEffect, Vec<String>), Error> {
-        self.handle()?;
+    /// The policy that a JSON document describes.
+    pub(super) fn read_policy(&self, name: &str, document: &[u8]) -> Result<TeamPolicy, Error> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&name.len())
             || name.starts_with('.')
@@ -134,20 +126,13 @@ impl Service {
         let depth = self.config.limits.json_depth;
         temporarily(|| policy::check_nested(document, depth, "policy"))??;
         let body: PolicyRequest<'_> = parse(document, depth, "policy")?;
-        let policy = TeamPolicy {
-            name: name.clone(),
+        Ok(TeamPolicy {
+            name: name.to_owned(),
             patterns: patterns(body.queues.as_ref().map_or(&[], |Items(patterns)| patterns))?,
             priority: body.priority.flatten().unwrap_or(0),
             forced: self.forced(body.options.flatten().unwrap_or_default())?,
             quotas: quotas(&body.quotas.flatten().unwrap_or_default())?,
-        };
-        let (shown, values) = (Policy::from(&policy), policy.forced.with_implied().values);
-        let effect = self.run(ChangePolicy::new(name, Some(policy), is_dry_run)).await?;
-        Ok((shown, effect, warnings(&values.base, &values.extensions, self.keys())))
-    }
-
-    pub(crate) async fn delete_policy(&self, name: String, is_dry_run: bool) -> Result<PolicyEffect, Error> {
-        self.run(ChangePolicy::new(name, None, is_dry_run)).await
+        })
     }
 
     fn forced(&self, options: Object) -> Result<Forced, Error> {

@@ -135,6 +135,12 @@ fn forced_options_survive_clients_deletion_and_a_crash() {
     assert_eq!(team.queue("a.new")["options"]["maxBacklog"], NONE);
     team.ok("DELETE policies/z", NONE);
     check("a.new");
+
+    team.server.daemon.kill_and_restart_in_place();
+    assert!(team.ok("DELETE policies/a", NONE)["warnings"].to_string().contains("encryptionEnabled = true"));
+    let options = &team.queue("a.new")["options"];
+    let left = ["encryptionEnabled", "retentionEnabled", "maxBacklog"].map(|key| &options[key]);
+    assert_eq!(json!(left), json!([true, false, null]));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use testkit::api::Answer;
 use testkit::chance::Chance;
 use testkit::cluster::eventually;
 use testkit::fixtures::children;
@@ -20,8 +21,8 @@ use crate::network::{address, name};
 use crate::run::STORM_PACE;
 
 /// The format versions of the release and of this tree.
-const RELEASED: u64 = 3;
-const CURRENT: u64 = 4;
+const RELEASED: u64 = 4;
+const CURRENT: u64 = 5;
 
 /// Enough for the whole run, so that only a node that has lost its data needs a snapshot.
 const RETAINED_BYTES: u64 = 1 << 30;
@@ -109,9 +110,8 @@ impl Upgrade<'_> {
         for api in &self.cluster.nodes {
             eventually(async || (view(api).await["formatVersion"] == CURRENT).then_some(())).await;
         }
-        let (status, response) = self.configure(0).await;
-        assert_eq!((status, &response["options"]["partitionIdleSeconds"]), (200, &json!(3600)), "{response}");
-        assert_eq!(self.push_with_headers().await, 201);
+        assert!(self.administer("after").await, "the old name is not reserved");
+        assert_eq!(self.free_name(0, "after").await.json()["freed"], 1);
         self.work("the version is committed").await;
     }
 
@@ -132,7 +132,10 @@ impl Upgrade<'_> {
         eventually(async || Some(api.delete(&member).await).filter(|response| response.status == 200)).await;
         let add = async || api.post("/api/v1/raft/members", &json!({"address": peer(2)})).await;
         let refused = eventually(async || Some(add().await).filter(|response| response.status != 503)).await;
-        assert!(refused.status == 409 && refused.text.contains("has committed version 4"), "{refused:?}");
+        assert!(
+            refused.status == 409 && refused.text.contains(&format!("has committed version {CURRENT}")),
+            "{refused:?}"
+        );
         assert_eq!(view(&self.cluster.nodes[2]).await["role"], "waiting");
 
         self.stop(2).await;
@@ -211,18 +214,28 @@ impl Upgrade<'_> {
     }
 
     /// Sends a request that needs the current format version.
-    async fn configure(&self, node: usize) -> (u16, Value) {
-        let body = json!({"queue": "upgrade", "options": {"partitionIdleSeconds": 3600}});
-        let send = async || self.cluster.nodes[node].try_post("/api/v1/configure", &body).await;
-        let response = eventually(async || send().await.filter(|response| response.status != 503)).await;
-        (response.status.as_u16(), response.json())
+    async fn free_name(&self, node: usize, group: &str) -> Answer {
+        let path = format!("/api/v1/consumer-groups/{group}/former-name");
+        let send = async || self.cluster.nodes[node].delete(&path).await;
+        eventually(async || Some(send().await).filter(|response| response.status != 503)).await
     }
 
-    /// A released member would deliver stored headers as a part of the payload.
-    async fn push_with_headers(&self) -> u16 {
-        let body = json!({"items": [{"queue": "upgrade", "payload": 1, "headers": {"a": "b"}}]});
-        let send = async || self.cluster.nodes[0].try_post("/api/v1/push", &body).await;
-        eventually(async || send().await.filter(|response| response.status != 503)).await.status.as_u16()
+    /// Sets a policy and renames a group. Both work in either version, and write new kinds of records only in the
+    /// current one. Returns whether the group's old name is reserved.
+    async fn administer(&self, group: &str) -> bool {
+        let post = async |path: &str, body: Value| {
+            let send = async || self.cluster.nodes[0].try_post(&format!("/api/v1/{path}"), &body).await;
+            let response = eventually(async || send().await.filter(|response| response.status != 503)).await;
+            assert!(response.status.is_success(), "{response:?}");
+            response.json()
+        };
+        let policy = json!({"queues": ["upgrade"], "options": {"retryLimit": 7}});
+        post("configure/batch", json!({"policies": {group: policy}})).await;
+        post("push", json!({"items": [{"queue": "upgrade", "payload": 1, "headers": {"a": "b"}}]})).await;
+        post(&format!("consumer-groups/{group}/queues/upgrade/seek"), json!({"toEnd": true})).await;
+        let renamed =
+            post(&format!("consumer-groups/{group}/rename"), json!({"name": format!("{group}-new")})).await;
+        renamed["warnings"].is_null()
     }
 
     /// An upgraded leader knows each member's version, and rejects the request through every node.
@@ -235,13 +248,12 @@ impl Upgrade<'_> {
         };
         assert_eq!(eventually(informed).await["formatVersion"], RELEASED);
         for node in 0..3 {
-            let (status, response) = self.configure(node).await;
-            assert_eq!((status, &response["code"]), (409, &json!("cluster_upgrade_pending")), "{response}");
+            let response = self.free_name(node, "any").await;
+            assert!(
+                response.status == 409 && response.json()["code"] == "cluster_upgrade_pending",
+                "{response:?}"
+            );
         }
-        assert_eq!(self.push_with_headers().await, 409);
-        // The worker libraries decide with this request whether they can use the newer steps.
-        let list = async || self.cluster.nodes[leader].try_get("/api/v1/operations?awaiting=recheck").await;
-        let response = eventually(async || list().await.filter(|response| response.status != 503)).await;
-        assert_eq!(response.json()["code"], "cluster_upgrade_pending");
+        assert!(!self.administer(&format!("mixed-{leader}")).await, "the rename gave no warning");
     }
 }

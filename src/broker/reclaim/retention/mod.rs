@@ -15,6 +15,7 @@
 //!
 //! Must not: free space, touch dead letters or their copies.
 
+pub(crate) mod forecast;
 mod idle;
 pub(in crate::broker) mod on_demand;
 mod settled;

@@ -21,7 +21,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy::BacklogLimit;
-use crate::format::attribute::team::{AllOptions, ByQuota, Field, Forced, Quota, TeamPolicy};
+use crate::format::attribute::team::{AllOptions, ByQuota, Field, Forced, OwnOptions, Quota, TeamPolicy};
 use crate::meters::quotas::TeamReport;
 use crate::types::{LogTime, QueueId};
 
@@ -66,6 +66,14 @@ impl<'a> Forcing<'a> {
     /// Each forced option, and the name of its policy.
     pub(in crate::broker) fn fields(&self) -> impl Iterator<Item = (&'static Field, &str)> {
         self.0.values().map(|(field, rule)| (*field, rule.policy.name.as_str()))
+    }
+
+    pub(in crate::broker) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(in crate::broker) fn contains(&self, option: &str) -> bool {
+        self.0.contains_key(option)
     }
 
     pub(in crate::broker) fn over(&self, mut options: AllOptions) -> AllOptions {
@@ -252,6 +260,12 @@ impl<J: Journal> Staging<'_, J> {
     pub(in crate::broker) fn open_teams(&mut self) {
         for (_, policy) in self.state.attributes.of::<TeamPolicy>(Owner::Log) {
             self.teams.add(self.state, self.now, Rule::new(policy.clone()));
+        }
+        // A crash may have interrupted the deletion of a policy.
+        for (key, _) in self.state.attributes.range::<OwnOptions>(..) {
+            if let Owner::Queue(queue) = key.owner {
+                self.teams.unenforced.insert(queue);
+            }
         }
         self.publish_rules();
     }

@@ -1,7 +1,5 @@
 //! `POST /api/v1/configure`, its preview, and `DELETE /api/v1/resources/queues/{queue}`
 
-use std::collections::BTreeMap;
-
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -11,7 +9,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::resources::{QueueConfigured, QueueDeleted};
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::service::configure::changes::ValueChange;
+use crate::service::configure::effect::QueueEffect;
 use crate::service::configure::{ConfigureRequest, Configured, QueueSettings};
 use crate::service::names::check_names;
 
@@ -57,7 +55,7 @@ async fn configure(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let configured = request.app.configure(&received.bytes).await?;
     if request.audit.is_open() {
-        request.audit_changes(&configured.changes());
+        request.audit_changes(&configured.own_changes());
     }
     let Configured { queue, change, warnings } = configured;
     let (reply, _) = &change.after;
@@ -76,42 +74,33 @@ async fn configure(request: &mut Request) -> Reply {
 
 /// What `POST /api/v1/configure` would do with the same body.
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct QueuePreview<'a> {
-    queue: &'a str,
-    exists: bool,
+    #[serde(flatten)]
+    effect: QueueEffect,
     current: Option<QueueSettings<'a>>,
     /// The resulting options.
     options: QueueSettings<'a>,
     /// What a reset of every option would give.
     defaults: QueueSettings<'a>,
-    /// The name of the policy for each forced option.
-    forced: BTreeMap<&'static str, &'a str>,
-    /// Forced options for which the request has another value.
-    ignored: Vec<&'static str>,
-    /// A new queue is compared with `defaults`.
-    changes: Vec<ValueChange>,
-    warnings: &'a [String],
+    /// The resulting options without any policy.
+    own: QueueSettings<'a>,
+    /// The defaults without any policy.
+    own_defaults: QueueSettings<'a>,
 }
 
 async fn preview(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let configured = request.app.preview_configure(&received.bytes).await?;
-    let Configured { queue, change, warnings } = &configured;
+    let (change, effect) = (&configured.change, request.app.queue_effect(&configured).await);
+    let [_, own, own_defaults] = change.own.each_ref().map(QueueSettings::of);
     Ok(json_value(&QueuePreview {
-        queue,
-        exists: change.before.is_some(),
+        effect,
         current: change.before.as_ref().map(QueueSettings::of),
         options: QueueSettings::of(&change.after),
         defaults: QueueSettings::of(&change.defaults),
-        forced: change.forced.iter().map(|option| (option.name, option.policy.as_str())).collect(),
-        ignored: change
-            .forced
-            .iter()
-            .filter(|option| option.overrides_request)
-            .map(|option| option.name)
-            .collect(),
-        changes: configured.changes(),
-        warnings,
+        own,
+        own_defaults,
     }))
 }
 

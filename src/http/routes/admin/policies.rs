@@ -7,9 +7,10 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
-use crate::service::configure::changes::{ValueChange, changes};
-use crate::service::configure::teams::{Policy, PolicyEffect, PolicyRequest, PolicyStatus};
-use crate::service::json::schema::to_value;
+use crate::service::configure::batch::{BatchConfigured, ConfigureBatchRequest, PolicyChange};
+use crate::service::configure::changes::ValueChange;
+use crate::service::configure::effect::Effect;
+use crate::service::configure::teams::{Policy, PolicyRequest, PolicyStatus};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -39,8 +40,20 @@ pub(super) fn routes() -> Vec<Route> {
             .query::<ChangeQuery>()
             .returns::<PolicyDeleted>()
             .example_query("dryRun=false"),
+        Route::post("/api/v1/configure/batch", batch)
+            .rules(Level::Admin, Scope::Denied, Audit::As("config.apply"), Limit::Drain)
+            .id("configureBatch")
+            .summary("Change several policies and existing queues atomically")
+            .query::<ChangeQuery>()
+            .body::<ConfigureBatchRequest>()
+            .returns::<BatchConfigured>()
+            .example_query("dryRun=false")
+            .example_body(BATCH_EXAMPLE),
     ]
 }
+
+const BATCH_EXAMPLE: &str = r#"{"policies":{"billing":{"queues":["billing.*"],"options":{"retryLimit":5}}},
+    "queues":[{"queue":"orders","options":{"leaseTime":300}}]}"#;
 
 const POLICY_EXAMPLE: &str = r#"{"queues":["billing.*"],"priority":0,"options":{"completedRetentionSeconds":86400,
     "maxBacklog":{"messages":1000000,"bytes":"1GiB"}},"quotas":{"storedBytes":10737418240,"partitions":100000,
@@ -57,49 +70,23 @@ struct PolicyList {
     policies: Vec<PolicyStatus>,
 }
 
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-struct Effect {
-    dry_run: bool,
-    changes: Vec<ValueChange>,
-    /// Existing queues whose options change.
-    queues_changed: u64,
-    /// Those among them whose retention changes, which can expire messages.
-    retention_changed: u64,
-}
-
-impl Effect {
-    /// Also puts the changes into the audit log.
-    fn report(request: &mut Request, effect: &PolicyEffect, after: Option<&Policy>, dry_run: bool) -> Effect {
-        let changes = changes(&to_value(&effect.before.as_ref().map(Policy::from)), &to_value(&after));
-        if !dry_run {
-            request.audit_changes(&changes);
-        }
-        Effect {
-            dry_run,
-            changes,
-            queues_changed: effect.queues_changed,
-            retention_changed: effect.retention_changed,
-        }
-    }
-}
-
 /// The result of setting a policy.
 #[derive(Serialize, JsonSchema)]
 struct PolicySet {
     policy: Policy,
     created: bool,
     changed: bool,
+    changes: Vec<ValueChange>,
     #[serde(flatten)]
     effect: Effect,
-    warnings: Vec<String>,
 }
 
-/// The result of deleting a policy. Its queues keep their options, unless another policy forces them.
+/// The result of deleting a policy. Its queues get their own options back, unless another policy forces them.
 #[derive(Serialize, JsonSchema)]
 struct PolicyDeleted {
     name: String,
     existed: bool,
+    changes: Vec<ValueChange>,
     #[serde(flatten)]
     effect: Effect,
 }
@@ -116,16 +103,34 @@ async fn get(request: &mut Request) -> Reply {
 async fn put(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let ChangeQuery { dry_run } = ChangeQuery::read(&request.query()?)?;
-    let (policy, effect, warnings) =
+    let (policy, (PolicyChange { existed, changes, .. }, effect)) =
         request.app.put_policy(request.param("name")?, &received.bytes, dry_run).await?;
-    let (created, effect) =
-        (effect.before.is_none(), Effect::report(request, &effect, Some(&policy), dry_run));
-    Ok(json_value(&PolicySet { policy, created, changed: !effect.changes.is_empty(), effect, warnings }))
+    if !dry_run {
+        request.audit_changes(&changes);
+    }
+    Ok(json_value(&PolicySet { policy, created: !existed, changed: !changes.is_empty(), changes, effect }))
 }
 
 async fn delete(request: &mut Request) -> Reply {
     let (name, ChangeQuery { dry_run }) = (request.param("name")?, ChangeQuery::read(&request.query()?)?);
-    let effect = request.app.delete_policy(name.clone(), dry_run).await?;
-    let (existed, effect) = (effect.before.is_some(), Effect::report(request, &effect, None, dry_run));
-    Ok(json_value(&PolicyDeleted { name, existed, effect }))
+    let (PolicyChange { existed, changes, .. }, effect) =
+        request.app.change_policy(name.clone(), None, dry_run).await?;
+    if !dry_run {
+        request.audit_changes(&changes);
+    }
+    Ok(json_value(&PolicyDeleted { name, existed, changes, effect }))
+}
+
+async fn batch(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let ChangeQuery { dry_run } = ChangeQuery::read(&request.query()?)?;
+    let done = request.app.configure_batch(&received.bytes, dry_run).await?;
+    if !dry_run && request.audit.is_open() {
+        let policies = done.policies.iter().map(|(name, it)| (format!("policies.{name:?}"), &it.changes));
+        let existing = done.queues.iter().filter(|it| it.exists);
+        let items = policies.chain(existing.map(|it| (format!("queues.{:?}", it.queue), &it.own_changes)));
+        let values = items.flat_map(|(item, changes)| changes.iter().map(move |change| change.within(&item)));
+        request.audit_changes(&values.collect::<Vec<_>>());
+    }
+    Ok(json_value(&done))
 }

@@ -150,6 +150,16 @@ pub(super) fn preview(client: &Client, route: &Route, body: &Value) -> Result<Op
     }
 }
 
+/// The end of a plan's sentence, from a preview's count of expiring messages. Release 0.3.0 does not count.
+pub(super) fn expiry(expiring: &Value) -> String {
+    let messages = print::count(print::number(&expiring["messages"]), "message");
+    match expiring["complete"].as_bool() {
+        Some(true) => format!(", which expires {messages} now"),
+        Some(false) => format!(", which expires at least {messages} now (the count is incomplete)"),
+        None => ", which can expire messages".into(),
+    }
+}
+
 /// Rejects a repeated key, of which a `Value` would silently keep the last.
 pub(super) struct UniqueKeys;
 

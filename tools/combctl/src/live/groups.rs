@@ -444,7 +444,7 @@ impl Rename {
     }
 }
 
-pub(super) fn former_names(client: &Client, group: Option<&str>) -> Result<Vec<Value>, Failure> {
+fn former_names(client: &Client, group: Option<&str>) -> Result<Vec<Value>, Failure> {
     let response: Value =
         client.get(&Route::api(&["former-group-names"]).optional("consumerGroup", &group))?;
     if response["truncated"] == true {

@@ -59,7 +59,7 @@ Examples:
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Delete a policy. Its queues keep their options, which clients can then change.
+    /// Delete a policy. Its queues get their own options back.
     #[command(alias = "rm")]
     Delete {
         /// Policy name.
@@ -112,14 +112,53 @@ pub(super) fn consequence(preview: &Value) -> String {
         (0, _) => String::new(),
         (queues, 0) => format!(" and change the options of {}", count(queues, "queue")),
         (_, queues) => {
-            format!(" and change the retention of {}, which can expire messages", count(queues, "queue"))
+            format!(
+                " and change the retention of {}{}",
+                count(queues, "queue"),
+                edits::expiry(&preview["expiring"])
+            )
         }
     }
 }
 
-fn plan(verb: &str, policy: &str, preview: Value) -> Plan {
+fn cell(value: &Value) -> String {
+    if value.is_null() { "(not set)".into() } else { value.to_string() }
+}
+
+/// The changes of a policy.
+pub(super) fn table(changes: &[Value]) -> String {
+    print::table(&[("KEY", "/key", plain), ("FROM", "/from", cell), ("TO", "/to", cell)], changes)
+}
+
+/// The changes that policies make in queues.
+pub(super) fn examples(effect: &Value) -> String {
+    const COLUMNS: &[Column] = &[
+        ("QUEUE", "/0", plain),
+        ("OPTION", "/1/key", plain),
+        ("FROM", "/1/from", cell),
+        ("TO", "/1/to", cell),
+    ];
+    let Some(queues) = effect["examples"].as_object() else { return String::new() };
+    let changes = queues
+        .iter()
+        .flat_map(|(queue, changes)| rows(changes).iter().map(move |change| json!([queue, change])));
+    let table = print::table(COLUMNS, &changes.collect::<Vec<_>>());
+    match number(&effect["queuesChanged"]).saturating_sub(queues.len() as u64) {
+        0 => table,
+        more => format!("{table}... and {}\n", count(more, "more queue")),
+    }
+}
+
+fn plan(verb: &str, policy: &str, preview: Value, confirm: Confirm) -> Plan {
+    if confirm.previews() {
+        rows(&preview["warnings"]).iter().map(print::text).for_each(warn);
+    }
     let action = format!("{verb} policy {policy:?}{}", consequence(&preview));
-    Plan { action, details: edits::table(rows(&preview["changes"])), affected: preview }
+    Plan {
+        action,
+        details: print::sections(&[table(rows(&preview["changes"])), examples(&preview)]),
+        affected: preview,
+    }
 }
 
 impl Command {
@@ -141,9 +180,13 @@ impl Command {
             Command::Delete { policy, confirm } => {
                 get(client, policy)?;
                 let preview = client.change(Method::DELETE, &route(policy).with("dryRun", true), "")?;
-                confirm.run(session, plan("delete", policy, preview), || {
+                confirm.run(session, plan("delete", policy, preview, *confirm), || {
                     let response = client.change(Method::DELETE, &route(policy), "")?;
-                    print::result(*output, &response, &[format!("Deleted policy {policy:?}.")])
+                    print::result(
+                        *output,
+                        &response,
+                        &[format!("Deleted policy {policy:?}."), examples(&response)],
+                    )
                 })
             }
         }
@@ -170,13 +213,14 @@ fn set(
         return Err(Failure::Plain("a policy needs a list of patterns; add --queues 'billing.*'".into()));
     }
     let preview = client.change(Method::PUT, &route(policy).with("dryRun", true), &body)?;
-    confirm.only_if(preview["retentionChanged"] != 0).run(session, plan("set", policy, preview), || {
+    let confirm = confirm.only_if(preview["retentionChanged"] != 0);
+    confirm.run(session, plan("set", policy, preview, confirm), || {
         let response = client.change(Method::PUT, &route(policy), &body)?;
         let matched = count(number(&get(client, policy)?["usage"]["queues"]), "queue");
         let text = match rows(&response["changes"]) {
             [] => format!("Policy {policy:?} is unchanged."),
             _ => format!("Set policy {policy:?}, which matches {matched}."),
         };
-        print::result(session.output, &response, &[text, edits::table(rows(&response["changes"]))])
+        print::result(session.output, &response, &[text, table(rows(&response["changes"]))])
     })
 }

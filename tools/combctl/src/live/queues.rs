@@ -231,6 +231,11 @@ fn configure(
     let plan = Plan {
         action: match (is_new, may_expire) {
             (true, _) => format!("create queue {queue:?}"),
+            (_, true) if checked["expiring"].is_object() => format!(
+                "change the retention of queue {queue:?} with {}{}",
+                count(messages, "message"),
+                edits::expiry(&checked["expiring"])
+            ),
             (_, true) => format!(
                 "change the retention of queue {queue:?}, which can expire its {}",
                 count(messages, "message")
@@ -238,7 +243,7 @@ fn configure(
             (_, false) => format!("set {} of queue {queue:?}", count(changes.len() as u64, "option")),
         },
         details: edits::table(&changes),
-        affected: json!({"queue": queue, "changes": changes}),
+        affected: json!({"queue": queue, "changes": changes, "expiring": checked["expiring"]}),
     };
     confirm.only_if(may_expire || (replace && !is_new && !changes.is_empty())).run(session, plan, || {
         let response = session.client.change(Method::POST, &Route::api(&["configure"]), body)?;

@@ -1,6 +1,7 @@
 // Changes to a policy. Saving shows the effect on existing queues first.
 import { useState } from "preact/hooks";
 import { api, get, send } from "../api/client";
+import { useResource } from "../api/resource";
 import type { Policy } from "../api/types";
 import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
@@ -14,7 +15,30 @@ interface Effect {
   created: boolean;
   queuesChanged: number;
   retentionChanged: number;
-  warnings: string[];
+  /** Absent if the leader runs release 0.3.0. */
+  expiring?: { messages: number; complete: boolean };
+  warnings?: string[];
+}
+
+function EffectNotice({ action, effect }: { action: string; effect: Effect }) {
+  const { queuesChanged, retentionChanged, expiring, warnings = [] } = effect;
+  return (
+    <Notice tone={retentionChanged || warnings.length ? "warn" : "info"}>
+      <p>
+        {action} changes the options of {plural(queuesChanged, "existing queue")}.
+        {retentionChanged > 0 &&
+          ` Retention changes in ${count(retentionChanged)} of them, which can permanently delete messages.`}
+        {retentionChanged > 0 &&
+          expiring &&
+          ` It expires ${expiring.complete ? "" : "at least "}${plural(expiring.messages, "message")} now.`}
+      </p>
+      {warnings.map((warning) => (
+        <p>
+          <Text value={warning} />
+        </p>
+      ))}
+    </Notice>
+  );
 }
 
 const definition = ({ queues, priority, options, quotas }: Policy) =>
@@ -51,25 +75,11 @@ export function EditPolicy({ policy }: { policy?: Policy }) {
     await put(false);
     return `Saved policy ${name}.`;
   };
-  const summary = effect && (
-    <Notice tone={effect.retentionChanged || effect.warnings.length ? "warn" : "info"}>
-      <p>
-        Saving changes the options of {plural(effect.queuesChanged, "existing queue")}.
-        {effect.retentionChanged > 0 &&
-          ` Retention changes in ${count(effect.retentionChanged)} of them, which can permanently delete messages.`}
-      </p>
-      {effect.warnings.map((warning) => (
-        <p>
-          <Text value={warning} />
-        </p>
-      ))}
-    </Notice>
-  );
   return (
     <Confirm
       title={policy ? "Edit policy" : "Create policy"}
       verb={effect ? "Save" : "Review"}
-      summary={summary}
+      summary={effect && <EffectNotice action="Saving" effect={effect} />}
       onEdit={() => setEffect(undefined)}
       run={run}
     >
@@ -114,16 +124,26 @@ export function EditPolicy({ policy }: { policy?: Policy }) {
 }
 
 export function DeletePolicy({ name }: { name: string }) {
+  const preview = useResource(api(["policies", name], { dryRun: true }), {
+    load: (path) => send<Effect>("DELETE", path),
+    poll: false,
+  });
   const run = async () => {
     await send("DELETE", api(["policies", name]));
     return `Deleted policy ${name}.`;
   };
   return (
-    <Confirm title="Delete policy" verb="Delete" danger run={run}>
+    <Confirm title="Delete policy" verb="Delete" danger disabled={!preview.data} run={run}>
       <Notice tone="warn">
-        The quotas of <Code value={name} /> end. Its queues keep their current options, and clients can change them
-        again.
+        The quotas of <Code value={name} /> end. Its queues get their own options back, unless another policy forces
+        them.
       </Notice>
+      {preview.data && <EffectNotice action="Deleting" effect={preview.data} />}
+      {preview.error && (
+        <Notice tone="warn">
+          <Text value={preview.error.message} />
+        </Notice>
+      )}
     </Confirm>
   );
 }

@@ -46,18 +46,45 @@ fn trimmed(object: &Value) -> Table {
 }
 
 /// A `retryDelay` in a file is enforced unless the file says otherwise.
-fn export_retry_delay(options: &mut Table, shown: &Value) {
+fn export_retry_delay(options: &mut Table, own: &Value) {
     const FLAG: &str = "retryDelayEnforced";
-    let delay = &shown["options"]["retryDelay"];
-    if delay.as_i64() <= Some(0) || !shown["forced"][FLAG].is_null() {
+    let delay = &own["retryDelay"];
+    if delay.as_i64() <= Some(0) {
         return;
     }
-    if shown["options"][FLAG] == true {
+    if own[FLAG] == true {
         options.remove(FLAG);
         options.insert("retryDelay".into(), delay.clone());
     } else if options.contains_key("retryDelay") {
         options.insert(FLAG.into(), false.into());
     }
+}
+
+/// A queue's table, from its preview. A forced option is listed only if the queue has a value of its own for it.
+fn own_options(shown: &Value) -> Table {
+    // Release 0.3.0 knows only the effective options.
+    let [own, defaults] =
+        if shown["own"].is_null() { ["options", "defaults"] } else { ["own", "ownDefaults"] }
+            .map(|key| &shown[key]);
+    let is_forced = |key: &str| !shown["forced"][key].is_null();
+    let mut options = trimmed(own);
+    // Without its value, an option that is switched off would get the daemon's default.
+    for (key, off) in queues::optional_options() {
+        if !defaults[key].is_null() {
+            options.entry(key).or_insert(off);
+        }
+    }
+    let has_age_limit = own["retentionSeconds"] != 0 || own["completedRetentionSeconds"] != 0;
+    options.retain(|key, value| match key.as_str() {
+        "encryptionEnabled" => !is_forced(key),
+        // Without it, a policy that enables retention would activate these limits.
+        "retentionEnabled" if has_age_limit && *value == false => true,
+        key => !(is_forced(key) || RARE.contains(&key)) || defaults[key] != *value,
+    });
+    if !is_forced("retryDelayEnforced") || shown["own"].is_object() {
+        export_retry_delay(&mut options, own);
+    }
+    options
 }
 
 fn by_group(rows: &[Value], group: &str, part: &str) -> ByGroup {
@@ -116,18 +143,7 @@ impl Config {
         let mut config = Config::outline(client)?;
         for (queue, options) in &mut config.queues {
             let shown: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
-            *options = trimmed(&shown["options"]);
-            // Without its value, an option that is switched off would get the daemon's default.
-            for (key, off) in queues::optional_options() {
-                if !shown["defaults"][key].is_null() {
-                    options.entry(key).or_insert(off);
-                }
-            }
-            options.retain(|key, value| {
-                shown["forced"][key].is_null()
-                    && !(RARE.contains(&key.as_str()) && shown["defaults"][key] == *value)
-            });
-            export_retry_delay(options, &shown);
+            *options = own_options(&shown);
         }
         Ok(config)
     }

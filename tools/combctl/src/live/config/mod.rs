@@ -1,5 +1,6 @@
 //! `combctl config`: policies, queues, contracts and group limits in one file.
 
+mod batch;
 mod file;
 mod plan;
 
@@ -8,11 +9,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use self::batch::Batch;
 use self::file::Config;
-use self::plan::{Change, Planner};
-use super::Session;
+use self::plan::{Change, Phase, Planned, Planner};
 use super::confirm::{Confirm, Plan};
 use super::print::{self, count};
+use super::{Client, Session, edits, policies};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -65,22 +67,30 @@ impl Command {
                 print::result(session.output, &json!(config), &[text])
             }
             Command::Diff(source) => {
-                let (changes, warnings) = source.planner(session)?.plan()?;
-                warnings.iter().for_each(|warning| warn(warning));
-                report(session, "Found", &changes).map(|_| changes.is_empty())
+                let planned = source.planner(session)?.plan()?;
+                planned.warnings.iter().for_each(|warning| warn(warning));
+                report(session, "Found", &planned).map(|_| planned.changes.is_empty())
             }
             Command::Apply { source, confirm } => apply(session, &source.planner(session)?, *confirm),
         }
     }
 }
 
-fn describe(changes: &[Change]) -> (Value, String) {
-    (json!({"changes": changes}), print::sections(&changes.iter().map(Change::text).collect::<Vec<_>>()))
+fn describe(planned: &Planned) -> (Value, String) {
+    let mut parts: Vec<_> = planned.changes.iter().map(Change::text).collect();
+    if let Some(effect) = planned.effect.as_ref().filter(|effect| effect["queuesChanged"] != 0) {
+        parts.push(format!(
+            "apply these together{}\n{}",
+            policies::consequence(effect),
+            policies::examples(effect)
+        ));
+    }
+    (json!({"changes": planned.changes, "expiring": planned.expiring()}), print::sections(&parts))
 }
 
-fn report(session: &Session, verb: &str, changes: &[Change]) -> Result<bool, Failure> {
-    let (json, details) = describe(changes);
-    let summary = match changes.len() {
+fn report(session: &Session, verb: &str, planned: &Planned) -> Result<bool, Failure> {
+    let (json, details) = describe(planned);
+    let summary = match planned.changes.len() {
         0 => "No changes.".to_owned(),
         changes => format!("{verb} {}.", count(changes as u64, "change")),
     };
@@ -90,30 +100,94 @@ fn report(session: &Session, verb: &str, changes: &[Change]) -> Result<bool, Fai
 fn confirmed(
     session: &Session,
     confirm: Confirm,
-    changes: &[Change],
+    planned: &Planned,
     then: impl FnOnce() -> Result<bool, Failure>,
 ) -> Result<bool, Failure> {
-    let ((affected, details), risky) = (describe(changes), changes.iter().find(|change| change.destructive));
+    let ((affected, details), risky) =
+        (describe(planned), planned.changes.iter().find(|change| change.destructive));
     let example = risky.map(|change| format!(" ({})", change.summary)).unwrap_or_default();
-    let action = format!("make {}{example}", count(changes.len() as u64, "change"));
+    let expiry = if may_expire(planned) { edits::expiry(&planned.expiring()) } else { String::new() };
+    let action = format!("make {}{example}{expiry}", count(planned.changes.len() as u64, "change"));
     confirm.only_if(risky.is_some()).run(session, Plan { action, details, affected }, then)
 }
 
-fn apply(session: &Session, planner: &Planner<'_>, confirm: Confirm) -> Result<bool, Failure> {
-    let (planned, warnings) = planner.plan()?;
-    warnings.iter().for_each(|warning| warn(warning));
-    let send = |changes: &[Change]| changes.iter().try_for_each(|change| change.apply(&session.client));
-    confirmed(session, confirm, &planned, || {
-        let (policies, mut rest): (Vec<_>, Vec<_>) = planned.iter().cloned().partition(Change::is_policy);
-        if !policies.is_empty() {
-            send(&policies)?;
-            // The new policies decide which options of the queues can change.
-            rest = planner.plan().map_err(|failure| failure.note("only the policies were applied"))?.0;
+fn may_expire(planned: &Planned) -> bool {
+    match planned.expiring() {
+        Value::Null => planned.changes.iter().any(|change| change.affects_discarding),
+        expiring => expiring["messages"] != 0 || expiring["complete"] != true,
+    }
+}
+
+/// Applies the changes up to and including a phase.
+fn send(client: &Client, planned: &Planned, last: Phase) -> Result<(), Failure> {
+    let of = |phase| planned.changes.iter().filter(move |change| change.phase == phase && phase <= last);
+    // A contract may fit only the new quotas or retention. It can wait for them if they expire nothing.
+    let mut postponed = Vec::new();
+    for contract in of(Phase::Hold) {
+        match contract.apply(client) {
+            Err(failure) if may_expire(planned) => {
+                return Err(failure.note(
+                    "the contract must be accepted first, because the file expires messages that it may hold",
+                ));
+            }
+            Err(_) if last >= Phase::Group => postponed.push(contract),
+            _ => {}
         }
-        let is_new = |change: &&Change| !planned.iter().any(|known| known.covers(change));
-        confirmed(session, confirm, &rest.iter().filter(is_new).cloned().collect::<Vec<_>>(), || {
-            send(&rest)?;
-            report(session, "Applied", &[policies.as_slice(), &rest].concat())
+    }
+    let mut options = of(Phase::Policy).chain(of(Phase::ExistingQueue));
+    if planned.effect.is_some() && of(Phase::Policy).next().is_some() {
+        let mut batch = Batch::default();
+        options.for_each(|change| change.add_to(&mut batch));
+        batch.apply(client)?;
+    } else {
+        options.try_for_each(|change| change.apply(client))?;
+    }
+    let mut rest = of(Phase::NewQueue).chain(postponed).chain(of(Phase::Group)).chain(of(Phase::Release));
+    rest.try_for_each(|change| change.apply(client))
+}
+
+fn apply(session: &Session, planner: &Planner<'_>, confirm: Confirm) -> Result<bool, Failure> {
+    let planned = planner.plan()?;
+    planned.warnings.iter().for_each(|warning| warn(warning));
+    if planned.effect.is_none() && planned.changes.iter().any(|change| change.phase == Phase::Policy) {
+        return apply_separately(session, planner, confirm, &planned);
+    }
+    confirmed(session, confirm, &planned, || {
+        send(&session.client, &planned, Phase::Release)?;
+        report(session, "Applied", &planned)
+    })
+}
+
+/// Release 0.3.0 changes one policy at a time, and previews queues only under its current policies.
+fn apply_separately(
+    session: &Session,
+    planner: &Planner<'_>,
+    confirm: Confirm,
+    planned: &Planned,
+) -> Result<bool, Failure> {
+    let risky: Vec<_> = planned.changes.iter().filter(|change| change.affects_discarding).collect();
+    if risky.len() > 1
+        && risky.iter().any(|change| change.phase == Phase::Policy)
+        && !Config::outline(&session.client)?.queues.is_empty()
+    {
+        return Err(Failure::Plain(
+            "this daemon cannot change several retention rules at once, and a state in between could delete messages; \
+             upgrade the daemon or the cluster's leader, or make the changes one by one, the longest retention first; \
+             nothing was changed"
+                .into(),
+        ));
+    }
+    confirmed(session, confirm, planned, || {
+        send(&session.client, planned, Phase::Policy)?;
+        let rest = planner.plan().map_err(|failure| failure.note("the queues were not changed"))?;
+        confirmed(session, confirm, &rest, || {
+            send(&session.client, &rest, Phase::Release)?;
+            let first = planned.changes.iter().filter(|change| change.phase <= Phase::Policy);
+            let changes = first
+                .chain(rest.changes.iter().filter(|change| change.phase > Phase::Policy))
+                .cloned()
+                .collect();
+            report(session, "Applied", &Planned { changes, warnings: Vec::new(), effect: None })
         })
     })
 }

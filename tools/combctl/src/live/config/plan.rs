@@ -1,14 +1,15 @@
 //! Compares a configuration file with a daemon. The daemon validates and normalises the values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::batch::Batch;
 use super::file::{ByGroup, Config, Table};
 use crate::failure::Failure;
-use crate::live::print::{count, rows, text};
+use crate::live::print::{count, number, rows, text};
 use crate::live::{Client, Route, contracts, edits, policies, queues};
 use crate::output::warn;
 
@@ -24,6 +25,60 @@ pub(super) struct Change {
     values: Vec<Value>,
     #[serde(skip)]
     request: (Method, Route, Value),
+    #[serde(skip)]
+    pub(super) phase: Phase,
+    /// Whether it can change which messages are discarded.
+    #[serde(skip)]
+    pub(super) affects_discarding: bool,
+    /// The daemon's count of the messages that it expires.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    expiring: Value,
+}
+
+/// The order in which changes are applied. What keeps messages comes before what can expire them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    /// Contracts that begin to hold the messages of an existing queue.
+    Hold,
+    Policy,
+    ExistingQueue,
+    NewQueue,
+    Group,
+    /// Contracts that stop holding messages.
+    Release,
+}
+
+/// What applying a file does.
+pub(super) struct Planned {
+    pub(super) changes: Vec<Change>,
+    pub(super) warnings: Vec<String>,
+    /// The joint effect of the policies and queues, if they change in one request.
+    pub(super) effect: Option<Value>,
+}
+
+impl Planned {
+    /// The messages that all changes expire; null if the daemon does not count them.
+    pub(super) fn expiring(&self) -> Value {
+        let counted = || {
+            self.changes
+                .iter()
+                .filter(|change| change.phase == Phase::Policy || change.phase == Phase::ExistingQueue)
+        };
+        match &self.effect {
+            Some(effect) => effect["expiring"].clone(),
+            None if counted().any(|change| change.expiring.is_null()) => Value::Null,
+            None => json!({
+                "messages": counted().map(|change| number(&change.expiring["messages"])).sum::<u64>(),
+                "complete": counted().all(|change| change.expiring["complete"] == true),
+            }),
+        }
+    }
+}
+
+/// Whether an option decides which messages expire or are dropped.
+fn discards(option: &str) -> bool {
+    option.to_lowercase().contains("retention")
+        || matches!(option, "maxWaitTimeSeconds" | "deadLetterQueue" | "dlqAfterMaxRetries")
 }
 
 #[derive(Clone, PartialEq, Serialize)]
@@ -64,22 +119,25 @@ impl Item {
             destructive: !is_wanted,
             values: values.to_vec(),
             request,
+            phase: Phase::Group,
+            affects_discarding: false,
+            expiring: Value::Null,
         }
     }
 }
 
 impl Change {
-    pub(super) fn is_policy(&self) -> bool {
-        self.item.kind == "policy"
-    }
-
-    /// Whether confirming this change confirms the other too.
-    pub(super) fn covers(&self, other: &Change) -> bool {
-        self.item == other.item && other.values.iter().all(|value| self.values.contains(value))
+    pub(super) fn add_to(&self, batch: &mut Batch) {
+        let (name, (_, _, body)) = (self.item.name.clone(), self.request.clone());
+        match self.phase {
+            Phase::Policy => _ = batch.policies.insert(name, body),
+            _ => batch.queues.push(body),
+        }
     }
 
     pub(super) fn text(&self) -> String {
-        format!("{}\n{}", self.summary, edits::table(&self.values))
+        let table = if self.phase == Phase::Policy { policies::table } else { edits::table };
+        format!("{}\n{}", self.summary, table(&self.values))
     }
 
     pub(super) fn apply(&self, client: &Client) -> Result<(), Failure> {
@@ -106,7 +164,7 @@ pub(super) struct Planner<'a> {
 /// An item with its table in the daemon and in the file.
 type Pair<'a> = (Item, Option<&'a Table>, Option<&'a Table>);
 
-/// All items of both, in the order in which they must be applied.
+/// All items of both, in the order in which they are shown.
 fn pairs<'a>(stored: &'a Config, wanted: &'a Config) -> Vec<Pair<'a>> {
     let mut all = Vec::new();
     for (kind, old, new) in
@@ -135,31 +193,58 @@ fn pairs<'a>(stored: &'a Config, wanted: &'a Config) -> Vec<Pair<'a>> {
     all
 }
 
+fn differs(old: Option<&Table>, new: Option<&Table>) -> bool {
+    old.is_none() || !edits::differences(&json!(old), &json!(new)).is_empty()
+}
+
 impl Planner<'_> {
-    /// The changes, and warnings.
-    pub(super) fn plan(&self) -> Result<(Vec<Change>, Vec<String>), Failure> {
+    pub(super) fn plan(&self) -> Result<Planned, Failure> {
         let stored = Config::outline(self.client)?;
-        let (mut changes, mut warnings, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut batch, mut bodies) = (Batch::default(), BTreeMap::new());
         for (item, old, new) in pairs(&stored, &self.wanted) {
+            if item.kind == "policy" && (new.is_some() || self.prune) && differs(old, new) {
+                batch.policies.insert(item.name, json!(new));
+            } else if item.kind == "queue" && new.is_some() {
+                let body = self.queue_request(&item.name, json!(new));
+                bodies.insert(
+                    item.name.clone(),
+                    body.map_err(|failure| failure.note(format!("check {item}")))?,
+                );
+            }
+        }
+        batch.queues.extend(bodies.values().cloned());
+        match batch.preview(self.client) {
+            Ok(effect) => self.compare(&stored, &bodies, effect),
+            // Separate previews name the invalid item.
+            Err(failure) => self.compare(&stored, &bodies, None).and(Err(failure)),
+        }
+    }
+
+    /// `bodies` has the request of each queue. Items that `effect` lacks are previewed separately.
+    fn compare(
+        &self,
+        stored: &Config,
+        bodies: &BTreeMap<String, Value>,
+        effect: Option<Value>,
+    ) -> Result<Planned, Failure> {
+        let (mut changes, mut warnings, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
+        for (item, old, new) in pairs(stored, &self.wanted) {
             if new.is_none() && (item.kind == "queue" || !self.prune) {
                 unlisted.push(item);
                 continue;
             }
             // Without a change, a read-only token is enough.
-            if item.kind != "queue"
-                && edits::differences(&json!(old), &json!(new)).is_empty()
-                && old.is_some()
-            {
+            if item.kind != "queue" && !differs(old, new) {
                 continue;
             }
-            let has_queue = [&stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
+            let has_queue = [stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
             let change = match (item.kind, item.group.as_deref()) {
-                ("policy", _) => self.policy(&item, old, new),
-                (_, None) => self.queue(&item, json!(new), &mut warnings),
+                ("policy", _) => self.policy(&item, old, new, effect.as_ref()),
+                (_, None) => self.queue(&item, json!(bodies.get(&item.name)), effect.as_ref(), &mut warnings),
                 _ if !has_queue => {
                     Err(Failure::Plain("the queue neither exists nor is in the file's queues".into()))
                 }
-                ("contract", Some(group)) => self.contract(&item, group, old, new),
+                ("contract", Some(group)) => self.contract(&item, group, old, new, stored),
                 (_, Some(group)) => limits(&item, group, old, new),
             };
             let change = change
@@ -174,62 +259,82 @@ impl Planner<'_> {
                 count(unlisted.len() as u64, "item")
             ));
         }
-        let is_released = |value: &Value| {
-            text(&value["key"]) == "queues"
-                || (text(&value["key"]).starts_with("options.") && value["to"].is_null())
-        };
-        if changes
-            .iter()
-            .any(|it| it.is_policy() && it.action != "create" && it.values.iter().any(is_released))
-        {
-            warnings.push("options that a policy stops forcing get their values from the file or their defaults; these changes are listed once the policy is applied".into());
-        }
-        Ok((changes, warnings))
+        warnings
+            .extend(effect.iter().flat_map(|effect| rows(&effect["warnings"])).map(|it| text(it).to_owned()));
+        Ok(Planned { changes, warnings, effect })
     }
 
-    fn policy(&self, item: &Item, old: Option<&Table>, new: Option<&Table>) -> Result<Change, Failure> {
+    fn policy(
+        &self,
+        item: &Item,
+        old: Option<&Table>,
+        new: Option<&Table>,
+        effect: Option<&Value>,
+    ) -> Result<Change, Failure> {
         let (method, route) =
             (if new.is_some() { Method::PUT } else { Method::DELETE }, policies::route(&item.name));
-        let preview = self.client.change(method.clone(), &route.with("dryRun", true), json!(new))?;
+        let preview = match effect {
+            Some(effect) => effect["policies"][&item.name].clone(),
+            None => self.client.change(method.clone(), &route.with("dryRun", true), json!(new))?,
+        };
         let mut change = item.change(
             (old.is_some(), new.is_some()),
             rows(&preview["changes"]),
             (method, route, json!(new)),
         );
         change.summary += &policies::consequence(&preview);
-        change.destructive |= preview["retentionChanged"] != 0;
-        Ok(change)
+        change.destructive |= effect.unwrap_or(&preview)["retentionChanged"] != 0;
+        let mut forced =
+            old.into_iter().chain(new).filter_map(|table| table.get("options")?.as_object()).flatten();
+        let affects_discarding = forced.any(|(option, _)| discards(option))
+            && change.values.iter().any(|value| !text(&value["key"]).starts_with("quotas."));
+        Ok(Change { phase: Phase::Policy, affects_discarding, ..change })
     }
 
-    fn queue(&self, item: &Item, mut options: Value, warnings: &mut Vec<String>) -> Result<Change, Failure> {
-        let stored: Value = self.client.query(&queues::preview_route(), &json!({"queue": item.name}))?;
-        let exists = stored["exists"] == true;
-        queues::keep_inferred_labels(&item.name, &stored["current"], &mut options);
+    fn queue_request(&self, queue: &str, mut options: Value) -> Result<Value, Failure> {
+        let stored: Value = self.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+        queues::keep_inferred_labels(queue, &stored["current"], &mut options);
         // Only an explicit `false` turns encryption off.
         if options["encryptionEnabled"].is_null() && stored["options"]["encryptionEnabled"] == true {
             options["encryptionEnabled"] = true.into();
         }
-        let body = json!({"queue": item.name, "options": options, "mode": "replace"});
-        let preview: Value = self.client.query(&queues::preview_route(), &body)?;
-        warnings.extend(
-            queues::overridden(&preview)
-                .map(|cause| format!("{item}: {cause}, so the file's value is ignored")),
-        );
+        Ok(json!({"queue": queue, "options": options, "mode": "replace"}))
+    }
+
+    fn queue(
+        &self,
+        item: &Item,
+        body: Value,
+        effect: Option<&Value>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Change, Failure> {
+        let preview: Value = match effect {
+            Some(effect) => effect["queues"][&item.name].clone(),
+            None => self.client.query(&queues::preview_route(), &body)?,
+        };
+        warnings.extend(queues::overridden(&preview).map(|cause| {
+            format!("{item}: {cause}, so the file's value is ignored while the policy applies")
+        }));
+        let (exists, effective) = (preview["exists"] == true, rows(&preview["changes"]));
         let mut change = item.change(
             (exists, true),
-            rows(&preview["changes"]),
+            preview.get("ownChanges").map_or(effective, rows),
             (Method::POST, Route::api(&["configure"]), body),
         );
-        if exists && queues::changes_retention(&change.values) {
-            change.summary += " and change its retention, which can expire messages";
+        if exists && queues::changes_retention(effective) {
+            change.summary += &format!(" and change its retention{}", edits::expiry(&preview["expiring"]));
             change.destructive = true;
         }
-        if stored["options"]["encryptionEnabled"] == true && preview["options"]["encryptionEnabled"] == false
-        {
+        if change.values.iter().any(|value| value["key"] == "encryptionEnabled" && value["to"] == false) {
             change.summary += " and turn its encryption off";
             change.destructive = true;
         }
-        Ok(change)
+        Ok(Change {
+            phase: if exists { Phase::ExistingQueue } else { Phase::NewQueue },
+            affects_discarding: exists && effective.iter().any(|value| discards(text(&value["key"]))),
+            expiring: preview["expiring"].clone(),
+            ..change
+        })
     }
 
     fn contract(
@@ -238,17 +343,27 @@ impl Planner<'_> {
         group: &str,
         old: Option<&Table>,
         new: Option<&Table>,
+        stored: &Config,
     ) -> Result<Change, Failure> {
         let (method, normalised) = match new {
             Some(new) => (Method::PUT, contracts::normalised(self.client, &item.name, group, &json!(new))?),
             None => (Method::DELETE, Value::Null),
         };
         let request = (method, Route::api(&["contracts", &item.name, group]), json!(new));
-        let change = item.change(
+        let mut change = item.change(
             (old.is_some(), new.is_some()),
             &edits::differences(&json!(old), &normalised),
             request,
         );
+        // No contract holds the least, and one that retention cannot override holds the most.
+        let [held, holds] = [&json!(old), &normalised]
+            .map(|contract| contract.is_object().then(|| contract["retentionOverridesEvidence"] != true));
+        if holds < held {
+            change.summary += ", so that retention can also expire the messages that it holds";
+            change.phase = Phase::Release;
+        } else if holds > held && stored.queues.contains_key(&item.name) {
+            change.phase = Phase::Hold;
+        }
         Ok(Change { destructive: old.is_some(), ..change })
     }
 }

@@ -69,6 +69,75 @@ fn a_file_applies_once_and_its_export_reproduces_the_daemon() {
     assert_eq!(cli.rows("queues list").len(), 2);
 }
 
+const SHORT: &str = "[policies.default]\nqueues = ['*']\noptions.retentionSeconds = 1\n";
+
+/// Pushes three messages to each queue, and waits until `SHORT` would expire them.
+async fn age_messages(cli: &Cli, queues: &[&str]) {
+    queues.iter().for_each(|queue| drop(cli.feed(&format!("push {queue}"), "1\n2\n3\n", 0)));
+    let is_old = async || (expiring(cli, SHORT) == 3 * queues.len()).then_some(());
+    testkit::cluster::eventually(is_old).await;
+}
+
+fn expiring(cli: &Cli, file: &str) -> Value {
+    cli.feed("config diff - --prune --json", file, 1).json()["expiring"]["messages"].take()
+}
+
+#[tokio::test]
+async fn a_file_never_expires_what_it_protects() {
+    let lane = Lane::on(Arc::new(Daemon::start(&["--log-retention-sweep-ms=10"])), "config");
+    let cli = Cli::of(&lane);
+    age_messages(&cli, &["ledger", "held", "logs"]).await;
+    let ledger = "[policies.ledger]\nqueues = ['ledger']\npriority = 1\noptions.retentionSeconds = '3650d'\n";
+    assert_eq!(expiring(&cli, &format!("{SHORT}{ledger}")), 6);
+    assert!(cli.text("queues configure logs maxWaitTimeSeconds=1 --dry-run").contains("expires 3 messages"));
+
+    // Each file has a part that alone would leave a retention of one second.
+    let files = [
+        format!("{SHORT}{ledger}[queues.ledger]\nretentionEnabled = true\nretentionSeconds = 1"),
+        "[policies.off]\nqueues = ['*']\noptions.maxWaitTimeSeconds = 0\n[queues.ledger]\nmaxWaitTimeSeconds = 1".into(),
+        "[queues.ledger]".into(),
+    ];
+    let applying = tokio::task::spawn_blocking(move || {
+        for file in files.map(|file| file + "\n[contracts.held.g]") {
+            cli.feed("config apply - --prune --yes", &file, 0);
+            cli.feed("config diff - --prune", &file, 0);
+            cli.feed("config diff - --prune", cli.text("config export"), 0);
+        }
+        cli
+    });
+    // A read expires messages without waiting for a sweep.
+    let entries =
+        ["ledger", "held", "logs"].map(|queue| json!({"queue": queue, "partition": "Default", "offset": 0}));
+    while !applying.is_finished() {
+        assert_eq!(lane.api.post("/api/v1/fetch", &json!({"entries": entries})).await.status, 200);
+    }
+    let cli = applying.await.unwrap();
+    for queue in ["ledger", "held"] {
+        assert_eq!(cli.json(&format!("queues show {queue}"))["totals"]["total"], 3, "{queue}");
+    }
+}
+
+#[test]
+fn a_deleted_policy_gives_queues_their_own_options_back() {
+    let cli = fresh();
+    let options = |queue| cli.json(&format!("queues show {queue}.q"))["options"].take();
+    cli.text("queues configure old.q retentionSeconds=1 maxBacklog.messages=7 retryDelay=5");
+    cli.text("push model.q 1");
+    let (old, mut new) = (options("old"), options("model"));
+    new["namespace"] = "new".into();
+    cli.text("policies set p -q * options.completedRetentionSeconds=1d options.maxBacklog.messages=2 options.retryDelay=0 -y");
+    cli.text("push new.q 1");
+    cli.feed("config diff -", cli.text("config export"), 0);
+    assert_eq!(options("old")["retentionSeconds"], 0);
+    cli.text("queues configure model.q retentionSeconds=9d -y");
+    assert_eq!(options("model")["retentionSeconds"], 9 * 86_400);
+
+    let preview = cli.destroy("policies delete p", "policies list");
+    let restored = json!({"key": "maxBacklog.messages", "from": 2, "to": 7});
+    assert!(preview["examples"]["old.q"].as_array().unwrap().contains(&restored), "{preview}");
+    assert_eq!((options("old"), options("new")), (old, new));
+}
+
 #[test]
 fn previews_are_exact_and_misplaced_options_are_caught() {
     let cli = fresh();

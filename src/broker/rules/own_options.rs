@@ -1,0 +1,81 @@
+//! Keeps a queue's own options apart from those that policies force (ADR 87).
+//!
+//! The queue record holds the effective options, which are the forced ones laid over the own ones. While a policy
+//! forces any option of a queue, an attribute holds the own ones. The effective options can therefore be computed
+//! again at any time, whatever policies applied in between.
+//!
+//! Format version 4 has no such attribute, so the own values that it overwrote are unknown. An unknown value follows
+//! the forced one and stays when the policy ends: any guess could expire messages that the policy kept.
+
+use super::policy::{options_of, stage_policy};
+use crate::broker::staging::Staging;
+use crate::broker::staging::teams::Forcing;
+use crate::broker::state::Queue;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::Owner;
+use crate::format::attribute::team::{AllOptions, OwnOptions};
+use crate::types::QueueId;
+
+pub(in crate::broker) fn own_options(cx: &Staging<'_, impl Journal>, queue: &Queue) -> OwnOptions {
+    cx.state.attributes.get(Owner::Queue(queue.id)).cloned().unwrap_or_else(|| {
+        let (stored, forcing) = (options_of(cx.state, queue), cx.teams.forcing(&queue.name));
+        let forced = forcing.over(stored.clone());
+        OwnOptions::new(stored.clone(), |field| {
+            forcing.contains(field.name) && !(field.differs)(&stored, &forced)
+        })
+    })
+}
+
+/// Turns retention on without activating age limits that were switched off.
+pub(in crate::broker) fn enable_retention(AllOptions { base, .. }: &mut AllOptions) {
+    if !std::mem::replace(&mut base.retention_enabled, true) {
+        (base.retention_seconds, base.completed_retention_seconds) = (0, 0);
+    }
+}
+
+/// The options of a queue under some policies.
+#[derive(Debug)]
+pub(in crate::broker) struct Resolved {
+    pub(in crate::broker) effective: AllOptions,
+    pub(in crate::broker) own: OwnOptions,
+    /// Whether `own` is stored as an attribute.
+    is_separate: bool,
+}
+
+impl Resolved {
+    pub(in crate::broker) fn new(
+        cx: &Staging<'_, impl Journal>,
+        forcing: &Forcing<'_>,
+        OwnOptions(own): &OwnOptions,
+    ) -> Resolved {
+        let (effective, mut values) = (forcing.over(own.values.clone()), own.values.clone());
+        if forcing.is_empty() || !cx.allows_format(OwnOptions::SINCE_FORMAT) {
+            let own = OwnOptions::new(effective.clone(), |field| forcing.contains(field.name));
+            return Resolved { effective, own, is_separate: false };
+        }
+        if own.contains("retentionEnabled") && effective.base.retention_enabled {
+            enable_retention(&mut values);
+        }
+        own.fields().for_each(|field| (field.copy)(&effective, &mut values));
+        // The end of a policy never turns encryption off.
+        values.base.encryption_enabled = effective.base.encryption_enabled;
+        let own = OwnOptions::new(values, |field| forcing.contains(field.name) && own.contains(field.name));
+        Resolved { effective, own, is_separate: true }
+    }
+
+    /// Whether the queue has this attribute already.
+    pub(in crate::broker) fn has_own_stored(&self, cx: &Staging<'_, impl Journal>, queue: QueueId) -> bool {
+        cx.state.attributes.get(Owner::Queue(queue)) == self.is_separate.then_some(&self.own)
+    }
+
+    /// Stages whatever changes besides the queue record, which the caller has staged.
+    pub(in crate::broker) fn stage(&self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
+        stage_policy(cx, queue, self.effective.extensions);
+        match self.is_separate {
+            _ if self.has_own_stored(cx, queue) => {}
+            true => cx.set_attribute(Owner::Queue(queue), self.own.clone()),
+            false => cx.remove_attribute::<OwnOptions>(Owner::Queue(queue)),
+        }
+        cx.apply_encryption_option(queue);
+    }
+}

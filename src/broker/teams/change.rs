@@ -1,0 +1,207 @@
+//! Changes any number of policies, and the options of some queues, in one commit (ADR 87).
+//!
+//! The other queues follow in slices, and a start finishes those that a crash left. Every queue goes from its old
+//! options to its final ones in one record, so no mixture of the two configurations can expire its messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::upkeep::TeamUpkeep;
+use super::{QUEUES_PER_STEP, enforce};
+use crate::broker::protocol::settings::PolicyPatch;
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::{BrokerError, Configure, RequestError};
+use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
+use crate::broker::rules::own_options::{Resolved, own_options};
+use crate::broker::rules::policy::options_of;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::staging::teams::{Forcing, Rule};
+use crate::broker::state::Queue;
+use crate::broker::state::expiry::is_limited;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::team::{AllOptions, OwnOptions, TeamPolicy};
+use crate::types::{QueueId, QueueOptions};
+
+pub(crate) const POLICIES_MAX: usize = 256;
+const EXAMPLES_MAX: usize = 20;
+
+/// What a change of policies does.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyEffect {
+    /// The policies of the request that existed, by name.
+    pub(crate) before: BTreeMap<String, TeamPolicy>,
+    /// The queues of the request, by name.
+    pub(crate) queues: Vec<(String, QueueChange)>,
+    /// Existing queues whose options change.
+    pub(crate) queues_changed: u64,
+    /// Those among them whose retention changes.
+    pub(crate) retention_changed: u64,
+    /// Some of the changed queues, with their old and new options.
+    pub(crate) examples: Vec<(Arc<str>, [AllOptions; 2])>,
+    /// The new options of the queues that may lose messages.
+    pub(crate) limited: Vec<(QueueId, QueueOptions)>,
+    /// The options that keep a value that is no longer forced: the number of queues, and one of them.
+    pub(crate) kept: BTreeMap<&'static str, (u64, Arc<str>, AllOptions)>,
+}
+
+impl PolicyEffect {
+    fn add(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        queue: &Queue,
+        forcing: &Forcing<'_>,
+        new: &AllOptions,
+    ) {
+        let retention = |AllOptions { base, .. }: &AllOptions| {
+            let limits = (base.retention_seconds, base.completed_retention_seconds);
+            let hold = (base.retention_sink_hold.clone(), base.retention_sink_hold_max_seconds);
+            (base.max_wait_seconds, base.retention_enabled.then_some((limits, hold)))
+        };
+        let (old, OwnOptions(own)) = (options_of(cx.state, queue), own_options(cx, queue));
+        let defaults = AllOptions { base: QueueOptions::configured(), extensions: Default::default() };
+        for (field, _) in cx.teams.forcing(&queue.name).fields() {
+            let is_kept = !forcing.contains(field.name)
+                && !(field.differs)(&old, new)
+                && (field.differs)(new, &defaults);
+            if is_kept && (own.contains(field.name) || field.name == "encryptionEnabled") {
+                self.kept.entry(field.name).or_insert_with(|| (0, queue.name.clone(), new.clone())).0 += 1;
+            }
+        }
+        if retention(&old) != retention(new) {
+            self.retention_changed += 1;
+            self.limited.extend(is_limited(&new.base).then(|| (queue.id, new.base.clone())));
+        }
+        self.queues_changed += u64::from(old != *new);
+        if old != *new && self.examples.len() < EXAMPLES_MAX {
+            self.examples.push((queue.name.clone(), [old, new.clone()]));
+        }
+    }
+}
+
+/// It needs no free disk space or memory, because a policy can be the remedy for their lack.
+#[derive(Default)]
+pub(crate) struct ChangePolicies {
+    /// `None` deletes a policy.
+    policies: BTreeMap<String, Option<Rule>>,
+    /// Queues that do not exist are only planned.
+    queues: BTreeMap<String, (Configure, PolicyPatch)>,
+    is_dry_run: bool,
+    /// Listed in the first step.
+    unexamined: Option<Vec<QueueId>>,
+    is_staged: bool,
+    effect: PolicyEffect,
+}
+
+impl ChangePolicies {
+    pub(crate) fn new(
+        policies: BTreeMap<String, Option<TeamPolicy>>,
+        queues: BTreeMap<String, (Configure, PolicyPatch)>,
+        is_dry_run: bool,
+    ) -> ChangePolicies {
+        let policies = policies.into_iter().map(|(name, policy)| (name, policy.map(Rule::new))).collect();
+        ChangePolicies { policies, queues, is_dry_run, ..ChangePolicies::default() }
+    }
+
+    /// All policies after the change.
+    fn rules(&self, cx: &Staging<'_, impl Journal>) -> Result<Vec<Rule>, RequestError> {
+        let unchanged = cx.teams.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name));
+        let rules: Vec<_> = unchanged.chain(self.policies.values().flatten()).cloned().collect();
+        if rules.len() > POLICIES_MAX {
+            let text = format!(
+                "there can be at most {POLICIES_MAX} policies; delete one, or give one several patterns"
+            );
+            return Err(RequestError::LimitReached(text));
+        }
+        if !rules.is_empty() {
+            cx.require_format(TeamPolicy::SINCE_FORMAT, "a policy")?;
+        }
+        Ok(rules)
+    }
+
+    /// Finds the effect on the queues that the request does not list. It also saves their own options, because only
+    /// the old policies show which stored values are a queue's own.
+    fn examine_queues(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        rules: &[Rule],
+    ) -> Result<(), Interrupt> {
+        let saves = !self.is_dry_run && cx.allows_format(OwnOptions::SINCE_FORMAT);
+        let rest = self.unexamined.get_or_insert_with(|| cx.state.queues.keys().rev().copied().collect());
+        for _ in 0..QUEUES_PER_STEP {
+            cx.room(DELTA_BYTES)?;
+            let Some(id) = rest.pop() else { return Ok(()) };
+            let queue = cx.state.queues.get(&id).filter(|queue| !self.queues.contains_key(&*queue.name));
+            let Some(queue) = queue else { continue };
+            let (forcing, own) = (Forcing::new(rules.iter(), &queue.name), own_options(cx, queue));
+            self.effect.add(cx, queue, &forcing, &Resolved::new(cx, &forcing, &own).effective);
+            if saves
+                && !forcing.is_empty()
+                && cx.state.attributes.get::<OwnOptions>(Owner::Queue(id)).is_none()
+            {
+                cx.set_attribute(Owner::Queue(id), own);
+            }
+        }
+        Err(Block::Yield.into())
+    }
+
+    fn stage(&mut self, cx: &mut Staging<'_, impl Journal>, rules: &[Rule]) -> Result<(), Interrupt> {
+        let patterns = self.policies.values().flatten().flat_map(|rule| &rule.policy.patterns);
+        let mut bytes = 2 * DELTA_BYTES * self.policies.len() as u64
+            + patterns.map(|pattern| 2 + pattern.len() as u64).sum::<u64>();
+        let mut plans = Vec::with_capacity(self.queues.len());
+        for (name, (change, patch)) in &self.queues {
+            let (planned, resolved) = plan_change(cx, &Forcing::new(rules.iter(), name), change, patch)?;
+            bytes += planned.bytes(name);
+            plans.push((name, planned, resolved));
+        }
+        match cx.journal.fits(0, bytes) {
+            _ if self.is_dry_run => {}
+            Fit::TooLarge { limit } => return Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
+            _ => cx.room(bytes)?,
+        }
+        self.effect.queues.reserve_exact(plans.len());
+        for (name, planned, resolved) in plans {
+            if let Some(queue) = cx.state.queue_named(name) {
+                self.effect.add(cx, queue, &Forcing::new(rules.iter(), name), &resolved.effective);
+                if !self.is_dry_run {
+                    stage_change(cx, name, &planned, &resolved);
+                }
+            }
+            self.effect.queues.push((name.clone(), planned));
+        }
+        for (name, rule) in std::mem::take(&mut self.policies) {
+            let before = cx.state.attributes.get::<TeamPolicy>(TeamPolicy::key(&name)).cloned();
+            if !self.is_dry_run && rule.as_ref().map(|rule| &*rule.policy) != before.as_ref() {
+                cx.set_team_policy(&name, rule);
+            }
+            self.effect.before.extend(before.map(|before| (name, before)));
+        }
+        Ok(())
+    }
+}
+
+impl Task for ChangePolicies {
+    type Output = PolicyEffect;
+    type Uses<'a> = &'a mut TeamUpkeep;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        upkeep: Self::Uses<'_>,
+    ) -> Result<PolicyEffect, Interrupt> {
+        if !self.is_staged {
+            let rules = self.rules(cx)?;
+            self.examine_queues(cx, &rules)?;
+            self.stage(cx, &rules)?;
+            self.is_staged = true;
+            upkeep.wake(cx.now);
+        }
+        if !enforce(cx)? || cx.teams.is_starting(cx.now) {
+            return Err(Block::Yield.into());
+        }
+        upkeep.publish(cx);
+        Ok(std::mem::take(&mut self.effect))
+    }
+}

@@ -1,0 +1,136 @@
+//! Describes what a change of the configuration does to queues and their messages.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::changes::{ValueChange, changes};
+use super::{Configured, QueueSettings};
+use crate::broker::reclaim::retention::forecast::{CountExpiring, Forecast};
+use crate::broker::state::expiry::is_limited;
+use crate::broker::teams::change::PolicyEffect;
+use crate::format::attribute::team::AllOptions;
+use crate::service::Service;
+use crate::service::json::schema::to_value;
+use crate::types::{QueueId, QueueOptions};
+
+/// The retained messages that a change expires at once.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Expiring {
+    messages: u64,
+    /// False if the count took too long or could not read an index, so that there may be more.
+    complete: bool,
+}
+
+/// The effect of a configure request on its queue.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct QueueEffect {
+    pub(crate) queue: String,
+    pub(crate) exists: bool,
+    /// The name of the policy for each forced option.
+    forced: BTreeMap<&'static str, String>,
+    /// Forced options for which the request has another value.
+    ignored: Vec<&'static str>,
+    /// The changes of the effective options. A new queue is compared with the defaults.
+    changes: Vec<ValueChange>,
+    /// The changes of the queue's own options, whether or not a policy overrides them.
+    pub(crate) own_changes: Vec<ValueChange>,
+    /// Only in a preview.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expiring: Option<Expiring>,
+    warnings: Vec<String>,
+}
+
+impl QueueEffect {
+    pub(super) fn new(configured: &Configured, forecast: Option<&Forecast>) -> QueueEffect {
+        let Configured { queue, change, warnings } = configured;
+        let overridden = change.forced.iter().filter(|option| option.overrides_request);
+        QueueEffect {
+            queue: queue.clone(),
+            exists: change.before.is_some(),
+            forced: change.forced.iter().map(|option| (option.name, option.policy.clone())).collect(),
+            ignored: overridden.map(|option| option.name).collect(),
+            changes: configured.changes(),
+            own_changes: configured.own_changes(),
+            expiring: forecast.map(|forecast| Expiring {
+                messages: forecast.messages.get(&change.after.0.queue).copied().unwrap_or(0),
+                complete: forecast.is_complete,
+            }),
+            warnings: warnings.clone(),
+        }
+    }
+}
+
+/// The effect of a change of policies on all queues.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Effect {
+    dry_run: bool,
+    /// Existing queues whose options change.
+    queues_changed: u64,
+    /// Those among them whose retention changes, which can expire messages.
+    retention_changed: u64,
+    /// The changes in up to 20 of these queues, by name.
+    examples: BTreeMap<String, Vec<ValueChange>>,
+    /// Only in a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expiring: Option<Expiring>,
+    pub(super) warnings: Vec<String>,
+}
+
+fn shown(options: &AllOptions) -> Value {
+    to_value(&QueueSettings::new("", "", &options.base, &options.extensions))
+}
+
+impl Effect {
+    /// A dry run has a forecast.
+    pub(super) fn new(effect: &PolicyEffect, forecast: Option<&Forecast>) -> Effect {
+        let kept = effect.kept.iter().map(|(option, (count, queue, options))| {
+            let value = shown(options).get(option).cloned().unwrap_or_default();
+            let others = if *count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            let cause = match *option {
+                "encryptionEnabled" => "the end of a policy never turns encryption off",
+                _ => "it overwrote the queue's own value before format version 5",
+            };
+            format!(
+                "{option} = {value} is no longer forced but stays in queue {queue:?}{others}, because {cause}; change it \
+                 with `combctl queues configure`"
+            )
+        });
+        let examples = effect.examples.iter();
+        Effect {
+            dry_run: forecast.is_some(),
+            queues_changed: effect.queues_changed,
+            retention_changed: effect.retention_changed,
+            examples: examples
+                .map(|(queue, [old, new])| (queue.to_string(), changes(&shown(old), &shown(new))))
+                .collect(),
+            expiring: forecast
+                .map(|it| Expiring { messages: it.messages.values().sum(), complete: it.is_complete }),
+            warnings: kept.collect(),
+        }
+    }
+}
+
+impl Service {
+    /// A failure gives an incomplete count, so that an unreadable index does not prevent a change of retention.
+    pub(super) async fn forecast(&self, queues: Vec<(QueueId, QueueOptions)>) -> Forecast {
+        if queues.is_empty() {
+            return Forecast { is_complete: true, ..Forecast::default() };
+        }
+        self.run(CountExpiring::new(queues)).await.unwrap_or_default()
+    }
+
+    /// The effect of a change that was only previewed.
+    pub(crate) async fn queue_effect(&self, configured: &Configured) -> QueueEffect {
+        let (after, _) = &configured.change.after;
+        let is_changed =
+            configured.change.before.as_ref().is_some_and(|(before, _)| before.options != after.options);
+        let limited =
+            (is_changed && is_limited(&after.options)).then(|| (after.queue, after.options.clone()));
+        QueueEffect::new(configured, Some(&self.forecast(Vec::from_iter(limited)).await))
+    }
+}
