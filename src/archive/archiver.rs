@@ -168,6 +168,8 @@ pub(super) struct Control {
     pub(super) wanted_seq: u64,
     /// How often the archive was found empty.
     pub(super) resets: u64,
+    /// No copy of a segment is deleted before this boot time.
+    pub(super) keeps_copies_until_us: u64,
     threads: u32,
 }
 

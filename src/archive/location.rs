@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use reqwest::Url;
 
+use super::object::{LOG, PROBE};
 use super::{ArchiveError, Result};
 
 /// How to reach an S3 bucket. Each unset field falls back to its `AWS_` variable.
@@ -75,6 +76,17 @@ impl Location {
         }
     }
 
+    /// The server of a bucket, unless it is Amazon S3.
+    pub(super) fn endpoint(&self) -> Option<String> {
+        let Backend::S3 { builder, .. } = &self.0 else { return None };
+        [Key::S3Endpoint, Key::Endpoint].iter().find_map(|key| builder.get_config_value(key))
+    }
+
+    /// False for a directory without an archive, such as the mount point of a missing volume.
+    pub(super) fn is_present(&self) -> bool {
+        self.directory().is_none_or(holds_archive)
+    }
+
     /// The directory, unless the archive is in a bucket.
     pub(super) fn directory(&self) -> Option<&Path> {
         match &self.0 {
@@ -91,6 +103,10 @@ impl fmt::Display for Location {
             Backend::S3 { bucket, prefix, .. } => write!(f, "s3://{bucket}/{prefix}"),
         }
     }
+}
+
+pub(super) fn holds_archive(directory: &Path) -> bool {
+    [LOG, PROBE].iter().any(|name| directory.join(name).exists())
 }
 
 fn directory(path: &Path) -> Result<Location> {

@@ -15,6 +15,9 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const FILES: &str = "files";
 pub(super) const HOLDS: &str = "holds";
 
+/// The first object of every archive. It tests conditional writes, and its absence shows that the archive is gone.
+pub(super) const PROBE: &str = "PROBE";
+
 /// The size of the parts in which a snapshot's files are stored.
 pub(super) const PART_BYTES: u64 = 16 << 20;
 

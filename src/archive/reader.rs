@@ -52,6 +52,16 @@ impl Store {
         self.parsed(LOG, first.checked_sub(1).map(Entry::name).as_deref(), Entry::number_in)
     }
 
+    /// The number of the first log object from `first` on that does not exist.
+    pub(super) fn log_end(&self, first: u64) -> Result<u64> {
+        let listed = if self.is_directory() { Vec::new() } else { self.entries_from(first)? };
+        let mut end = first;
+        while listed.binary_search(&end).is_ok() || (self.is_directory() && self.exists(&Entry::name(end))?) {
+            end += 1;
+        }
+        Ok(end)
+    }
+
     /// Whether the log ends with this object. Listing a directory would read all its names.
     pub(super) fn ends_with(&self, number: u64) -> Result<bool> {
         Ok(match self.is_directory() {

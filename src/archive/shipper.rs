@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use super::ArchiveError;
 use super::archiver::{RETRY_PAUSE, Shared, Task};
-use super::object::{self, Entry, fingerprint};
+use super::home::Home;
+use super::object::{self, Entry, PROBE, fingerprint};
+use super::snapshots::readable;
 use super::store::Store;
 use super::tail::{LogFiles, Position, is_lost};
 use crate::engine::export::Pin;
@@ -14,16 +16,16 @@ use crate::format::file_header::FileKind;
 use crate::io::background::write_hint;
 use crate::io::entropy;
 use crate::meters::archive::Problem;
+use crate::problems::Code;
 use crate::types::Seq;
 
 /// How often the end of the archive is compared with this writer's last object.
 const CHECK_INTERVAL_US: u64 = 10_000_000;
 
-/// An object that exists only to test conditional writes.
-const PROBE: &str = "PROBE";
+/// For this long after the archive was found empty, no segment is offloaded to it.
+const EMPTIED_US: u64 = 300_000_000;
 
-const NEW_PREFIX: &str =
-    "stop the other daemon if there is one, and restart this one with an empty archive prefix";
+const NEW_PREFIX: &str = "use a new prefix for this daemon's archive and keep the old one, which may hold the only copy of old messages";
 
 enum Failure {
     Archive(ArchiveError),
@@ -49,6 +51,8 @@ pub(super) struct Shipper<'a> {
     /// The place after the empty commits that follow `end`.
     covered: Option<Position>,
     next_check_us: u64,
+    /// The wall time at which this writer started.
+    started_us: u64,
     /// A watermark and the boot time at which it was current. The lag counts from the latest one that is archived.
     milestone: (Seq, u64),
 }
@@ -64,6 +68,7 @@ impl<'a> Shipper<'a> {
             end: None,
             covered: None,
             next_check_us: 0,
+            started_us: shared.clock.wall_us(),
             milestone,
         }
     }
@@ -118,11 +123,32 @@ impl<'a> Shipper<'a> {
         pause
     }
 
+    fn home(&self) -> Home<'_> {
+        Home { options: &self.shared.options, status: &self.shared.status, files: &self.files }
+    }
+
+    /// Opens the archive, and notices when it has been emptied or taken away.
     fn connect<'s>(&self, slot: &'s mut Option<Store>) -> Result<&'s Store, Failure> {
-        if let Some(store) = slot {
-            return Ok(store);
+        let (location, now_us) = (&self.shared.options.location, self.shared.clock.boot_us());
+        let has_probe = |store: &Store| readable(store.get(PROBE)).map(|found| found.is_some());
+        if let Some(store) = slot.take()
+            && (now_us < self.next_check_us || has_probe(&store)?)
+        {
+            return Ok(slot.insert(store));
         }
-        let store = Store::open_for_writing(&self.shared.options.location)?;
+        let is_empty = !location.is_present() || {
+            let store = Store::open(location)?;
+            !has_probe(&store)? && store.snapshots()?.is_empty()
+        };
+        if is_empty && self.home().check_may_begin(self.end.is_none())? {
+            let cause = format!(
+                "{location} was found empty, so its restore points are lost; the archive begins again"
+            );
+            tracing::error!("{cause}");
+            self.shared.meters().emptied_until_us.set(now_us + EMPTIED_US);
+            self.shared.status.meters().problems.note(Code::ArchiveDamaged.because(cause));
+        }
+        let store = Store::begin(location)?;
         for _ in 0..2 {
             match store.create(PROBE, &object::encode(PROBE, &(), Vec::new())) {
                 Err(ArchiveError::Exists(_)) => return Ok(slot.insert(store)),
@@ -198,6 +224,7 @@ impl<'a> Shipper<'a> {
             Some((head, position)) if store.ends_with(head.number)? => self.adopt(head, position),
             _ => self.find_end(store)?,
         };
+        self.home().remember();
         self.next_check_us = began_us + CHECK_INTERVAL_US;
         Ok(end)
     }
@@ -207,6 +234,14 @@ impl<'a> Shipper<'a> {
         let (head, next) = store.head(snapshot.as_ref())?;
         self.renew_pin();
         let Some(head) = head else {
+            // A lifecycle rule can delete the log of an idle node. Its snapshots still say whose archive this is.
+            let manifest = snapshot.map(|id| readable(store.manifest(&id))).transpose()?.flatten();
+            if manifest.is_some_and(|(manifest, _)| manifest.log == fingerprint(self.files.log))
+                && snapshot.is_some_and(|id| id.seq <= self.shared.watermark().0)
+                && !self.shared.options.has_conflict_hint()
+            {
+                return self.write_gap(store, None, next, next);
+            }
             if next > 1 {
                 return Err(Failure::Diverged("the archive has no readable log object".to_owned()));
             }
@@ -231,13 +266,14 @@ impl<'a> Shipper<'a> {
         let position = self.files.seek(Seq(head.last_seq))?;
         let is_own = head.writer == self.writer || self.end.is_some_and(|(known, _)| known == head);
         let is_same = position.digest.zip(head.digest).map(|(ours, theirs)| ours == theirs);
+        let is_inherited = self.end.is_none() || head.time_us < self.started_us;
         let lineage = match is_same.or((is_own || head.last_seq == 0).then_some(true)) {
             Some(true) => {
                 self.set_conflict_hint(false);
                 head.lineage
             }
             // The node ran without the archive for so long that the histories cannot be compared.
-            None if self.end.is_none() && !self.shared.options.has_conflict_hint() => next,
+            None if is_inherited && !self.shared.options.has_conflict_hint() => next,
             _ => {
                 let cause =
                     format!("another daemon has archived a different history up to seq {}", head.last_seq);
@@ -294,6 +330,11 @@ impl<'a> Shipper<'a> {
     ) -> Result<(Entry, Position), Failure> {
         let (writer, epoch) = (self.writer, self.shared.status.positions().0);
         let entry = Entry { writer, epoch, last_seq: after.seq.0, digest: after.digest, ..entry };
+        // The previous writer may be a copy of this node, which needs time to notice this object and to place its hold.
+        if entry.number > 1 && self.end.is_none_or(|(head, _)| head.writer != writer) {
+            let until_us = self.shared.clock.boot_us() + 2 * CHECK_INTERVAL_US;
+            self.shared.update(|control| control.keeps_copies_until_us = until_us);
+        }
         self.shared.upload(store, &Entry::name(entry.number), &entry, body)?;
         Ok(self.adopt(entry, after))
     }

@@ -7,11 +7,12 @@ use bytes::Bytes;
 
 use super::archiver::{Control, RETRY_PAUSE, Shared, Task};
 use super::image::Image;
-use super::object::{Entry, FILES, Manifest, Part, SnapshotId, StoredFile};
+use super::inventory::Inventory;
+use super::object::{Entry, HOLDS, Manifest, Part, SnapshotId, StoredFile};
 use super::retention::Retention;
 use super::store::Store;
 use super::tail::LogFiles;
-use super::tiering::{Stores, compress};
+use super::tiering::{OBJECT_US, Stores, compress};
 use super::{ArchiveError, Result};
 use crate::engine::export::{Export, ImageFile};
 use crate::engine::history;
@@ -29,9 +30,6 @@ use crate::types::FileNumber;
 
 /// How often the thread checks whether a snapshot is due.
 const TICK: Duration = Duration::from_millis(250);
-
-/// How often the list of snapshots is read again.
-const LIST_INTERVAL_US: u64 = 60_000_000;
 
 /// The maximum pause after repeated failures. Each attempt reads the checkpoint again.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
@@ -66,6 +64,10 @@ pub(super) struct Snapshots<'a> {
     /// The newest snapshot, if its manifest is readable.
     newest: Option<(SnapshotId, Manifest)>,
     next_list_us: u64,
+    inventory: Inventory,
+    next_check_us: u64,
+    /// A snapshot from which the last commit cannot be restored, because objects are lost.
+    incomplete: Option<SnapshotId>,
     /// `Control::resets` when the snapshots were listed.
     resets: u64,
     retention: Retention,
@@ -85,6 +87,9 @@ impl<'a> Snapshots<'a> {
             listed: Vec::new(),
             newest: None,
             next_list_us: 0,
+            inventory: Inventory::default(),
+            next_check_us: 0,
+            incomplete: None,
             resets: 0,
             retention: Retention::default(),
             swept_us: shared.clock.boot_us(),
@@ -127,8 +132,11 @@ impl<'a> Snapshots<'a> {
             self.list(store)?;
             self.resets = control.resets;
         }
+        if self.shared.clock.boot_us() >= self.next_check_us && !control.is_finishing {
+            self.check(store, head)?;
+        }
         let limits = &self.shared.options.limits;
-        let is_due = match &self.newest {
+        let is_due = match self.usable() {
             Some((id, manifest)) if id.entry > head.base => {
                 let age = Duration::from_micros(self.shared.clock.wall_us().abs_diff(id.time_us));
                 let is_large = head.log_bytes.saturating_sub(manifest.log_bytes) >= limits.snapshot_bytes;
@@ -148,6 +156,33 @@ impl<'a> Snapshots<'a> {
         Ok(())
     }
 
+    fn usable(&self) -> Option<&(SnapshotId, Manifest)> {
+        self.newest.as_ref().filter(|(id, _)| self.incomplete != Some(*id))
+    }
+
+    /// Checks that the objects of the newest snapshot and of the log after it exist. If not, a new snapshot replaces it.
+    fn check(&mut self, store: &Store, head: &Entry) -> Result<()> {
+        if let Some((id, manifest)) = self.newest.as_ref().filter(|(id, _)| id.entry > head.base) {
+            let files = manifest.files.len() - self.inventory.complete(store, manifest)?.len();
+            let end = store.log_end(id.entry)?;
+            let lost = (files > 0).then(|| format!("{files} files of its newest snapshot"));
+            if let Some(lost) = lost.or_else(|| (end <= head.number).then(|| Entry::name(end))) {
+                let cause = format!("the archive has lost {lost}, so a new snapshot uploads what is local");
+                tracing::error!("{cause}");
+                self.shared
+                    .status
+                    .meters()
+                    .problems
+                    .note(Code::ArchiveDamaged.because(cause).subject("snapshots/"));
+                self.incomplete = Some(*id);
+                self.shared.publish(|meters| meters.snapshot_entry.set(0));
+            }
+        }
+        let pause_us = self.shared.options.limits.check_us.max(self.inventory.listed as u64 * OBJECT_US);
+        self.next_check_us = self.shared.clock.boot_us() + pause_us;
+        Ok(())
+    }
+
     fn corrupt_files(&self) -> impl Iterator<Item = &str> {
         let files = self.newest.iter().flat_map(|(_, manifest)| &manifest.files);
         files.filter(|file| file.is_corrupt).map(|file| file.name.as_str())
@@ -162,7 +197,12 @@ impl<'a> Snapshots<'a> {
     }
 
     fn list(&mut self, store: &Store) -> Result<()> {
-        self.listed = store.snapshots()?;
+        let listed = store.snapshots()?;
+        // The objects of an emptied archive were put back, and may have replaced log objects of the new one.
+        if listed.first().zip(self.listed.first()).is_some_and(|(new, old)| new < old) {
+            self.incomplete = listed.last().copied();
+        }
+        self.listed = listed;
         if self.listed.last() != self.newest.as_ref().map(|(id, _)| id) {
             self.newest = match self.listed.last() {
                 Some(id) => readable(store.manifest(id))?.map(|(manifest, _)| (*id, manifest)),
@@ -179,17 +219,18 @@ impl<'a> Snapshots<'a> {
                 self.shared.report(Task::Snapshots, Some(problem));
             }
         }
-        let newest = self.newest.as_ref().map(|(id, _)| id);
+        let newest = self.usable().map(|(id, _)| id);
         self.shared.publish(|meters| {
             meters.snapshot_entry.set(newest.map_or(0, |id| id.entry));
             meters.snapshot_us.set(newest.map_or(0, |id| id.time_us));
         });
-        self.next_list_us = self.shared.clock.boot_us() + LIST_INTERVAL_US;
+        self.next_list_us = self.shared.clock.boot_us() + self.shared.options.limits.check_us;
         Ok(())
     }
 
     /// Uploads an image that is not older than `head`.
     fn take(&mut self, store: &Store, head: &Entry) -> Result<()> {
+        let (mut reusable, mut files) = (self.reusable(store, head)?, Vec::new());
         let (shared, LogFiles { fs, layout, .. }) = (self.shared, &self.files);
         let export = Export::take(fs, layout, shared.status.pins(), || shared.watermark())?;
         let id = SnapshotId { seq: export.seq.0, entry: head.number + 1, time_us: shared.clock.wall_us() };
@@ -212,7 +253,6 @@ impl<'a> Snapshots<'a> {
         }
         self.suspect = None;
         let stores = Stores::new(shared.options.connection());
-        let (mut reusable, mut files) = (self.reusable(store, head)?, Vec::new());
         for ((index, file), (kind, number)) in export.files.iter().enumerate().zip(identities) {
             export.pin.release_before(kind, number);
             if kind != FileKind::Checkpoint {
@@ -288,54 +328,34 @@ impl<'a> Snapshots<'a> {
             return Ok(None);
         }
         let open = || Local::open(fs, layout, *log, segment);
-        let receipt = open().and_then(|local| match Receipt::read(stores, url, &local.name()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                compress(options, status, *log, segment);
-                open()?.upload(stores, url)
-            }
-            found => found,
-        });
-        match receipt {
+        let upload = || {
+            compress(options, status, *log, segment);
+            open()?.upload(stores, url)
+        };
+        match open().and_then(|local| Receipt::secure(stores, url, &local.name(), Some(upload))) {
             Err(error) if is_damage(&error) => Ok(None),
-            receipt => Ok(Some(receipt?.copy().name())),
+            receipt => Ok(receipt?.map(|receipt| receipt.copy().name())),
         }
     }
 
     /// Whether the newest snapshot and the log after it hold the valid contents of a file.
     fn has_valid_copy(&self, name: &str, head: &Entry) -> bool {
-        self.newest.as_ref().is_some_and(|(id, _)| id.entry > head.base)
+        self.usable().is_some_and(|(id, _)| id.entry > head.base)
             && self.corrupt_files().all(|corrupt| corrupt != name)
     }
 
     /// The tables, finished segments and index files of the previous snapshot whose parts all exist. Another node may have
     /// uploaded them: within one lineage, a finished segment has the same messages at the same positions on every node.
-    fn reusable(&self, store: &Store, head: &Entry) -> Result<HashMap<String, StoredFile>> {
+    fn reusable(&mut self, store: &Store, head: &Entry) -> Result<HashMap<String, StoredFile>> {
         let Some((_, previous)) =
             self.newest.as_ref().filter(|(_, previous)| previous.lineage == head.lineage)
         else {
             return Ok(HashMap::new());
         };
-        let finished = previous
-            .files
-            .iter()
-            .filter(|file| (file.is_table() || file.is_finished_in(previous)) && !file.is_corrupt);
-        let mut missing: HashSet<String> =
-            finished.clone().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
-        if store.is_directory() {
-            missing.retain(|name| !store.exists(name).unwrap_or(false));
-        } else if let Some(first) = finished.clone().map(StoredFile::stem).min() {
-            for name in store.names(FILES, Some(&first)) {
-                missing.remove(&name?);
-            }
-        }
-        let receipts = if finished.clone().any(|file| file.copy.is_some()) {
-            store.receipts()?
-        } else {
-            Default::default()
-        };
-        let finished = finished.filter(|file| file.copy.as_ref().is_none_or(|name| receipts.contains(name)));
-        let complete = finished.filter(|file| file.parts().all(|(name, _)| !missing.contains(&name)));
-        Ok(complete.map(|file| (file.name.clone(), file.clone())).collect())
+        let complete = self.inventory.complete(store, previous)?.into_iter();
+        let finished =
+            complete.filter(|file| (file.is_table() || file.is_finished_in(previous)) && !file.is_corrupt);
+        Ok(finished.map(|file| (file.name.clone(), file.clone())).collect())
     }
 
     fn upload_part(&self, store: &Store, export: &Export, name: &str, data: &Bytes) -> Result<()> {
@@ -388,6 +408,16 @@ impl<'a> Snapshots<'a> {
     }
 
     fn expire(&mut self, store: &Store) -> Result<()> {
+        // Older snapshots and log objects may hold the last copy of what is lost.
+        let (url, findings) = (
+            self.shared.options.location.to_string(),
+            self.shared.status.meters().tiering.findings.load_full(),
+        );
+        if self.usable().is_none()
+            || findings.iter().any(|it| it.affected.subject.as_ref().is_none_or(|it| *it == url))
+        {
+            return Ok(());
+        }
         let now_us = self.shared.clock.wall_us();
         let cutoff_us = now_us.saturating_sub(self.shared.options.limits.retention.as_micros() as u64);
         if self.retention.is_due(&self.listed, cutoff_us) {
@@ -401,7 +431,8 @@ impl<'a> Snapshots<'a> {
         } else {
             24 * SWEEP_INTERVAL
         };
-        if self.shared.clock.boot_us() >= self.swept_us + interval.as_micros() as u64 {
+        let due_us = self.swept_us + interval.as_micros() as u64;
+        if self.shared.clock.boot_us() >= due_us.max(self.shared.control().keeps_copies_until_us) {
             self.sweep_copies(store)?;
             self.swept_us = self.shared.clock.boot_us();
         }
@@ -438,10 +469,15 @@ fn problem(error: ArchiveError) -> Problem {
 }
 
 fn expiry_problem(error: ArchiveError) -> Problem {
-    Problem::failure(format!(
-        "cannot delete expired objects: {error}; uploads continue. Check the permission to delete, and that \
-         archive.retention_seconds is not shorter than a retention lock of the store"
-    ))
+    let remedy = match error.damaged_object().is_some_and(|name| name.starts_with(HOLDS)) {
+        true => {
+            "Restore that hold in the store. Delete it only if no backup or restored directory needs offloaded segments"
+        }
+        false => {
+            "Check the permission to delete, and that archive.retention_seconds is not shorter than a retention lock of the store"
+        }
+    };
+    Problem::failure(format!("cannot delete expired objects: {error}; uploads continue. {remedy}"))
 }
 
 /// `None` if the object is missing or corrupt.

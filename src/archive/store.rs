@@ -17,8 +17,8 @@ use object_store::{
 };
 use tokio::runtime::Runtime;
 
-use super::location::{Backend, Location};
-use super::object::{FILES, HOLDS, LOG, SNAPSHOTS};
+use super::location::{Backend, Location, holds_archive};
+use super::object::{FILES, HOLDS, LOG, PROBE, SNAPSHOTS};
 use super::panics::contain;
 use super::transport::Connector;
 use super::{ArchiveError, Result};
@@ -67,6 +67,7 @@ pub(super) struct Store {
     objects: Arc<dyn ObjectStore>,
     /// Set for a directory archive that was opened for writing.
     directory: Option<(PathBuf, OsFs)>,
+    is_directory: bool,
     runtime: Runtime,
     policy: Policy,
 }
@@ -97,24 +98,28 @@ impl Store {
         };
         let runtime =
             tokio::runtime::Builder::new_current_thread().thread_name("archive-io").enable_all().build()?;
-        Ok(Store { objects, directory: None, runtime, policy })
+        Ok(Store { objects, directory: None, is_directory: location.directory().is_some(), runtime, policy })
     }
 
     /// Opens an archive for writing. A directory is created only here, so one that disappears later is an outage.
-    pub(super) fn open_for_writing(location: &Location) -> Result<Store> {
-        let Some(root) = location.directory() else { return Store::open(location) };
-        create_data_dir(root).map_err(failure)?;
-        let fs = OsFs::new(root).map_err(failure)?;
-        for folder in [LOG, SNAPSHOTS, FILES, crate::format::stub::FOLDER, HOLDS, TEMPORARY] {
-            fs.create_dir(&root.join(folder)).map_err(failure)?;
+    pub(super) fn begin(location: &Location) -> Result<Store> {
+        if let Some(root) = location.directory() {
+            create_data_dir(root).and_then(|()| create_folders(&OsFs::new(root)?, root)).map_err(failure)?;
         }
-        fs.sync_dir(root).map_err(failure)?;
-        Ok(Store { directory: Some((root.to_owned(), fs)), ..Store::open(location)? })
+        Store::open_for_writing(location)
     }
 
-    /// Whether this is a directory that was opened for writing.
+    pub(super) fn open_for_writing(location: &Location) -> Result<Store> {
+        let Some(root) = location.directory() else { return Store::open(location) };
+        check_present(root)?;
+        Ok(Store {
+            directory: Some((root.to_owned(), OsFs::new(root).map_err(failure)?)),
+            ..Store::open(location)?
+        })
+    }
+
     pub(super) fn is_directory(&self) -> bool {
-        self.directory.is_some()
+        self.is_directory
     }
 
     fn run<T>(&self, request: impl Future<Output = T>) -> Result<T> {
@@ -124,7 +129,13 @@ impl Store {
     /// Stores a new object durably and atomically. Fails with `Exists` only if an object has that name.
     pub(super) fn create(&self, name: &str, parts: &[Bytes]) -> Result<()> {
         if let Some((root, fs)) = &self.directory {
-            return create_file(fs, root, name, parts).map_err(|error| match error.kind() {
+            let created = match create_file(fs, root, name, parts) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && root.join(PROBE).exists() => {
+                    create_folders(fs, root).and_then(|()| create_file(fs, root, name, parts))
+                }
+                created => created,
+            };
+            return created.map_err(|error| match error.kind() {
                 io::ErrorKind::AlreadyExists => ArchiveError::Exists(name.to_owned()),
                 _ => failure(error),
             });
@@ -242,6 +253,18 @@ impl Store {
         }
         Ok(())
     }
+}
+
+pub(super) fn check_present(root: &Path) -> Result<()> {
+    let absent = || ArchiveError::Store(format!("cannot access the archive: {} holds none", root.display()));
+    holds_archive(root).then_some(()).ok_or_else(absent)
+}
+
+fn create_folders(fs: &OsFs, root: &Path) -> io::Result<()> {
+    for folder in [LOG, SNAPSHOTS, FILES, crate::format::stub::FOLDER, HOLDS, TEMPORARY] {
+        fs.create_dir(&root.join(folder))?;
+    }
+    fs.sync_dir(root)
 }
 
 /// Writes an object of a directory archive, padded to whole blocks. Unlike `LocalFileSystem`, this bypasses the page cache,

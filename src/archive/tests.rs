@@ -92,7 +92,7 @@ fn an_error_document_is_reduced_to_its_code() {
 fn a_directory_never_replaces_an_object() {
     let root = tempfile::tempdir().unwrap();
     let location = Location::new(root.path().to_str().unwrap(), &Access::default()).unwrap();
-    let store = Store::open_for_writing(&location).unwrap();
+    let store = Store::begin(&location).unwrap();
     let large: Bytes = (0..1_500_000_u32).map(|number| (number % 251) as u8).collect();
     store.create("log/a", &[large.slice(..5), large.slice(5..)]).unwrap();
     assert!(matches!(store.create("log/a", &["other".into()]), Err(ArchiveError::Exists(_))));

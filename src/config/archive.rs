@@ -26,6 +26,7 @@ pub(crate) struct ArchiveLimits {
     pub(crate) snapshot_bytes: u64,
     pub(crate) retention: Duration,
     pub(crate) backlog_bytes: u64,
+    pub(crate) check_us: u64,
 }
 
 /// The `[tiering]` table. A limit of 0 is none.
@@ -33,6 +34,8 @@ pub(crate) struct TieringSettings {
     pub(crate) local_bytes: u64,
     pub(crate) local_seconds: u64,
     pub(crate) cache_bytes: u64,
+    /// The interval between checks of the archive, which also run without `archive.url`.
+    pub(crate) check_us: u64,
 }
 
 impl TieringSettings {
@@ -40,7 +43,12 @@ impl TieringSettings {
         let [local_bytes, local_seconds, cache_bytes] =
             ["tiering.local_bytes", "tiering.local_seconds", "tiering.cache_bytes"]
                 .map(|key| values.number(key));
-        TieringSettings { local_bytes, local_seconds, cache_bytes }
+        TieringSettings {
+            local_bytes,
+            local_seconds,
+            cache_bytes,
+            check_us: values.number("archive.check_seconds") * 1_000_000,
+        }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -71,6 +79,7 @@ impl Settings {
                 snapshot_bytes: values.number("archive.snapshot_bytes"),
                 retention: Duration::from_secs(values.number("archive.retention_seconds")),
                 backlog_bytes: values.number("archive.backlog_bytes"),
+                check_us: self.tiering().check_us,
             },
         })
     }

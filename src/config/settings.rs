@@ -336,6 +336,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         help: "Without keys, use the role of this pod, container or instance",
     },
     number("archive.interval_ms", 10, 3_600_000, 500, "Interval between uploads of new commits"),
+    number("archive.check_seconds", 1, 86_400, 60, "Interval between checks that the archive is complete"),
     number("archive.snapshot_interval_seconds", 1, 31_536_000, 3600, "Interval between snapshots"),
     number(
         "archive.snapshot_bytes",

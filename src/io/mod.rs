@@ -41,6 +41,7 @@ pub mod sim;
 mod spawn;
 pub mod threads;
 pub mod uring;
+pub(crate) mod volumes;
 mod wake;
 
 use std::io;

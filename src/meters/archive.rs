@@ -24,6 +24,8 @@ pub(crate) struct ArchiveMeters {
     current_us: Number,
     /// The same while there was a snapshot to apply them to.
     restorable_us: Number,
+    /// The archive was found empty, and is not relied on before this boot time.
+    pub(crate) emptied_until_us: Number,
     pub(crate) uploaded_bytes: Number,
     pub(crate) errors: Number,
     pub(crate) gaps: Number,

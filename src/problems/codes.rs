@@ -95,16 +95,22 @@ codes! {
         "restore access to archive.url; the daemon then catches up by itself";
     RemoteUnavailable "remote_unavailable" Critical "old-messages-cannot-be-read"
         "offloaded messages cannot be read from the archive"
-        "check the store and the credentials; consumers resume by themselves";
+        "check the store, its mount and the credentials; consumers resume by themselves";
+    ArchiveIncomplete "archive_incomplete" Critical "the-archive-has-lost-objects"
+        "the archive has lost the only copy of offloaded messages"
+        "stop whatever deletes objects, and put them back from the store's versions or a backup; `combctl verify` lists the affected messages";
+    ArchiveDamaged "archive_damaged" Warning "the-archive-has-lost-objects"
+        "the archive lost objects, and the daemon uploads again what it has"
+        "find what deleted them, such as a lifecycle rule; `combctl verify --from` shows which restore points are lost";
     TieringFailing "tiering_failing" Warning "old-messages-cannot-be-read"
         "segments cannot be moved to the archive"
         "check the store, and watch the free disk space";
     ArchiveHeld "archive_held" Info "old-messages-cannot-be-read"
         "deleted messages stay in the archive for a restore or a backup"
-        "if that copy is no longer needed, delete its object under holds/ in the archive";
+        "delete this one object under holds/ only after that copy has been deleted";
     ArchiveConflict "archive_conflict" Critical "the-archive-is-behind"
         "the archive holds the history of another writer"
-        "stop the wrong daemon, or give this one a new prefix in archive.url";
+        "use a new prefix in archive.url and keep the old one, or stop this daemon if it is an unwanted copy";
     ArchiveBehind "archive_behind" Critical "the-archive-is-behind"
         "the archive lacks recent commits"
         "wait for a running snapshot, or check the speed of the store";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::api::NodeId;
-use super::wire::fields;
+use super::wire::{Appended, fields};
 use crate::engine::replicated::{Allowance, Mark};
 use crate::types::{FileNumber, LogTime};
 
@@ -71,6 +71,15 @@ pub(super) struct Health {
     pub(super) profile: Bytes,
     /// The latest that it has heard of.
     pub(super) leader_time: LeaderTime,
+    /// What its last check of the archive found.
+    pub(super) archive: Appended<Vec<Finding>>,
+}
+
+/// A problem that a member reports: its code, and its cause with the remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Finding {
+    pub(super) code: Arc<str>,
+    pub(super) message: Arc<str>,
 }
 
 impl Health {
@@ -84,9 +93,10 @@ fields! {
     Point { index, term, mark }
     LeaderTime { term, time }
     Wishes { commit, seal }
+    Finding { code, message }
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile, leader_time
+        wishes, corrupt, weaknesses, profile, leader_time, archive
     }
 }

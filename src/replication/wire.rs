@@ -224,6 +224,20 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
+/// A last field that earlier releases do not send.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Appended<T>(pub(super) T);
+
+impl<T: Wire + Default> Wire for Appended<T> {
+    fn put(&self, out: &mut impl Sink) {
+        self.0.put(out);
+    }
+
+    fn take(input: &mut Bytes) -> Result<Appended<T>, Malformed> {
+        Ok(Appended(if input.is_empty() { T::default() } else { T::take(input)? }))
+    }
+}
+
 impl Wire for ImageFile {
     fn put(&self, out: &mut impl Sink) {
         put_text(&self.name, out);

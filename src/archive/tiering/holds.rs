@@ -38,7 +38,11 @@ impl Hold {
 impl Store {
     /// Fails if a hold is corrupt, because it could name any segment.
     pub(in crate::archive) fn holds(&self) -> Result<Vec<(String, Hold)>> {
-        let names = self.names(HOLDS, None).collect::<Result<Vec<_>>>()?;
+        let mut names = self.names(HOLDS, None).collect::<Result<Vec<_>>>()?;
+        // Consoles and file managers add folder markers and other objects of their own.
+        names.retain(|name| {
+            ["log", "backup"].iter().any(|kind| name.starts_with(&format!("{HOLDS}/{kind}-")))
+        });
         self.get_all(names).map(|(name, data)| Ok((name.clone(), object::decode(&name, &data?)?.0))).collect()
     }
 }

@@ -1,31 +1,35 @@
-//! The threads of tiering, which every node runs: one offloads segments, and the others fetch chunks for readers.
+//! The threads of tiering, which every node runs: one checks the archive and offloads segments, and the others fetch chunks for readers.
 
 mod holds;
+mod keeper;
 #[cfg(feature = "unstable")]
 pub(crate) mod offline;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 mod stores;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::holds::Hold;
+use self::keeper::Keeper;
+pub(super) use self::keeper::OBJECT_US;
 pub(super) use self::stores::{Connection, Stores};
 use super::Options;
+use super::home::{Follower, Home, Standing};
+use super::tail::LogFiles;
 use crate::broker::runtime::status::Status;
 use crate::config::Settings;
 use crate::engine::compression::compress_now;
-use crate::engine::tier::copies::Objects as _;
-use crate::engine::tier::offload::{Node, Offloader, Policy};
+use crate::engine::tier::offload::{Node, Policy};
 use crate::engine::tier::{Fetcher, Limits};
 use crate::engine::{Layout, superblock};
 use crate::io::background::sleep;
 use crate::io::remote::Scratch;
+use crate::io::volumes::inode;
 use crate::io::{Clock, OsFs, spawn};
 use crate::memory::buffer_bytes;
+use crate::meters::archive::ArchiveMeters;
 use crate::problems::Code;
 use crate::types::{FileNumber, LogId};
 
@@ -43,28 +47,39 @@ pub(crate) fn start_tiering(settings: &Settings, options: Option<&Options>, stat
         local_seconds: tiering.local_seconds,
         free_bytes: log.reserve_bytes + 4 * log.segment_bytes,
     };
-    if !policy.is_enabled() && status.tier.is_unused() {
+    let (is_tiered, is_member) =
+        (policy.is_enabled() || !status.tier.is_unused(), settings.cluster_address().is_some());
+    if !(is_tiered || (is_member && options.is_some())) {
         return;
     }
-    status.meters().tiering.enabled.set(1);
-    let layout = Layout::new(&settings.config.data);
-    let limits = Limits {
-        cache_bytes: tiering.cache_bytes,
-        keep_free_bytes: log.reserve_bytes + 2 * log.segment_bytes,
-        memory_bytes: buffer_bytes(BUFFER_BYTES).clamp(8 << 20, tiering.cache_bytes),
-        waits_for_failure: false,
-    };
-    let file = Scratch::create(&layout.spare_dir());
-    let file = file.inspect_err(|error| tracing::warn!("old messages are cached only in memory: {error}"));
-    status.tier.fetcher.configure(limits, file.ok());
+    let (meters, layout) = (&status.meters().tiering, Layout::new(&settings.config.data));
+    meters.enabled.set(is_tiered.into());
+    meters.findings.store(Arc::new(vec![Code::NotReady.because("it has not checked the archive yet")]));
     let connection = options.map(Options::connection).unwrap_or_default();
     let (options, shared) = (options.cloned(), Arc::clone(status));
-    let started = spawn_fetchers(&status.tier.fetcher, &connection).and_then(|()| {
+    let mut started = Ok(());
+    if is_tiered {
+        let limits = Limits {
+            cache_bytes: tiering.cache_bytes,
+            keep_free_bytes: log.reserve_bytes + 2 * log.segment_bytes,
+            memory_bytes: buffer_bytes(BUFFER_BYTES).clamp(8 << 20, tiering.cache_bytes),
+            waits_for_failure: false,
+        };
+        let file = Scratch::create(&layout.spare_dir());
+        let file =
+            file.inspect_err(|error| tracing::warn!("old messages are cached only in memory: {error}"));
+        status.tier.fetcher.configure(limits, file.ok());
+        started = spawn_fetchers(&status.tier.fetcher, &connection);
+    }
+    let started = started.and_then(|()| {
         spawn("offload", move || {
             let stores = Stores::new(connection);
-            while let Err(error) = offload(&stores, options.as_ref(), &shared, &layout, policy) {
+            while let Err(error) =
+                offload(&stores, options.as_ref(), &shared, &layout, policy, (is_member, tiering.check_us))
+            {
                 report(&shared, Some(error.to_string()));
                 sleep(Duration::from_secs(1));
+                report(&shared, None);
             }
         })
     });
@@ -98,6 +113,7 @@ fn offload(
     status: &Status,
     layout: &Layout,
     policy: Policy,
+    (is_member, interval_us): (bool, u64),
 ) -> io::Result<()> {
     let (tier, archive) = (&status.tier, &status.meters().archive);
     if tier.fetcher.is_closed() {
@@ -107,32 +123,47 @@ fn offload(
     let log = superblock::read(&fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?.0.log;
     let (pins, layout) = (status.pins().clone(), layout.clone());
     let node = Node { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
-    let (mut offloader, mut was_failing) = (Offloader::new(node, policy), false);
-    let mut sources = Sources { layout: &layout, log, held: BTreeSet::new(), failure: None };
+    let directory = inode(layout.root()).unwrap_or_default();
+    let mut keeper = Keeper::new(node, policy, Arc::clone(status.meters()), interval_us, directory);
+    let files = LogFiles { fs, layout, log };
+    let mut follower =
+        options.filter(|_| is_member).map(|options| Follower::new(Home { options, status, files: &files }));
     let compress = |segment| options.iter().for_each(|options| compress(options, status, log, segment));
+    let mut was_failing = false;
     while !tier.fetcher.is_closed() {
-        offloader.ask();
-        sleep(Duration::from_millis(10));
-        let problem = archive.commits_problem.load_full();
-        let writes = archive.running.get() == 1 && archive.base_entry.get() != u64::MAX && problem.is_none();
-        let has_diverged = problem.is_some() && options.is_some_and(Options::has_conflict_hint);
-        sources.update(stores, status, has_diverged);
-        // A hold does not cover segments that leave after it was placed.
-        let stepped =
-            if has_diverged { Ok(false) } else { offloader.step(stores, writes.then_some(&compress)) };
-        let is_busy = matches!(stepped, Ok(true));
-        let failure = stepped.err().map(|error| error.to_string());
-        let failure = failure.or_else(|| offloader.failure()).or_else(|| Some(sources.failure.clone()?.0));
-        if let (false, Some(cause)) = (std::mem::replace(&mut was_failing, failure.is_some()), &failure) {
-            tracing::error!("tiering is failing: {cause}; the local files stay in place");
+        let (standing, unreachable) = match &mut follower {
+            Some(follower) if archive.running.get() == 0 => follower.standing(),
+            _ => (writer_standing(archive), None),
+        };
+        let mut findings = keeper.guard(stores, standing);
+        findings.extend(unreachable);
+        status.meters().tiering.findings.store(Arc::new(findings));
+        let mut is_busy = false;
+        if status.meters().tiering.enabled.get() == 1 {
+            keeper.offloader.ask();
+            sleep(Duration::from_millis(10));
+            let failure;
+            (is_busy, failure) =
+                keeper.offload(stores, (writer_standing(archive) == Standing::Owned).then_some(&compress));
+            if let (false, Some(cause)) = (std::mem::replace(&mut was_failing, failure.is_some()), &failure) {
+                tracing::error!("tiering is failing: {cause}; the local files stay in place");
+            }
+            report(status, failure);
+            tier.fetcher.trim();
         }
-        report(status, failure);
-        tier.fetcher.trim();
         if !is_busy {
-            sleep(Duration::from_millis((IDLE_MS + offloader.segments() as u64).min(10_000)));
+            sleep(Duration::from_millis((IDLE_MS + keeper.offloader.segments() as u64).min(5_000)));
         }
     }
     Ok(())
+}
+
+fn writer_standing(archive: &ArchiveMeters) -> Standing {
+    match archive.commits_problem.load_full() {
+        Some(problem) if problem.is_conflict => Standing::Contested,
+        None if archive.running.get() == 1 && archive.base_entry.get() != u64::MAX => Standing::Owned,
+        _ => Standing::Unknown,
+    }
 }
 
 /// Compresses a segment ahead of its turn. If that fails, it is uploaded as it is.
@@ -146,42 +177,5 @@ pub(super) fn compress(options: &Options, status: &Status, log: LogId, segment: 
         && let Err(error) = OsFs::new(&options.data).and_then(compress)
     {
         tracing::warn!("cannot compress segment {segment} before its upload: {error}");
-    }
-}
-
-/// The archives that this node reads from, but whose retention another daemon runs.
-struct Sources<'a> {
-    layout: &'a Layout,
-    log: LogId,
-    /// The archives in which this node has a hold.
-    held: BTreeSet<String>,
-    /// The last failure, and when to try again.
-    failure: Option<(String, u64)>,
-}
-
-impl Sources<'_> {
-    /// Places a hold in each of them, and releases it when this node's own archive has the segments.
-    fn update(&mut self, stores: &Stores, status: &Status, has_diverged: bool) {
-        let mut needed = BTreeMap::<String, BTreeSet<u64>>::new();
-        for copy in
-            status.tier.fetcher.copies().iter().filter(|it| has_diverged || stores.own() != Some(&it.archive))
-        {
-            needed.entry(copy.archive.clone()).or_default().insert(copy.segment.0);
-        }
-        status.meters().tiering.foreign_segments.set(needed.values().map(|all| all.len() as u64).sum());
-        let (name, now_us) = (Hold::name_of(self.log), Clock::system().boot_us());
-        if self.failure.as_ref().is_some_and(|(_, retry_us)| now_us < *retry_us) {
-            return;
-        }
-        let urls: BTreeSet<String> = needed.keys().cloned().collect();
-        let result = (&urls ^ &self.held).into_iter().try_for_each(|url| match needed.remove(&url) {
-            Some(segments) => {
-                let placed = Hold::new(self.layout.root(), segments).place(stores, &url, &name);
-                placed.map(|()| _ = self.held.insert(url))
-            }
-            None => stores.delete(&url, &name).map(|()| _ = self.held.remove(&url)),
-        });
-        self.failure =
-            result.err().map(|error| (format!("cannot update {name}: {error}"), now_us + 30_000_000));
     }
 }

@@ -1,7 +1,7 @@
 //! Tiering without threads, over a store in memory, for the simulator.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -10,10 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::holds::Hold;
+use super::keeper::Keeper;
+use crate::archive::home::Standing;
+use crate::archive::object::{self, HOLDS};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
 use crate::engine::tier::copies::Objects;
-use crate::engine::tier::offload::{Node, Offloader, Policy};
+use crate::engine::tier::offload::{Node, Policy};
 use crate::engine::tier::{Limits, Tier};
 use crate::io::sim::SimFs;
 use crate::io::{Clock, Fs as _};
@@ -28,6 +32,23 @@ pub struct SimStore {
     pub is_down: Cell<bool>,
     /// Uploads succeed, but store other bytes.
     pub corrupts: Cell<bool>,
+    /// The objects that are listed but cannot be read.
+    pub denied: RefCell<BTreeSet<String>>,
+    /// An empty archive has taken the place of the real one, and the writer has not noticed.
+    pub is_replaced: Cell<bool>,
+}
+
+impl SimStore {
+    /// The segments that holds protect.
+    #[must_use]
+    pub fn held(&self) -> BTreeSet<u64> {
+        let objects = self.objects.borrow();
+        let holds = objects.iter().filter(|(name, _)| name.starts_with(HOLDS));
+        holds
+            .flat_map(|(name, data)| object::decode::<Hold>(name, data))
+            .flat_map(|(hold, _)| hold.segments)
+            .collect()
+    }
 }
 
 struct Link<'a>(&'a SimStore, &'a SimFs);
@@ -51,7 +72,15 @@ impl Objects for Link<'_> {
 
     fn read(&self, _: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
         let object = self.request(|objects| objects.get(name).cloned())?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(range.map_or(object.clone(), |range| object.slice(range.start as usize..range.end as usize)))
+        if self.0.denied.borrow().contains(name) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let within = |position: u64| object.len().min(position as usize);
+        Ok(range.map_or(object.clone(), |range| object.slice(within(range.start)..within(range.end))))
+    }
+
+    fn check_in_place(&self, _: &str) -> io::Result<()> {
+        self.request(|_| (!self.0.is_replaced.get()).then_some(()))?.ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn list(&self, _: &str) -> io::Result<BTreeMap<String, u64>> {
@@ -70,12 +99,19 @@ impl Objects for Link<'_> {
 
 /// The tiering threads of one process. They offload every sealed segment.
 pub struct SimTiering {
-    offloader: Offloader<SimFs>,
+    /// Another machine writes the archive's log, which the simulator does not have.
+    pub is_contested: bool,
+    /// The causes of the critical problems after the last step.
+    pub problems: Vec<String>,
+    keeper: Keeper<SimFs>,
     tier: Arc<Tier>,
     fs: SimFs,
 }
 
 impl SimTiering {
+    /// The interval between checks.
+    pub const CHECK_US: u64 = 60_000_000;
+
     /// Attaches to a recovered process.
     #[must_use]
     pub fn new(fs: SimFs, data: &Path, log: LogId, status: &Status, clock: Clock) -> SimTiering {
@@ -84,7 +120,15 @@ impl SimTiering {
         let node =
             Node { fs: fs.clone(), layout: Layout::new(data), log, pins, tier: Arc::clone(&tier), clock };
         SimTiering {
-            offloader: Offloader::new(node, Policy { local_bytes: 1, ..Policy::default() }),
+            is_contested: false,
+            problems: Vec::new(),
+            keeper: Keeper::new(
+                node,
+                Policy { local_bytes: 1, ..Policy::default() },
+                Arc::clone(status.meters()),
+                Self::CHECK_US,
+                0,
+            ),
             tier,
             fs,
         }
@@ -92,9 +136,12 @@ impl SimTiering {
 
     /// One step of the offloader. Returns its current failure.
     pub fn offload(&mut self, store: &SimStore) -> Option<String> {
-        let stepped = self.offloader.step(&Link(store, &self.fs), Some(&|_| ()));
-        self.offloader.ask();
-        stepped.err().map(|error| error.to_string()).or_else(|| self.offloader.failure())
+        let (link, standing) =
+            (Link(store, &self.fs), if self.is_contested { Standing::Contested } else { Standing::Owned });
+        self.problems = self.keeper.guard(&link, standing).into_iter().map(|problem| problem.cause).collect();
+        let (_, failure) = self.keeper.offload(&link, Some(&|_| ()));
+        self.keeper.offloader.ask();
+        failure
     }
 
     /// Makes all requested fetches.

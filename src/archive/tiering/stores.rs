@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::archive::store::Store;
+use crate::archive::object::PROBE;
+use crate::archive::store::{Store, check_present};
 use crate::archive::{Access, ArchiveError, Location, Result};
 use crate::engine::tier::copies::Objects;
 
@@ -39,18 +40,15 @@ impl Stores {
     ) -> io::Result<T> {
         let key = (url.to_owned(), writes);
         let known = self.open.borrow_mut().remove(&key);
-        let result = known.map_or_else(|| self.connect(url, writes), Ok).and_then(|store| {
-            let result = work(&store);
+        let result =
+            known.map_or_else(|| self.connect(url, writes), Ok).and_then(|store| Ok((work(&store), store)));
+        // An unmounted directory is an outage, whatever the request seemed to find.
+        let present = if url.starts_with('/') { check_present(url.as_ref()) } else { Ok(()) };
+        let result = present.and(result).and_then(|(result, store)| {
             self.open.borrow_mut().insert(key, store);
             result
         });
         result.map_err(|error| match error {
-            // An unmounted directory is an outage.
-            ArchiveError::Missing(_)
-                if url.starts_with('/') && !std::path::Path::new(url).join("log").is_dir() =>
-            {
-                io::Error::other(format!("cannot access the archive: {url} holds none"))
-            }
             ArchiveError::Missing(_) => io::Error::new(io::ErrorKind::NotFound, format!("{error} in {url}")),
             error => io::Error::other(error.to_string()),
         })
@@ -77,6 +75,10 @@ impl Objects for Stores {
 
     fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>> {
         self.with(archive, false, Store::copy_sizes)
+    }
+
+    fn check_in_place(&self, archive: &str) -> io::Result<()> {
+        self.read(archive, PROBE, None).map(drop)
     }
 
     fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()> {

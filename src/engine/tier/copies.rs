@@ -21,6 +21,7 @@ use crate::format::stub::{
 };
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
 use crate::log::content::Content;
+use crate::log::offloaded::read_stub;
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, LogId, Seq};
@@ -40,6 +41,9 @@ pub(crate) trait Objects {
 
     /// The size of each object under `segments/`, by name.
     fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>>;
+
+    /// Fails if the archive was emptied or replaced, and its writer has not noticed that yet.
+    fn check_in_place(&self, archive: &str) -> io::Result<()>;
 
     /// Stores an object durably and atomically. An existing one stays as it is.
     fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()>;
@@ -108,6 +112,38 @@ impl Receipt {
         Ok(Receipt { messages, index })
     }
 
+    pub(super) fn encode(&self) -> Bytes {
+        [self.messages.encode(), self.index.encode()].concat().into()
+    }
+
+    /// Rebuilds a lost receipt from the stub of a segment, and from the stub or the uploaded bytes of its index.
+    pub(super) fn from_files(fs: &impl Fs, layout: &Layout, copy: &RemoteCopy) -> Option<Receipt> {
+        let stub =
+            |half| read_stub(&fs.open(&path_of(layout, copy.segment, half), OpenMode::Cached).ok()?).ok()?;
+        let index = stub(Half::Index).or_else(|| {
+            let local = Local::open(fs, layout, copy.log, copy.segment).ok()?;
+            (local.index.describe(|_, _| Ok(())).ok()? == copy.index).then(|| local.index_stub(copy).ok())?
+        });
+        Some(Receipt { messages: stub(Half::Messages)?, index: index? })
+    }
+
+    /// Reads a copy back. If it is lost and `upload` is given, that makes a new one.
+    pub(crate) fn secure(
+        objects: &dyn Objects,
+        archive: &str,
+        name: &str,
+        upload: Option<impl FnOnce() -> io::Result<Receipt>>,
+    ) -> io::Result<Option<Receipt>> {
+        match Receipt::read(objects, archive, name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            found => match found.and_then(|receipt| receipt.verify(objects).map(|()| receipt)) {
+                Err(error) if is_damage(&error) && upload.is_some() => objects.delete(archive, name)?,
+                verified => return verified.map(Some),
+            },
+        }
+        upload.map(|upload| upload()).transpose()
+    }
+
     pub(super) fn moved_to(mut self, archive: &str) -> Receipt {
         archive.clone_into(&mut self.messages.header.copy.archive);
         archive.clone_into(&mut self.index.header.copy.archive);
@@ -123,7 +159,7 @@ impl Receipt {
     }
 
     /// Reads the whole copy from the store.
-    pub(super) fn verify(&self, objects: &dyn Objects) -> io::Result<()> {
+    fn verify(&self, objects: &dyn Objects) -> io::Result<()> {
         let copy = self.copy();
         copy.objects()
             .try_for_each(|(half, chunks)| read_chunks(objects, &copy.archive, copy, half, &chunks).map(drop))
@@ -147,11 +183,7 @@ impl Receipt {
                 return Err(error);
             }
         }
-        objects.create(
-            archive,
-            &copy.name(),
-            [self.messages.encode(), self.index.encode()].concat().into(),
-        )?;
+        objects.create(archive, &copy.name(), self.encode())?;
         let stored = Receipt::read(objects, archive, &copy.name())?;
         if stored != self {
             stored.verify(objects)?;
@@ -295,17 +327,13 @@ impl<File: FsFile> Local<File> {
             messages,
             index,
         };
-        let sections = [Section::Spans, Section::Filter].map(|section| {
-            let first = u64::from(info.first_page(section)) + 1;
-            first * BLOCK..(first + u64::from(info.pages(section))) * BLOCK
-        });
         // Cluster members compare their histories by the last frame.
         let messages = self.messages.stub(
             Half::Messages,
             copy.clone(),
             std::slice::from_ref(&(last_frame..last_frame + BLOCK)),
         )?;
-        let receipt = Receipt { messages, index: self.index.stub(Half::Index, copy.clone(), &sections)? };
+        let receipt = Receipt { messages, index: self.index_stub(&copy)? };
         receipt.upload(objects, |half, chunks| {
             let (file, range) = (
                 if half == Half::Index { &self.index } else { &self.messages },
@@ -313,6 +341,14 @@ impl<File: FsFile> Local<File> {
             );
             file.read_at(range.start, (range.end - range.start) as usize)
         })
+    }
+
+    fn index_stub(&self, copy: &RemoteCopy) -> io::Result<Stub> {
+        let sections = [Section::Spans, Section::Filter].map(|section| {
+            let first = u64::from(self.info.first_page(section)) + 1;
+            first * BLOCK..(first + u64::from(self.info.pages(section))) * BLOCK
+        });
+        self.index.stub(Half::Index, copy.clone(), &sections)
     }
 
     /// Returns the last commit with messages, and the position of its frame.

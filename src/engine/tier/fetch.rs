@@ -10,6 +10,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::cache::{Block, Cache, Key, Slots};
+use super::check::{REQUESTS_MAX, Spot};
 use super::copies::{Objects, download};
 use super::lock;
 use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
@@ -98,6 +99,8 @@ struct State {
     is_down: bool,
     /// Segments with a missing or corrupt object.
     damaged: BTreeSet<FileNumber>,
+    /// Chunks whose fetch failed since the last check.
+    suspects: BTreeSet<Spot>,
     /// When a fetch last succeeded, or the first one after a pause was requested.
     progress_us: u64,
     finished: u64,
@@ -256,6 +259,8 @@ impl State {
             io::ErrorKind::NotFound | io::ErrorKind::InvalidData => _ = self.damaged.insert(keys.start.1),
             _ => self.is_down = true,
         }
+        let ((half, segment, first), capacity) = (keys.start, REQUESTS_MAX - self.suspects.len());
+        self.suspects.extend((first..keys.end.2).take(capacity).map(|chunk| (segment.0, half, chunk)));
         self.meters.tiering.fetch_errors.add_shared(1);
         let (failure, now_us) = (self.report(error.to_string()), self.clock.boot_us());
         self.failed.retain(|_, (until_us, _)| now_us < *until_us);
@@ -324,6 +329,14 @@ impl Fetcher {
 
     pub(crate) fn copies(&self) -> Vec<Arc<RemoteCopy>> {
         lock(&self.state).copies.values().cloned().collect()
+    }
+
+    pub(crate) fn has_suspects(&self) -> bool {
+        !lock(&self.state).suspects.is_empty()
+    }
+
+    pub(super) fn take_suspects(&self) -> BTreeSet<Spot> {
+        std::mem::take(&mut lock(&self.state).suspects)
     }
 
     pub(super) fn close(&self) {

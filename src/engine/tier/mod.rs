@@ -8,6 +8,7 @@
 //! - A segment becomes remote only on the storage thread, so it does not change within a step.
 
 mod cache;
+pub(crate) mod check;
 pub(crate) mod copies;
 mod fetch;
 pub(crate) mod offload;

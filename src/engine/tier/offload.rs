@@ -5,13 +5,15 @@
 //! 2. The storage thread directs new reads to the copy.
 //! 3. When no request, snapshot or upload of commits needs the local file, a stub replaces it.
 //! 4. When no deduplication window covers the segment, a stub replaces its index.
+//!
+//! Hours can pass between the steps, so the last two first confirm that the archive still has the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::copies::{Local, Objects, Receipt, in_either, is_damage, read_chunks};
+use super::copies::{Local, Objects, Receipt, download, in_either, is_damage, read_chunks};
 use super::{Tier, Wait, lock, path_of};
 use crate::engine::index_file::{self, remove_if_there};
 use crate::engine::pins::{FileId, Pins};
@@ -46,6 +48,16 @@ impl Policy {
     pub(crate) fn is_enabled(&self) -> bool {
         self.local_bytes > 0 || self.local_seconds > 0
     }
+}
+
+/// How far the configured archive may be relied on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// No messages move there.
+    None,
+    /// Segments leave only to keep the disk from filling.
+    Low,
+    Full,
 }
 
 /// A sealed and indexed segment, as the storage thread sees it.
@@ -100,6 +112,7 @@ pub(crate) fn write_stub(
 }
 
 /// The data directory of a running node.
+#[derive(Clone)]
 pub(crate) struct Node<F> {
     pub(crate) fs: F,
     pub(crate) layout: Layout,
@@ -127,6 +140,10 @@ impl<F: Fs> Offloader<F> {
         Offloader { node, policy, known: BTreeMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
     }
 
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.policy.is_enabled()
+    }
+
     /// The number of sealed segments at the last step.
     pub(crate) fn segments(&self) -> usize {
         self.known.len()
@@ -149,7 +166,12 @@ impl<F: Fs> Offloader<F> {
     }
 
     /// Returns whether the next step should follow soon.
-    pub(crate) fn step(&mut self, objects: &dyn Objects, uploader: Uploader<'_>) -> io::Result<bool> {
+    pub(crate) fn step(
+        &mut self,
+        objects: &dyn Objects,
+        uploader: Uploader<'_>,
+        trust: Trust,
+    ) -> io::Result<bool> {
         let tier = Arc::clone(&self.node.tier);
         let survey = {
             let mut exchange = lock(&tier.exchange);
@@ -164,19 +186,24 @@ impl<F: Fs> Offloader<F> {
         }
         self.budget = 2 * BATCH;
         for seen in &survey.segments {
-            self.known.entry(seen.number).or_default();
-            if let Some(reader) = tier.get(seen.number) {
+            let is_leaving = self.known.entry(seen.number).or_default().receipt.is_some();
+            assert!(
+                !is_leaving || seen.number < self.replay.1,
+                "a start would replay segment {}",
+                seen.number
+            );
+            if let Some(reader) = tier.get(seen.number).filter(|_| !is_leaving || trust != Trust::None) {
                 self.attempt(seen.number, |node, known| {
                     node.settle(objects, (&survey, seen), &reader.copy, known)
                 });
             }
         }
         let has_changed = self.budget < 2 * BATCH;
-        let Some(own) = objects.own() else { return Ok(has_changed) };
+        let Some(own) = objects.own().filter(|_| trust != Trust::None) else { return Ok(has_changed) };
         self.budget =
             BATCH.saturating_sub(self.known.values().filter(|known| known.receipt.is_some()).count());
         let budget = self.budget;
-        for segment in self.due(&survey)? {
+        for segment in self.due(&survey, trust)? {
             self.attempt(segment, |node, known| {
                 if node.is_pinned(segment, Seq(0)) {
                     return Ok(Step::Idle);
@@ -189,7 +216,7 @@ impl<F: Fs> Offloader<F> {
                 Ok(Step::Taken)
             });
         }
-        for copy in tier.fetcher.copies().iter().filter(|copy| copy.archive != own) {
+        for copy in tier.fetcher.copies().iter().filter(|copy| copy.archive != own && trust == Trust::Full) {
             self.attempt(copy.segment, |node, _| node.adopt(objects, own, copy, uploader.is_some()));
         }
         Ok(has_changed || self.budget < budget)
@@ -213,11 +240,13 @@ impl<F: Fs> Offloader<F> {
     }
 
     /// The local segments that should leave and that no start would replay, oldest first.
-    fn due(&mut self, survey: &Survey) -> io::Result<Vec<FileNumber>> {
+    fn due(&mut self, survey: &Survey, trust: Trust) -> io::Result<Vec<FileNumber>> {
         let (Node { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
         if !policy.is_enabled() {
             return Ok(Vec::new());
         }
+        let policy =
+            if trust == Trust::Full { policy } else { Policy { local_bytes: 0, local_seconds: 0, ..policy } };
         let directory = layout.dir(FileKind::Segment);
         let sizes: BTreeMap<_, _> =
             fs.list(&directory)?.into_iter().map(|it| (directory.join(it.name), it.bytes)).collect();
@@ -258,7 +287,7 @@ impl<F: Fs> Offloader<F> {
                 if seq != self.replay.0
                     && let Ok(segment) = self.node.replay_start(seq)
                 {
-                    self.replay = (seq, segment);
+                    self.replay = (seq, segment.max(self.replay.1));
                 }
                 is_held_back = last >= self.replay.1;
             }
@@ -277,7 +306,7 @@ enum Step {
 }
 
 impl<F: Fs> Node<F> {
-    fn open(&self, segment: FileNumber, half: Half) -> io::Result<F::File> {
+    pub(super) fn open(&self, segment: FileNumber, half: Half) -> io::Result<F::File> {
         self.fs.open(&path_of(&self.layout, segment, half), OpenMode::Cached)
     }
 
@@ -311,16 +340,13 @@ impl<F: Fs> Node<F> {
             Some(copy) => copy.name(),
             None => open()?.name(),
         };
-        match Receipt::read(objects, own, &name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            found => match found.and_then(|receipt| receipt.verify(objects).map(|()| receipt)) {
-                Err(error) if is_damage(&error) && uploader.is_some() => objects.delete(own, &name)?,
-                verified => return verified.map(Some),
-            },
-        }
-        let Some(compress) = uploader else { return Ok(None) };
-        compress(segment);
-        open()?.upload(objects, own).map(Some)
+        let upload = uploader.map(|compress| {
+            move || {
+                compress(segment);
+                open()?.upload(objects, own)
+            }
+        });
+        Receipt::secure(objects, own, &name, upload)
     }
 
     /// Brings the local files of a remote segment into the form that they should have.
@@ -335,6 +361,13 @@ impl<F: Fs> Node<F> {
         let is_pinned = || self.is_pinned(segment, copy.last_seq);
         let read_receipt =
             || in_either(objects, copy, |archive| Receipt::read(objects, archive, &copy.name()));
+        let stub_index = |receipt: &Receipt| {
+            let copy = receipt.copy();
+            copy.index
+                .objects()
+                .try_for_each(|chunks| download(objects, copy, Half::Index, &chunks).map(drop))?;
+            self.install(receipt.stub(Half::Index))
+        };
         let has_index = match known.has_index {
             Some(has_index) => has_index,
             None => *known
@@ -342,7 +375,18 @@ impl<F: Fs> Node<F> {
                 .insert(known.is_corrupt || copy_of(&self.open(segment, Half::Index)?)?.is_none()),
         };
         if let Some(receipt) = &known.receipt {
-            if seen.is_read || is_pinned() || !self.install(receipt.stub(Half::Messages))? {
+            if seen.is_read || is_pinned() {
+                return Ok(Step::Idle);
+            }
+            assert!(
+                receipt.copy() == copy && objects.own() == Some(&copy.archive),
+                "segment {segment} has no verified copy"
+            );
+            objects.check_in_place(&copy.archive)?;
+            for chunks in copy.messages.objects() {
+                objects.read(&copy.archive, &copy.object_name(Half::Messages, chunks.start), Some(0..1))?;
+            }
+            if !self.install(receipt.stub(Half::Messages))? {
                 return Ok(Step::Idle);
             }
             tracing::info!(%segment, bytes = copy.messages.bytes, "offloaded a segment");
@@ -350,8 +394,7 @@ impl<F: Fs> Node<F> {
         } else if known.is_corrupt && !is_pinned() {
             let receipt = read_receipt()?;
             known.has_index = None;
-            known.is_corrupt =
-                !(self.install(receipt.stub(Half::Messages))? && self.install(receipt.stub(Half::Index))?);
+            known.is_corrupt = !(self.install(receipt.stub(Half::Messages))? && stub_index(&receipt)?);
         } else if has_index == (needs_ids || known.has_ledger) || is_pinned() {
             return Ok(Step::Idle);
         } else if has_index {
@@ -361,7 +404,7 @@ impl<F: Fs> Node<F> {
             let index = Sealed::open(self.open(segment, Half::Index)?, self.log, segment);
             known.is_corrupt = index.and_then(|index| index.spans(note)).is_err();
             if !known.has_ledger {
-                known.has_index = Some(!self.install(read_receipt()?.stub(Half::Index))?);
+                known.has_index = Some(!stub_index(&read_receipt()?)?);
             }
         } else {
             let index = Sealed::open(self.open(segment, Half::Index)?, self.log, segment)
@@ -386,17 +429,20 @@ impl<F: Fs> Node<F> {
         if self.is_pinned(copy.segment, copy.last_seq) {
             return Ok(Step::Idle);
         }
-        let found = Receipt::read(objects, own, &copy.name());
-        let receipt = match found.and_then(|receipt| receipt.verify(objects).map(|()| receipt)) {
-            Err(error) if is_damage(&error) && !may_upload => return Ok(Step::Awaited),
-            Err(error) if is_damage(&error) => {
-                let source = Receipt::read(objects, &copy.archive, &copy.name())?;
-                let read =
-                    |half, chunks: &_| read_chunks(objects, &copy.archive, source.copy(), half, chunks);
-                source.clone().moved_to(own).upload(objects, read)?
-            }
-            found => found?,
+        let upload = || {
+            let source = match Receipt::read(objects, &copy.archive, &copy.name()) {
+                Err(error) if is_damage(&error) => {
+                    Receipt::from_files(&self.fs, &self.layout, copy).ok_or(error)?
+                }
+                found => found?,
+            };
+            let read = |half, chunks: &_| read_chunks(objects, &copy.archive, source.copy(), half, chunks);
+            source.clone().moved_to(own).upload(objects, read)
         };
+        let Some(receipt) = Receipt::secure(objects, own, &copy.name(), may_upload.then_some(upload))? else {
+            return Ok(Step::Awaited);
+        };
+        objects.check_in_place(own)?;
         // The stub of the messages comes last, because it tells the next start that this is done.
         let has_index = read_stub(&self.open(copy.segment, Half::Index)?)?.is_none();
         if (has_index || self.install(receipt.stub(Half::Index))?)
@@ -418,12 +464,13 @@ impl<F: Fs> Node<F> {
     /// Replaces a file, unless its segment was dropped or pinned, or the engine has ended. Returns whether it did.
     fn change(&self, copy: &RemoteCopy, replace: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
         let (is_closed, pins) = (lock(&self.tier.is_closed), self.pins.lock());
-        if *is_closed
-            || !self.tier.is_remote(copy.segment)
-            || pins.holds(Self::file_id(copy.segment, copy.last_seq))
-        {
-            return Ok(false);
-        }
+        let is_free = !*is_closed && !pins.holds(Self::file_id(copy.segment, copy.last_seq));
+        let Some(reader) = self.tier.get(copy.segment).filter(|_| is_free) else { return Ok(false) };
+        assert_eq!(
+            reader.copy.digest, copy.digest,
+            "the replacement of segment {} has other messages",
+            copy.segment
+        );
         replace()?;
         drop(pins);
         self.pins.replaced(copy.segment);

@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use crate::http::wire_time;
 use crate::io::Clock;
+use crate::problems::Code;
 use crate::service::Status;
 use crate::types::WallTime;
 
@@ -31,18 +32,21 @@ impl ArchiveHealth {
     pub(crate) fn of(status: &Status) -> Option<ArchiveHealth> {
         let archive = Some(&status.meters().archive).filter(|archive| archive.running.get() > 0)?;
         let (problem, snapshot_us) = (archive.problem(), archive.snapshot_us.get());
+        let findings = status.meters().tiering.findings.load();
+        let finding = findings.iter().find(|it| it.code != Code::NotReady).map(|it| it.cause.clone());
         Some(ArchiveHealth {
             state: match &problem {
                 Some(problem) if problem.is_conflict => "conflict",
                 Some(_) => "failing",
-                None if archive.has_base() => "ok",
+                None if finding.is_some() => "failing",
+                None if archive.has_base() && findings.is_empty() => "ok",
                 None => "snapshotting",
             },
             lag_seconds: archive.lag_us(status.positions().1, Clock::system().boot_us()) as f64 / 1e6,
             archived_seq: archive.archived_seq.get(),
             remote_bytes: status.meters().tiering.remote_bytes.get(),
             last_snapshot_at: (snapshot_us > 0).then(|| wire_time(WallTime(snapshot_us))),
-            error: problem.map(|problem| problem.text.clone()),
+            error: problem.map(|problem| problem.text.clone()).or(finding),
         })
     }
 }

@@ -94,6 +94,10 @@ fn of_member(
         let remedy = "it repairs itself if a reachable member or the archive has a copy. Otherwise run `combctl verify` there";
         add(Code::Corrupt, true, &format!("has corruption in {files}; {remedy}"));
     }
+    for finding in &health.archive.0 {
+        let code = Code::ALL.iter().copied().find(|code| code.name() == &*finding.code);
+        add(code.unwrap_or(Code::ArchiveFailing), true, &format!("reports: {}", finding.message));
+    }
     if !health.weaknesses.is_empty() {
         let eligible =
             voters().filter(|voter| voter.health.is_none_or(|health| health.weaknesses.is_empty())).count();

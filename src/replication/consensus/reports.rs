@@ -10,10 +10,10 @@ use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::Fs;
 use crate::replication::agreement::Profile;
 use crate::replication::api::NodeId;
-use crate::replication::health::{Activity, Health, Wishes};
+use crate::replication::health::{Activity, Finding, Health, Wishes};
 use crate::replication::membership::Member;
 use crate::replication::messages::{Donors, Order};
-use crate::replication::wire::{Body, PING, Sender, Wire};
+use crate::replication::wire::{Appended, Body, PING, Sender, Wire};
 
 /// Maximum corrupt files that a report names.
 const NAMED_FILES: usize = 8;
@@ -43,6 +43,8 @@ impl<F: Fs> Consensus<F> {
     pub(super) fn health(&self) -> Health {
         let (raft, facts) = (&self.me.raft, self.data.facts());
         let suspects = self.data.open_data().map(|data| data.status.suspects.list()).unwrap_or_default();
+        let findings = self.data.open_data().map(|data| data.status.meters().tiering.findings.load_full());
+        let findings = findings.iter().flat_map(|findings| findings.iter());
         Health {
             version: env!("CARGO_PKG_VERSION").into(),
             term: raft.term(),
@@ -60,6 +62,11 @@ impl<F: Fs> Consensus<F> {
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,
+            archive: Appended(
+                findings
+                    .map(|it| Finding { code: it.code.name().into(), message: it.message().into() })
+                    .collect(),
+            ),
         }
     }
 

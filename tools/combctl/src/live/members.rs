@@ -35,7 +35,7 @@ Exit status: 0 healthy, possibly with warnings, 1 degraded or without a leader, 
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
         /// Treat these problems as warnings, for example during a rolling change of settings or disks.
-        #[arg(long, value_name = "PROBLEM", value_delimiter = ',', value_parser = ["weaker_settings", "too_few_voters", "disk_full", "corrupt"])]
+        #[arg(long, value_name = "PROBLEM", value_delimiter = ',', value_parser = ["weaker_settings", "too_few_voters", "disk_full", "corrupt", "archive_failing", "archive_incomplete", "remote_unavailable"])]
         allow: Vec<String>,
     },
     /// Add a node, and wait until it has caught up and votes.

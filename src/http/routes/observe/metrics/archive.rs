@@ -26,6 +26,11 @@ fn write_tiering(page: &mut Page, meters: &TieringMeters) {
     ] {
         page.gauge(name, help, number.get() as f64);
     }
+    page.gauge(
+        "queen_tiering_check_timestamp_seconds",
+        "When the last check of the offloaded segments ended.",
+        meters.checked_us.get() as f64 / 1e6,
+    );
     page.counter("queen_tiering_fetches", "Requests for offloaded data.", meters.fetches.get());
     page.counter(
         "queen_tiering_fetched_bytes",

@@ -133,12 +133,16 @@ fn partition_tables(app: &App, list: &mut Vec<Problem>) {
 }
 
 fn archive(app: &App, list: &mut Vec<Problem>) {
-    let Some(ArchiveHealth { state, lag_seconds, error, .. }) = ArchiveHealth::of(&app.status) else {
-        return;
-    };
-    if let Some(error) = error {
-        let code = if state == "conflict" { Code::ArchiveConflict } else { Code::ArchiveFailing };
-        list.push(code.because(error));
+    // A cluster lists these for all of its members.
+    if app.cluster.is_none() {
+        list.extend(
+            app.meters().tiering.findings.load().iter().filter(|it| it.code != Code::NotReady).cloned(),
+        );
+    }
+    let Some(ArchiveHealth { lag_seconds, .. }) = ArchiveHealth::of(&app.status) else { return };
+    if let Some(problem) = app.meters().archive.problem() {
+        let code = if problem.is_conflict { Code::ArchiveConflict } else { Code::ArchiveFailing };
+        list.push(code.because(&problem.text));
     }
     let seconds = lag_seconds as u64;
     if seconds >= app.thresholds.late_seconds {

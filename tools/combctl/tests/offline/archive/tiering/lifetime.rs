@@ -89,7 +89,7 @@ async fn a_snapshot_and_tiering_share_one_upload() {
 
 #[tokio::test]
 async fn a_cluster_uploads_once_and_a_new_member_copies_only_stubs() {
-    let (archive, bucket) = Archive::in_bucket(TIERED);
+    let (archive, bucket) = Archive::in_bucket(&[TIERED, &["--archive-check-seconds=600"]].concat());
     let flags = &archive.flags()[SMALL_FILES.len()..];
     let cluster = cluster(3, flags).await;
     let mut lane = Lane::on(Arc::clone(&cluster.leader().await.daemon), "replicated");

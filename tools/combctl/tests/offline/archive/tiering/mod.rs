@@ -1,7 +1,9 @@
 //! Segments that exist only in the archive.
 
+mod checks;
 mod copies;
 mod lifetime;
+mod owners;
 mod reads;
 mod released;
 

@@ -1,0 +1,192 @@
+//! Checks that the archives still hold every offloaded segment, and uploads again what this node still has.
+//!
+//! A check lists `segments/` in each archive, which finds missing and truncated objects. Corruption and denied reads do not
+//! show in a listing, so it also reads the next few chunks of a pass over all copies. A chunk that this pass or a consumer
+//! could not read becomes a suspect, and every check reads it again until it is valid or its segment is dropped.
+//!
+//! The name of an object depends on its contents, and the stub has its checksums. Any node can therefore replace a lost
+//! object with matching bytes from its files or its cache, without coordination.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::copies::{Objects, Receipt, download, is_damage, read_chunks};
+use super::offload::Node;
+use crate::format::stub::{Half, RemoteCopy};
+use crate::io::{Fs, ReadAt as _};
+
+/// The maximum size that the pass reads in one check.
+const SAMPLE_BYTES: u64 = 8 << 20;
+
+/// The maximum number of suspects, and of the pass's requests and of repaired segments in one check.
+pub(super) const REQUESTS_MAX: usize = 32;
+
+/// A chunk of a copy: its segment, its file and its number.
+pub(crate) type Spot = (u64, Half, usize);
+
+/// What is wrong with one archive.
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// The segments with a missing or corrupt object, each with the name of one such object.
+    pub(crate) lost: BTreeMap<u64, String>,
+    /// Why it could not be listed or read.
+    pub(crate) failure: Option<String>,
+    /// The number of this node's segments in it.
+    pub(crate) segments: usize,
+}
+
+pub(crate) struct Check {
+    /// The last chunk that the pass has read.
+    cursor: Option<Spot>,
+    pub(crate) suspects: BTreeSet<Spot>,
+    /// The result of the last check, by the URL of the archive.
+    pub(crate) archives: BTreeMap<String, Faults>,
+    /// The number of objects that it listed.
+    pub(crate) listed: usize,
+    /// The number of segments that it repaired.
+    pub(crate) repaired: usize,
+}
+
+fn spots(copy: &RemoteCopy) -> impl Iterator<Item = Spot> {
+    let of = move |half| (0..copy.file(half).chunks.len()).map(move |chunk| (copy.segment.0, half, chunk));
+    Half::BOTH.into_iter().flat_map(of)
+}
+
+impl Check {
+    pub(crate) fn new(suspects: BTreeSet<Spot>) -> Check {
+        Check { cursor: None, suspects, archives: BTreeMap::new(), listed: 0, repaired: 0 }
+    }
+
+    /// Checks all copies. `samples` continues the pass, and `is_owner` allows repairs in the configured archive.
+    pub(crate) fn run(&mut self, node: &Node<impl Fs>, objects: &dyn Objects, samples: bool, is_owner: bool) {
+        // These copies were complete before the listings begin.
+        let copies = node.tier.fetcher.copies();
+        let urls: BTreeSet<&str> =
+            copies.iter().flat_map(|it| objects.own().into_iter().chain([&*it.archive])).collect();
+        let listings: BTreeMap<_, _> = urls.into_iter().map(|url| (url, objects.list(url))).collect();
+        let own = objects.own().and_then(|url| listings.get(url)?.as_ref().ok());
+        (self.listed, self.repaired) = (listings.values().flatten().map(BTreeMap::len).sum(), 0);
+        self.archives.clear();
+        self.suspects.extend(node.tier.fetcher.take_suspects());
+        if samples {
+            self.sample(objects, &copies, node.clock.wall_us());
+        }
+        let suspects = std::mem::take(&mut self.suspects);
+        for copy in copies.iter().filter(|copy| node.tier.is_remote(copy.segment)) {
+            let faults = self.archives.entry(copy.archive.clone()).or_default();
+            faults.segments += 1;
+            let mut lost = match listings.get(&*copy.archive) {
+                // Reads try the configured archive first.
+                _ if own.is_some_and(|own| copy.absent_from(own).is_empty()) => Vec::new(),
+                Some(Ok(listing)) => copy.absent_from(listing),
+                failed => {
+                    faults.failure = failed.and_then(|it| it.as_ref().err()).map(ToString::to_string);
+                    Vec::new()
+                }
+            };
+            for spot @ (_, half, chunk) in spots(copy).filter(|spot| suspects.contains(spot)) {
+                let name = copy.object_name(half, chunk);
+                if lost.contains(&name) {
+                    continue;
+                }
+                // After one failure, each further request could wait for its timeout.
+                match faults.failure.is_none().then(|| download(objects, copy, half, &(chunk..chunk + 1))) {
+                    Some(Ok(_)) => continue,
+                    Some(Err(error)) if is_damage(&error) => lost.push(name),
+                    Some(Err(error)) => faults.failure = Some(error.to_string()),
+                    None => {}
+                }
+                if self.suspects.len() < REQUESTS_MAX {
+                    self.suspects.insert(spot);
+                }
+            }
+            let may_repair = is_owner && objects.own() == Some(&copy.archive) && self.repaired < REQUESTS_MAX;
+            if let Some(own) = own.filter(|_| may_repair && faults.failure.is_none()) {
+                match repair(node, objects, copy, &mut lost, own.contains_key(&copy.name())) {
+                    Ok(has_uploaded) => self.repaired += usize::from(has_uploaded),
+                    Err(error) => faults.failure = Some(error.to_string()),
+                }
+            }
+            faults.lost.extend(lost.into_iter().next().map(|name| (copy.segment.0, name)));
+        }
+    }
+
+    /// Reads the next chunks of the pass. It begins at a random copy, so that restarts do not keep it at the oldest.
+    fn sample(&mut self, objects: &dyn Objects, copies: &[Arc<RemoteCopy>], random: u64) {
+        let first =
+            || Some((copies.get((random as usize).checked_rem(copies.len())?)?.segment.0, Half::Messages, 0));
+        let Some(cursor) = self.cursor.or_else(first) else { return };
+        let all = || copies.iter().flat_map(|copy| spots(copy).map(move |spot| (copy, spot)));
+        let pass = all().skip_while(|it| it.1 <= cursor).chain(all().take_while(|it| it.1 <= cursor));
+        let mut bytes = 0;
+        for (copy, spot @ (_, half, chunk)) in pass.take(REQUESTS_MAX) {
+            let (range, read) = (
+                copy.file(half).range(&(chunk..chunk + 1)),
+                download(objects, copy, half, &(chunk..chunk + 1)),
+            );
+            (self.cursor, bytes) = (Some(spot), bytes + range.end - range.start);
+            self.suspects.extend(read.is_err().then_some(spot));
+            if bytes >= SAMPLE_BYTES || read.is_err_and(|error| !is_damage(&error)) {
+                break;
+            }
+        }
+    }
+}
+
+/// Uploads the lost objects that this node has, and removes them from `lost`. Returns whether it uploaded anything.
+fn repair(
+    node: &Node<impl Fs>,
+    objects: &dyn Objects,
+    copy: &RemoteCopy,
+    lost: &mut Vec<String>,
+    has_receipt: bool,
+) -> io::Result<bool> {
+    let count = lost.len();
+    for (half, chunks) in copy.objects().filter(|_| count > 0) {
+        let name = copy.object_name(half, chunks.start);
+        if lost.contains(&name)
+            && let Some(data) = local_bytes(node, copy, half, &chunks)
+        {
+            // The object may have returned since the listing, and a valid one must not be deleted even briefly.
+            objects.create(&copy.archive, &name, data.clone())?;
+            match read_chunks(objects, &copy.archive, copy, half, &chunks) {
+                Err(error) if is_damage(&error) => {
+                    objects.delete(&copy.archive, &name)?;
+                    objects.create(&copy.archive, &name, data)?;
+                    read_chunks(objects, &copy.archive, copy, half, &chunks)?
+                }
+                read => read?,
+            };
+            lost.retain(|other| *other != name);
+        }
+    }
+    if lost.is_empty()
+        && !has_receipt
+        && let Some(receipt) = Receipt::from_files(&node.fs, &node.layout, copy)
+    {
+        return objects.create(&copy.archive, &copy.name(), receipt.encode()).map(|()| true);
+    }
+    Ok(lost.len() < count)
+}
+
+/// The verified bytes of an object, from a file that no stub has replaced yet or from the cache.
+fn local_bytes(node: &Node<impl Fs>, copy: &RemoteCopy, half: Half, chunks: &Range<usize>) -> Option<Bytes> {
+    let (stored, range) = (copy.file(half), copy.file(half).range(chunks));
+    let is_valid = |data: &Bytes| stored.matches(chunks, data);
+    let file = node
+        .open(copy.segment, half)
+        .and_then(|it| it.read_at(range.start, (range.end - range.start) as usize));
+    file.ok().filter(is_valid).or_else(|| {
+        let mut data = Vec::new();
+        for chunk in chunks.clone() {
+            let (block, start) = (node.tier.fetcher.cached((half, copy.segment, chunk))?, data.len());
+            data.resize((stored.range(&(chunk..chunk + 1)).end - range.start) as usize, 0);
+            block.read(0, data.get_mut(start..)?).ok()?;
+        }
+        Some(data.into()).filter(is_valid)
+    })
+}
