@@ -130,12 +130,14 @@ class Site:
 
 
 class Daemon:
-    def __init__(self, site: Site, name: str, prefix: str | None, *flags: str, **variables: str) -> None:
+    def __init__(
+        self, site: Site, name: str, prefix: str | None, *flags: str, probe: str = "/health", **variables: str
+    ) -> None:
         self.site, self.data, (self.port,) = site, site.home / name, free_ports(1)
         archive = [f"--archive=s3://{BUCKET}/{prefix}"] if prefix else []
         command = [site.options.bin / "combd", f"--data={self.data}", f"--port={self.port}", *archive, *flags]
         self.process = site.spawn(name, *command, **variables)
-        wait_for(f"the daemon {name}", lambda: http("GET", self.port, "/health"))
+        wait_for(f"the daemon {name}", lambda: http("GET", self.port, probe))
 
     def archive(self) -> Json:
         return dict(json.loads(http("GET", self.port, "/health"))["archive"])
@@ -307,8 +309,8 @@ def wrong_key(site: Site) -> str:
     return "/health reports SignatureDoesNotMatch"
 
 
-def main() -> None:
-    scenarios = {check.__name__: check for check in (machine_loss, damage, two_writers, retention, wrong_key, outage)}
+def main(*checks: Callable[[Site], str]) -> None:
+    scenarios = {check.__name__: check for check in checks}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--bin", type=Path, required=True, help="directory with combd, combctl and combload")
     parser.add_argument("--rate", type=int, default=50_000, help="messages per second (%(default)s)")
@@ -334,4 +336,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(machine_loss, damage, two_writers, retention, wrong_key, outage)

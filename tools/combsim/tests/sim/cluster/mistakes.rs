@@ -6,7 +6,7 @@ use comb::replication::sim::set_authentication;
 
 use super::*;
 
-fn copy_of(disk: &SimDisk) -> SimDisk {
+pub(crate) fn copy_of(disk: &SimDisk) -> SimDisk {
     let copy = SimDisk::new(1, Faults::crashes_only());
     let fs = copy.fs();
     comb::engine::Layout::new("/data".as_ref()).create(&fs).unwrap();

@@ -4,7 +4,7 @@ mod compression;
 mod counterexamples;
 mod disks;
 mod limits;
-mod mistakes;
+pub(crate) mod mistakes;
 mod reads;
 mod repair;
 mod snapshots;

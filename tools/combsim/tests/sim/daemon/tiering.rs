@@ -1,5 +1,9 @@
 //! Offloading, with the machine stopped at every operation on the disk or the store.
 
+mod histories;
+
+use std::rc::Rc;
+
 use comb::broker::command::Source;
 use comb::unstable::{SimStore, SimTiering};
 
@@ -10,7 +14,7 @@ const DIGITS: usize = 20_000;
 
 struct Tiered {
     bench: Bench,
-    store: SimStore,
+    store: Rc<SimStore>,
     threads: SimTiering,
     failure: Option<String>,
 }
@@ -32,7 +36,7 @@ impl Tiered {
         }
         bench.hands.advance_us(7_200_000_000);
         (0..20).for_each(|_| bench.turn());
-        Tiered { bench, store: SimStore::default(), threads, failure: None }
+        Tiered { bench, store: Rc::default(), threads, failure: None }
     }
 
     /// Returns whether the machine still runs.
@@ -71,22 +75,29 @@ impl Tiered {
         disk.settle(how);
         disk.crash_after(u64::MAX);
         *process = Process::start(disk, clock, hands, 2, settings).unwrap();
+        let is_contested = self.threads.is_contested;
         self.threads = process.tiering(clock);
+        self.threads.is_contested = is_contested;
     }
 
-    fn pop(&mut self) -> Reply {
-        let mut receiver = self.bench.send(Command::Pop(pop_request(None)));
+    fn pop(&mut self, group: &str) -> Reply {
+        let mut receiver =
+            self.bench.send(Command::Pop(Pop { group: group.to_owned(), ..pop_request(None) }));
         let answer = (0..1000).find_map(|_| self.turn().then(|| receiver.try_recv().ok()).unwrap());
         let (reply, guard) = answer.unwrap().split();
         guard.delivered();
         reply
     }
 
-    /// Pops every message with auto-ack. The store is not used between a claim and its read.
     fn assert_complete(&mut self) {
+        self.assert_readable("g", MESSAGES);
+    }
+
+    /// Pops every message with auto-ack. The store is not used between a claim and its read.
+    fn assert_readable(&mut self, group: &str, messages: u64) {
         let mut next = 0;
-        while next < MESSAGES {
-            let reply = self.pop();
+        while next < messages {
+            let reply = self.pop(group);
             let Reply::Pop(reply) = reply else { panic!("{reply:?}") };
             for piece in &reply.claims[0].pieces {
                 let Source::File { file, position, bytes } = &piece.source else { panic!("in memory") };
@@ -159,7 +170,9 @@ fn a_start_needs_no_store_and_an_outage_moves_no_cursor() {
     tiered.offload();
     tiered.store.is_down.set(true);
     tiered.restart(Crash::Power);
-    assert!(matches!(tiered.pop(), Reply::Failed(BrokerError::Starting(cause)) if cause.contains("archive")));
+    assert!(
+        matches!(tiered.pop("g"), Reply::Failed(BrokerError::Starting(cause)) if cause.contains("archive"))
+    );
     assert!(tiered.bench.push("recent", 0));
     tiered.store.is_down.set(false);
     tiered.bench.hands.advance_us(1_000_000);
