@@ -23,13 +23,18 @@ pub(crate) struct AckAndPop<'a, A> {
     /// Also names the queue and the consumer group of the report.
     pub(crate) pop: &'a PopRequest,
     pub(crate) skip_pop: bool,
+    /// Each message has its own retry budget.
+    pub(crate) counts_per_message: bool,
 }
 
 impl Service {
     /// Validates the whole request, then applies it. The pop does not wait for messages.
     pub(crate) async fn ack_and_pop<T>(
         &self,
-        AckAndPop { mut steps, acks, release, pop, skip_pop }: AckAndPop<'_, impl AckSource>,
+        AckAndPop { mut steps, acks, release, pop, skip_pop, counts_per_message }: AckAndPop<
+            '_,
+            impl AckSource,
+        >,
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<(Reported, Result<Popped<T>, Error>), Error> {
         let handle = self.handle()?;
@@ -41,8 +46,8 @@ impl Service {
             group: pop.group.as_str().into(),
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
-        let (reporting, claiming) =
-            handle.report_and_pop(Report { steps, acks: call, delays, release }, command)?;
+        let (reporting, claiming) = handle
+            .report_and_pop(Report { steps, acks: call, delays, release, counts_per_message }, command)?;
         let reporting = pin!(reporting);
         let mut reporting = pin!(self.timed(&self.meters().requests.ack_us, reporting));
         let mut popping = pin!(async {

@@ -1,10 +1,10 @@
-//! Extends leases.
+//! Extends leases, and returns those of abandoned polls.
 
 use serde_json::Value;
 
 use super::error::clip;
 use super::{Error, Service};
-use crate::broker::delivery::tasks::ExtendLease;
+use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::config::parse::duration;
 use crate::types::LeaseId;
@@ -12,6 +12,16 @@ use crate::types::LeaseId;
 impl Service {
     pub(crate) async fn extend(&self, lease: Reference<LeaseId>, seconds: u32) -> Result<ExtendReply, Error> {
         self.run(ExtendLease(lease, seconds)).await
+    }
+
+    /// The leases that were sent in response to the polls with this id, as far as this node remembers.
+    pub(crate) fn leases_of_poll(&self, poll: u128) -> Result<Vec<LeaseId>, Error> {
+        Ok(self.handle()?.deliveries().leases_of_poll(poll))
+    }
+
+    /// Returns messages that their worker has not seen, without counting the delivery.
+    pub(crate) async fn return_lease(&self, lease: LeaseId) -> Result<(), Error> {
+        self.run(ReturnLease(lease, None)).await
     }
 }
 

@@ -39,6 +39,7 @@ pub(crate) mod read;
 pub(crate) mod replay;
 mod resend;
 pub(crate) mod scrapes;
+mod starts;
 pub(crate) mod streams;
 pub(crate) mod surveys;
 pub(crate) mod time;

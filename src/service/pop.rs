@@ -18,7 +18,7 @@ pub(crate) use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::deliveries::Holder;
 use crate::broker::delivery::tasks::IsRegistered;
 use crate::broker::protocol::BrokerError;
-pub(crate) use crate::broker::protocol::pop::{Autopilot, Piece, PopReply, PopTarget, StartRequest};
+pub(crate) use crate::broker::protocol::pop::{Autopilot, Hints, Piece, PopReply, PopTarget, StartRequest};
 use crate::broker::protocol::pop::{Claim, Open, Pop};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
@@ -60,6 +60,9 @@ pub(crate) struct PopRequest {
     reserve: bool,
     /// The worker's address, which is shown as the holder of its lease.
     pub(crate) peer: Option<SocketAddr>,
+    /// Lets the worker return the messages if it abandons this request.
+    pub(crate) poll: Option<u128>,
+    pub(crate) hints: Option<Arc<Hints>>,
 }
 
 impl PopRequest {
@@ -112,6 +115,8 @@ impl PopRequest {
             start_error,
             reserve,
             peer: None,
+            poll: None,
+            hints: None,
         })
     }
 
@@ -124,7 +129,8 @@ impl PopRequest {
     }
 
     pub(super) fn command(&self, handle: &Handle, pool: &Arc<Pool>) -> Pop {
-        let (ticket, presence) = handle.pop_identity_within(Some(Arc::<Pool>::clone(pool)));
+        let (ticket, presence) =
+            handle.pop_identity_within(Some(Arc::<Pool>::clone(pool)), self.hints.clone());
         let PopRequest {
             batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
         } = *self;
@@ -294,7 +300,7 @@ impl Service {
         let rendered =
             render(Claimed { keys: self.keys(), reply, loaded, operations, delivered: &mut delivered })?;
         if let Some(lease) = reply.lease {
-            let holder = Holder { identity: self.caller.clone(), address: request.peer };
+            let holder = Holder { identity: self.caller.clone(), address: request.peer, poll: request.poll };
             self.handle()?.deliveries().remember_for(holder, lease, &delivered);
         }
         Ok(Some(rendered))

@@ -296,3 +296,32 @@ async fn a_postponed_message_has_no_age_until_it_holds_up_another() {
     lane.push(&["b"]).await;
     assert_ne!(age().await, 0);
 }
+
+#[tokio::test]
+async fn a_pause_and_a_rate_limit_reject_only_new_attempts() {
+    let desk = Desk::new("attempts", json!({})).await;
+    for id in ["a", "b", "c", "d"] {
+        desk.push(id, json!({})).await;
+    }
+    let (lane, jobs, attempt) = (&desk.lane, desk.reserve_all(4).await, || json!({"attemptId": "1"}));
+    desk.take(&jobs[0], "attempt", attempt()).await;
+    control(lane, "pause", json!({})).await;
+    assert_eq!(desk.take(&jobs[0], "attempt", attempt()).await["attempts"], 1);
+    assert_eq!(desk.refused(&jobs[1], "attempt", attempt()).await, "group_paused");
+    let made = [
+        json!({"operationId": jobs[1].id(), "step": "attempt", "attemptId": "1"}),
+        json!({"operationId": jobs[1].id(), "step": "unknown", "attemptId": "1"}),
+    ];
+    lane.api
+        .post("/api/v1/operations/batch", &json!({"steps": made.map(|step| jobs[1].shown_with(step))}))
+        .await;
+    assert_eq!(desk.state(jobs[1].id()).await, "effect_indeterminate");
+
+    control(lane, "limits", json!({"ratePerSecond": 0.01})).await;
+    control(lane, "resume", json!({})).await;
+    desk.take(&jobs[2], "attempt", attempt()).await;
+    assert_eq!(desk.refused(&jobs[3], "attempt", attempt()).await, "rate_limited");
+    control(lane, "limits", json!({"ratePerSecond": 100})).await;
+    let record = desk.take(&jobs[3], "attempt", attempt()).await;
+    assert_eq!((&record["attempts"], &record["failures"]), (&json!(1), &json!(0)));
+}

@@ -60,6 +60,8 @@ pub(in crate::broker) struct AckGroup {
     pub(in crate::broker) retry_after_ms: Option<Arc<[Option<u32>]>>,
     /// Whether the call fails several messages, so that it may not say which one is at fault.
     fails_several: bool,
+    /// Whether the worker asks for a retry budget per message, whatever the queue's `retryScope`.
+    counts_per_message: bool,
 }
 
 impl AckGroup {
@@ -68,7 +70,14 @@ impl AckGroup {
         lease: Reference<LeaseId>,
         first: usize,
     ) -> AckGroup {
-        AckGroup { partition, lease, items: vec![first], retry_after_ms: None, fails_several: false }
+        AckGroup {
+            partition,
+            lease,
+            items: vec![first],
+            retry_after_ms: None,
+            fails_several: false,
+            counts_per_message: false,
+        }
     }
 
     /// Tells the groups of a call about the failures among all of its items.
@@ -141,6 +150,11 @@ impl AckWork {
         }
         AckGroup::share_failures(&mut groups, call.items.iter());
         AckWork { call, groups, done: 0, verdicts }
+    }
+
+    pub(in crate::broker) fn counting_per_message(mut self, is_wanted: bool) -> Self {
+        self.groups.iter_mut().for_each(|group| group.counts_per_message = is_wanted);
+        self
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -453,7 +467,10 @@ pub(in crate::broker) fn plan_ack<'a>(
     let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursors.get(&key)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
-    let policy = cx.state.retry_policy(queue);
+    let mut policy = cx.state.retry_policy(queue);
+    if group.counts_per_message {
+        policy.retry_scope = RetryScope::Message;
+    }
     let isolating = cx.state.groups.get(consumer).filter(|group| cx.state.isolating_policy(group).is_some());
     let is_last_delivery =
         isolating.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());

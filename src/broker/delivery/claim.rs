@@ -12,12 +12,13 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use smallvec::SmallVec;
 
 use super::Dispatcher;
 use super::audience::skip_foreign;
-use super::poison::note_single_delivery;
+use super::poison::{is_suspect, note_single_delivery};
 use super::pop::Groups;
 use super::read_ahead::Pass;
 use super::ready::deferred::SLICE;
@@ -129,6 +130,12 @@ impl Dispatcher {
         (size.batch, bytes) = pop.presence.clamp(size.batch, cx.settings.pop_bytes);
         let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
         let partitions = size.partitions.min(most).max(1);
+        if let (Some(hints), Some(&(_, group))) = (&pop.presence.hints, groups.first())
+            && self.ready.claimable(group) > 0
+            && let percent @ 1.. = hints.probe.swap(0, Relaxed)
+        {
+            self.ready.promote_probe(cx.state, group, percent);
+        }
         let mut asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
         asked.retain(|it| !(cx.tier.is_remote(it.segment()) && cx.tier.fetcher.is_failing(it.segment())));
         if !matches!(pop.target, PopTarget::Partition { .. }) {
@@ -372,7 +379,10 @@ impl Dispatcher {
             contract.as_ref().map_or(u32::MAX, |_| most_under_contract(cx.state, known, group, cursor.next));
         let head = wanted.ok().filter(|_| !taking.pop.auto_ack);
         let isolation = head.and_then(|(head, _)| cx.state.isolation(partition, consumer, &cursor, head));
-        if isolation.is_some() && !taking.claims.is_empty() {
+        let hints = taking.pop.presence.hints.as_deref();
+        let runs_alone = hints.is_some() && is_suspect(cx.state, known, consumer, &cursor, isolation);
+        let is_only_claim = runs_alone || isolation.is_some();
+        if is_only_claim && !taking.claims.is_empty() {
             return Taken::Enough; // it stays at the front of the list for the next pop
         }
         let most = if isolation.is_some() { 1 } else { most };
@@ -451,7 +461,11 @@ impl Dispatcher {
         }
         taking.batch -= span.messages;
         taking.bytes = taking.bytes.saturating_sub(span.bytes);
-        taking.partitions = if isolation.is_some() { 0 } else { taking.partitions - 1 };
+        if let Some(hints) = hints {
+            hints.alone.store(runs_alone, Relaxed);
+            hints.limited.store(allowed < u32::MAX, Relaxed);
+        }
+        taking.partitions = if is_only_claim { 0 } else { taking.partitions - 1 };
         taking.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
         Taken::Claimed
     }

@@ -35,6 +35,8 @@ pub struct Deliveries {
 pub(crate) struct Holder {
     pub(crate) identity: Option<Arc<Identity>>,
     pub(crate) address: Option<SocketAddr>,
+    /// The `pollId` of its request.
+    pub(crate) poll: Option<u128>,
 }
 
 /// What was delivered under one lease.
@@ -114,6 +116,13 @@ impl Deliveries {
 
     pub(crate) fn holder(&self, lease: LeaseId) -> Holder {
         self.leases().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
+    }
+
+    /// It visits every lease, because a worker asks only when it abandons its polls.
+    pub(crate) fn leases_of_poll(&self, poll: u128) -> Vec<LeaseId> {
+        let leases = self.leases();
+        let own = leases.known.iter().filter(|(_, delivery)| delivery.holder.poll == Some(poll));
+        own.map(|(lease, _)| *lease).collect()
     }
 
     /// Like `remember`, with the worker.

@@ -20,6 +20,8 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
+use crate::broker::state::{Group, Partition, State};
+use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Gate;
 use crate::format::attribute::policy::Isolation;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
@@ -163,6 +165,35 @@ impl Dispatcher {
             self.poison.retiring.insert(key, cx.now);
             cx.spawn(RetirePoison(key));
         }
+    }
+}
+
+/// Whether the next delivery of an unleased partition should run alone in its worker's process.
+///
+/// A crash expires all leases of the process, and the same messages tend to meet again in the next one. One expiry is
+/// an ordinary restart, and not worth the lost concurrency, unless the message has only one delivery left.
+pub(super) fn is_suspect(
+    state: &State,
+    partition: &Partition,
+    group: &Group,
+    cursor: &CursorState,
+    isolation: Option<Isolation>,
+) -> bool {
+    let key = (partition.id, group.id);
+    let recorded =
+        state.attributes.get::<FailureHistory>(cursor_owner(key)).map_or(0, |it| it.expired_leases);
+    let expiries = recorded.saturating_add(cursor.lease.is_some().into());
+    let is_last = isolation.is_some_and(|isolation| {
+        let isolated = state.counted_attempts(key, cursor).saturating_sub(isolation.attempts_before);
+        let deliveries = isolation.earlier_deliveries.saturating_add(isolated);
+        state.max_deliveries(group).is_some_and(|limit| deliveries >= limit - 1)
+    });
+    match expiries {
+        // An expiry is recorded only for the first message of its batch.
+        0 => is_last && cursor.retries_used == 0,
+        // A message in the review queue has left the history of its first crash behind.
+        1 => is_last || partition.lane_of().is_some(),
+        _ => true,
     }
 }
 

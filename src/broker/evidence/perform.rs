@@ -18,6 +18,7 @@ use super::request::{Action, AnyStep, Outcome};
 use super::stage::{ledger_room, stage_operation};
 use super::tokens::owner_token;
 use super::view::view_of;
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::Step as Taking;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Block, Interrupt};
@@ -53,6 +54,18 @@ impl Task for TakeSteps {
         cx: &mut Staging<'_, impl Journal>,
         keeper: Self::Uses<'_>,
     ) -> Result<Vec<Outcome>, Interrupt> {
+        self.take(cx, keeper, |_, _| Ok(()))
+    }
+}
+
+impl TakeSteps {
+    /// `may_attempt` decides on each new attempt that is otherwise valid, and is not asked about a resent one.
+    pub(in crate::broker) fn take<J: Journal>(
+        &mut self,
+        cx: &mut Staging<'_, J>,
+        keeper: &EvidenceKeeper,
+        mut may_attempt: impl FnMut(&Staging<'_, J>, &Operation) -> Result<(), Rejection>,
+    ) -> Result<Vec<Outcome>, Interrupt> {
         let TakeSteps { steps, outcomes, is_fanning_out } = self;
         let mut messages = 0;
         loop {
@@ -63,14 +76,19 @@ impl Task for TakeSteps {
             }
             let known = cx.state.ledger.operations.get(&request.operation);
             messages += 1 + known.map_or(0, |operation| operation.deliveries.len());
-            outcomes.push(keeper.perform(cx, request)?);
+            outcomes.push(keeper.perform(cx, request, &mut may_attempt)?);
         }
     }
 }
 
 impl EvidenceKeeper {
     /// Takes a step that somebody asks for.
-    fn perform(&self, cx: &mut Staging<'_, impl Journal>, request: &AnyStep) -> Result<Outcome, Block> {
+    fn perform<J: Journal>(
+        &self,
+        cx: &mut Staging<'_, J>,
+        request: &AnyStep,
+        may_attempt: impl FnOnce(&Staging<'_, J>, &Operation) -> Result<(), Rejection>,
+    ) -> Result<Outcome, Block> {
         let Some(known) = self.recall_visible(cx, request.operation)? else {
             let verdict = StepVerdict { view: None, token: None, refusal: None };
             return Ok(Outcome { verdict, rejection: None });
@@ -81,11 +99,18 @@ impl EvidenceKeeper {
         }
         // The end of a lease may have changed it.
         let known = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
-        let taken = self.take_step(cx, &known, request);
+        let mut taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
             ledger_room(cx, step_bytes(&changed))?;
-            stage_operation(cx, Arc::clone(&changed));
-            close_holes(cx, &[changed]);
+            if changed.attempts > known.attempts
+                && matches!(request.action, Action::Transition(Taking::Attempt { .. }))
+                && let Err(rejection) = may_attempt(cx, &known)
+            {
+                taken.verdict = Err(rejection);
+            } else {
+                stage_operation(cx, Arc::clone(&changed));
+                close_holes(cx, &[changed]);
+            }
         }
         // Its acknowledgement may have been committed with it.
         let now = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);

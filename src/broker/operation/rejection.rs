@@ -43,6 +43,15 @@ pub(crate) enum Rejection {
          upgraded; upgrade or remove the older members that `combctl cluster status` lists"
     )]
     UpgradePending,
+    #[error(
+        "the consumer group is paused; do not call the provider, and return the message with a `retry` ack"
+    )]
+    GroupPaused,
+    #[error(
+        "the consumer group is at its rate limit; do not call the provider, and repeat the attempt in {wait_ms} ms or \
+         return the message with a `retry` ack"
+    )]
+    RateLimited { wait_ms: u32 },
 }
 
 impl Rejection {
@@ -60,6 +69,8 @@ impl Rejection {
             Rejection::LookupClaimed => "lookup_claimed",
             Rejection::ProviderWindowExpired => "provider_window_expired",
             Rejection::UpgradePending => "upgrade_pending",
+            Rejection::GroupPaused => "group_paused",
+            Rejection::RateLimited { .. } => "rate_limited",
         }
     }
 
@@ -72,7 +83,9 @@ impl Rejection {
             Rejection::RepeatedDecision => Refusal::AttemptRequired,
             Rejection::NothingToCompensate | Rejection::TooManyCompensations => Refusal::NotTerminal,
             Rejection::ResultDiffers => Refusal::EffectExists,
-            Rejection::LookupClaimed => Refusal::Reserved,
+            Rejection::LookupClaimed | Rejection::GroupPaused | Rejection::RateLimited { .. } => {
+                Refusal::Reserved
+            }
             Rejection::NotConfirmed | Rejection::ProviderWindowExpired | Rejection::UpgradePending => {
                 Refusal::EffectUnknown
             }

@@ -1,5 +1,6 @@
 //! Pops: what a client asks for, and what it gets.
 
+use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -96,11 +97,23 @@ pub struct Open {
 /// Shared between the connection that waits for a pop and the broker that serves it.
 #[derive(Debug, Default)]
 pub struct Presence {
-    has_left: std::sync::atomic::AtomicBool,
+    has_left: AtomicBool,
     /// The queues that a pop by namespace or task may match. `None` allows all.
     pub(in crate::broker) scope: Option<QueueScope>,
     /// Bounds the claims when they are made, which for a long poll is long after the request.
     memory: Option<Arc<dyn ResponseMemory>>,
+    pub(in crate::broker) hints: Option<Arc<Hints>>,
+}
+
+/// What a worker library adds to a pop and learns from it. `Pop` and `PopReply` are released and cannot gain fields.
+#[derive(Debug, Default)]
+pub(crate) struct Hints {
+    /// Where in the ready list to claim, in percent from its front. The broker resets it when it has chosen.
+    pub(crate) probe: AtomicU8,
+    /// Set by the broker: the claimed partition may have killed its earlier workers.
+    pub(crate) alone: AtomicBool,
+    /// Set by the broker: the group has a rate limit.
+    pub(crate) limited: AtomicBool,
 }
 
 /// The memory from which responses are made.
@@ -123,8 +136,9 @@ impl Presence {
     pub(in crate::broker) fn new(
         scope: Option<QueueScope>,
         memory: Option<Arc<dyn ResponseMemory>>,
+        hints: Option<Arc<Hints>>,
     ) -> Presence {
-        Presence { scope, memory, ..Presence::default() }
+        Presence { scope, memory, hints, ..Presence::default() }
     }
 
     /// Lowers the messages and bytes of a pop to what its response has memory for.

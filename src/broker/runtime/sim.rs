@@ -55,7 +55,8 @@ pub fn ack_and_pop(
     acks: AckCall,
     pop: Pop,
 ) -> Result<(impl Outcome<Vec<AckVerdict>>, impl Outcome<Delivery>), BrokerError> {
-    let report = Report { steps: Vec::new(), acks, delays: Vec::new(), release: None };
+    let report =
+        Report { steps: Vec::new(), acks, delays: Vec::new(), release: None, counts_per_message: false };
     let (reported, popped) = handle.report_and_pop(report, Some(pop))?;
     let acked = async { Ok(reported.await.map_err(RequestError::released)?.acks) };
     Ok((acked, async { popped.expect("a pop was queued").await.map_err(RequestError::released) }))

@@ -90,6 +90,12 @@ pub(crate) struct AckAndPopResponse {
     pop: Option<PopResponse>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pop_error: Option<PopFailure>,
+    /// With `hints`: the leases of these messages keep expiring, so run nothing else in the process beside them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    alone: Option<bool>,
+    /// With `hints`: the group has a rate limit, so each message needs an attempt or a permit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limited: Option<bool>,
 }
 
 /// The pop parameters that the broker chose.

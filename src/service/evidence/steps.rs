@@ -13,7 +13,6 @@ use super::contract::VALUE_BYTES_MAX;
 use super::model::{StepResponse, StepResult};
 use super::record::summary;
 use crate::broker::evidence::decisions::{Subject, is_decision};
-use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::refusal::Refusal;
@@ -455,7 +454,7 @@ impl Service {
     /// Takes steps in order. If the caller may not take one of them, none is taken.
     pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
         self.check_decisions(&mut steps).await?;
-        self.run(TakeSteps::new(steps)).await
+        self.take_controlled(steps).await
     }
 
     /// Looks up an operation.

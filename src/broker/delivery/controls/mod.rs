@@ -9,6 +9,7 @@ pub(crate) mod change;
 pub(crate) mod diagnosis;
 pub(crate) mod partition;
 mod rate;
+pub(crate) mod starts;
 pub(crate) mod status;
 mod throttle;
 mod waiters;

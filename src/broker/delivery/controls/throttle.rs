@@ -1,8 +1,9 @@
-//! Decides whether the pause and limits of one consumer group allow a delivery.
+//! Decides whether the pause and limits of one consumer group allow a delivery, or the start of delivered work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::rate::RateLimit;
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
@@ -25,6 +26,8 @@ pub(super) enum Hold {
 pub(super) struct Throttle {
     controls: GroupControls,
     rate: Option<RateLimit>,
+    /// The same rate for attempts and permits. It is not stored: a new leader continues from the deliveries.
+    start_rate: Option<RateLimit>,
     /// The group's leases, only while it has a concurrency limit.
     leases: BTreeMap<PartitionId, LogTime>,
     lease_ends: BTreeSet<(LogTime, PartitionId)>,
@@ -38,12 +41,14 @@ impl Throttle {
         controls: &GroupControls,
     ) {
         let before = std::mem::replace(&mut self.controls, controls.clone()).limits;
-        match (controls.limits.millirate, &mut self.rate) {
-            (None, _) => self.rate = None,
-            (Some(rate), Some(limit)) => limit.set_rate(rate, cx.now),
-            (Some(rate), None) => {
-                let used = cx.state.attributes.get::<RateUsed>(Owner::Group(group.id));
-                self.rate = Some(RateLimit::new(rate, used.map(|used| used.0), cx.now));
+        for limit in [&mut self.rate, &mut self.start_rate] {
+            match (controls.limits.millirate, &mut *limit) {
+                (None, _) => *limit = None,
+                (Some(rate), Some(limit)) => limit.set_rate(rate, cx.now),
+                (Some(rate), None) => {
+                    let used = cx.state.attributes.get::<RateUsed>(Owner::Group(group.id));
+                    *limit = Some(RateLimit::new(rate, used.map(|used| used.0), cx.now));
+                }
             }
         }
         if controls.limits.concurrency.is_none() {
@@ -79,13 +84,28 @@ impl Throttle {
         limit.map_or(usize::MAX, |limit| (limit.get() as usize).saturating_sub(self.leases.len()))
     }
 
+    fn pause_left_us(&self, cx: &Staging<'_, impl Journal>) -> u64 {
+        let Some(pause) = &self.controls.pause else { return 0 };
+        pause.until.map_or(u64::MAX, |until| until.0.saturating_sub(cx.wall_of(cx.now).0))
+    }
+
+    /// Counts the start of one delivered message if it is allowed. Returns whether the group has a rate limit.
+    pub(super) fn start(&mut self, cx: &Staging<'_, impl Journal>) -> Result<bool, Rejection> {
+        if self.pause_left_us(cx) > 0 {
+            return Err(Rejection::GroupPaused);
+        }
+        let Some(rate) = &mut self.start_rate else { return Ok(false) };
+        rate.available(cx.now).map_err(|retry| Rejection::RateLimited {
+            wait_ms: u32::try_from(retry.0.saturating_sub(cx.now.0).div_ceil(1000)).unwrap_or(u32::MAX),
+        })?;
+        rate.spend(1, cx.now);
+        Ok(true)
+    }
+
     /// Whether a partition may be leased. The error says when to ask again.
     pub(super) fn allow_lease(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), (Hold, LogTime)> {
-        if let Some(pause) = &self.controls.pause {
-            let left_us = pause.until.map_or(u64::MAX, |until| until.0.saturating_sub(cx.wall_of(cx.now).0));
-            if left_us > 0 {
-                return Err((Hold::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
-            }
+        if let left_us @ 1.. = self.pause_left_us(cx) {
+            return Err((Hold::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
         }
         match (self.free_leases(cx.now), self.lease_ends.first()) {
             (0, Some((end, _))) => Err((Hold::Concurrency, end.plus_us(1))),

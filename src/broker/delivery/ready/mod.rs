@@ -16,6 +16,7 @@
 mod cold;
 pub(super) mod deferred;
 mod list;
+mod probe;
 mod views;
 
 use std::cmp::Reverse;

@@ -8,6 +8,7 @@ use super::channel::Request;
 use super::command::{Command, Reply};
 use crate::broker::delivery::ack::{AckGroup, AckWork};
 use crate::broker::delivery::contracts::PutContract;
+use crate::broker::delivery::controls::starts::ControlledSteps;
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::tasks::{CancelPoll, ExtendLease, ReturnLease};
 use crate::broker::evidence::admit::AdmitVersioned;
@@ -89,6 +90,8 @@ impl Handle {
                 Reply::Ledger(LedgerReply::ContractDeleted(out)) => out;
             AdmitVersioned where task.details.is_empty() => Command::Ledger(LedgerCall::Admit(task.admit)),
                 Reply::Ledger(LedgerReply::Admitted(out)) => out;
+            ControlledSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.0.steps)?)),
+                Reply::Ledger(LedgerReply::Steps(out)) => (out.into_iter().map(|verdict| Outcome { verdict, rejection: None }).collect(), Vec::new());
             TakeSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.steps)?)),
                 Reply::Ledger(LedgerReply::Steps(out)) => out.into_iter().map(|verdict| Outcome { verdict, rejection: None }).collect();
             ReadOperation => Command::Ledger(LedgerCall::Operation(task.0)),

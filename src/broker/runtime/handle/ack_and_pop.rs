@@ -22,6 +22,8 @@ pub(crate) struct Report {
     /// The redelivery delay of each ack, or empty.
     pub(crate) delays: Vec<Option<u32>>,
     pub(crate) release: Option<ReleaseLease>,
+    /// Each message has its own retry budget.
+    pub(crate) counts_per_message: bool,
 }
 
 /// The durable results of a [`Report`].
@@ -54,11 +56,13 @@ impl<'a> Sequence<'a> {
     }
 
     fn report(&mut self, report: Report) -> impl Pending<Reported> + use<'a> {
-        let Report { steps, acks: mut call, delays, release } = report;
+        let Report { steps, acks: mut call, delays, release, counts_per_message } = report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
-        let acks = (!call.items.is_empty()).then(|| self.task(AckWork::new(call).with_delays(&delays)));
+        let acks = (!call.items.is_empty()).then(|| {
+            self.task(AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message))
+        });
         let release = release.map(|release| self.task(release));
         async move {
             let mut reported = Reported::default();

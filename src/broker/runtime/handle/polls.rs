@@ -8,7 +8,7 @@ use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence, ResponseMemory};
+use crate::broker::protocol::pop::{Hints, Pop, PopReply, PopTicket, Presence, ResponseMemory};
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched};
 use crate::broker::query::reads::waiting::Waiting;
@@ -53,17 +53,18 @@ impl Handle {
     /// A ticket and presence for a new pop or fetch.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
-        self.pop_identity_within(None)
+        self.pop_identity_within(None, None)
     }
 
     /// Like `pop_identity`, for a pop that claims only what fits in `memory`.
     pub(crate) fn pop_identity_within(
         &self,
         memory: Option<Arc<dyn ResponseMemory>>,
+        hints: Option<Arc<Hints>>,
     ) -> (PopTicket, Arc<Presence>) {
         (
             PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)),
-            Arc::new(Presence::new(self.scope().cloned(), memory)),
+            Arc::new(Presence::new(self.scope().cloned(), memory, hints)),
         )
     }
 

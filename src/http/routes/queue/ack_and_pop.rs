@@ -1,9 +1,13 @@
 //! `POST /api/v1/ack-and-pop/…`: evidence steps, acks and the next pop in one durable round trip.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
 use hyper::StatusCode;
 
 use super::ack::{Acknowledgement, put_results, results_bytes};
 use super::pop::{Asked, PopQuery, target};
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
@@ -13,9 +17,9 @@ use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
 use crate::service::evidence::steps;
 use crate::service::inflight::account::{grow, keep_only};
-use crate::service::json::{Items, Text, envelope, given, parse, put_json};
+use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_json};
 use crate::service::names::uuid;
-use crate::service::pop::Popped;
+use crate::service::pop::{Hints, Popped};
 use crate::types::LeaseId;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -24,6 +28,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .summary("Acknowledge the previous batch and deliver the next one")
             .query::<PopQuery>()
+            .query::<WorkerQuery>()
             .optional_body::<AckAndPopRequest>()
             .returns::<AckAndPopResponse>()
             .example_query(QUERY_EXAMPLE)
@@ -37,7 +42,19 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const QUERY_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30\
-    &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false";
+    &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false\
+    &retryPerMessage=true&hints=true&probe=0&pollId=0193aaaa-0000-4000-8000-000000000004";
+
+parameters!(WorkerQuery<'a> {
+    /// Count this request's failures as with `retryScope: "message"`.
+    "retryPerMessage" retry_per_message: bool,
+    /// Add `alone` and `limited` to the response.
+    "hints" hints: bool,
+    /// Where among the ready partitions to pop, from 0 (the oldest) to 100 (the newest). Implies `hints`.
+    "probe" probe: Option<u64>,
+    /// A random UUID with which the worker can return the messages if it abandons this request.
+    "pollId" poll_id: Option<&'a str>,
+});
 
 const BODY_EXAMPLE: &str = r#"{"steps":[{"operationId":"0193aaaa-0000-4000-8000-000000000002","step":"confirm",
     "ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,"resultId":"ch_4711"}],
@@ -60,21 +77,31 @@ envelope!(
     }
 );
 
-fn read_query(request: &Request) -> Result<Asked, ApiError> {
+/// Returns the pop, and `retryPerMessage`.
+fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
     let query = request.query()?;
-    let asked = Asked::parse(target(request, &query)?, &query, &request.app.config)?;
+    let mut asked = Asked::parse(target(request, &query)?, &query, &request.app.config)?;
     if asked.pop.auto_ack || asked.frames {
         return Err(ApiError::bad_request("autoAck and frames are not supported here; use GET /api/v1/pop"));
     }
+    let WorkerQuery { retry_per_message, hints, probe, poll_id } = WorkerQuery::read(&query)?;
+    let Ok(probe @ ..=100) = u8::try_from(probe.unwrap_or(0)) else {
+        return Err(ApiError::bad_request("probe must be from 0 to 100"));
+    };
+    asked.pop.hints =
+        (hints || probe > 0).then(|| Arc::new(Hints { probe: probe.into(), ..Hints::default() }));
+    asked.pop.poll = poll_id
+        .map(|id| uuid(id).ok_or_else(|| ApiError::bad_request("pollId must be a UUID")))
+        .transpose()?;
     match &asked.pop.start_error {
         Some(error) => Err(ApiError::bad_request(error)),
-        None => Ok(asked),
+        None => Ok((asked, retry_per_message)),
     }
 }
 
 async fn ack_and_pop(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    let mut asked = read_query(request)?;
+    let (mut asked, counts_per_message) = read_query(request)?;
     asked.pop.peer = request.audit.peer;
     request.forget_head();
     let (app, limits) = (&*request.app, &request.app.config.limits);
@@ -100,7 +127,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
         let popped = app.pop(&asked.pop, |claimed| asked.render(claimed)).await?;
         return respond(&asked, br#"{"steps":[],"acks":[]"#.to_vec(), Ok(popped));
     }
-    let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop };
+    let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop, counts_per_message };
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
     let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
     let mut out = Vec::with_capacity(64 + results_bytes(&acks) + pop_bytes);
@@ -116,8 +143,12 @@ fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, &str
     out.extend_from_slice(b",\"pop\":");
     match popped {
         Ok(Popped::Messages { rendered: (pop, _), guard, permit }) => {
-            grow(&mut out, pop.len() + 1);
+            grow(&mut out, pop.len() + r#","alone":false,"limited":false}"#.len());
             out.extend_from_slice(&pop);
+            if let Some(hints) = &asked.pop.hints {
+                put_flag(&mut out, "alone", hints.alone.load(Relaxed));
+                put_flag(&mut out, "limited", hints.limited.load(Relaxed));
+            }
             out.push(b'}');
             let body = Answer::with_claims(out, guard, permit);
             return Ok(json_response(StatusCode::OK, Vec::new()).map(|_| body));

@@ -9,6 +9,7 @@ pub(crate) mod push;
 mod reads;
 mod subscription;
 mod transaction;
+mod workers;
 
 use crate::http::routing::Route;
 
@@ -20,6 +21,7 @@ pub(super) fn routes() -> Vec<Route> {
         ack::routes(),
         ack_and_pop::routes(),
         lease::routes(),
+        workers::routes(),
         transaction::routes(),
         reads::routes(),
     ]
