@@ -34,11 +34,17 @@ class Behaviour(NamedTuple):
     respond_when: asyncio.Event | None = None
     lag: float = 0
     """Seconds until a lookup can see the charge."""
+    seconds: float = 0
+    """The time until the response."""
 
 
 LOST_RESPONSE = Behaviour(0)
 LOST_REQUEST = Behaviour(0, charge_after=None)
 DECLINED = Behaviour(402, charge_after=None)
+BROKEN = Behaviour(500, charge_after=None)
+FATAL = Behaviour(410, charge_after=None)
+"""Makes the order worker exit at once with the status `CRASHED`."""
+CRASHED = 70
 
 
 def busy(seconds: float) -> Behaviour:
@@ -109,6 +115,8 @@ class Provider:
             asyncio.get_running_loop().call_later(behaviour.charge_after, charge)
         if behaviour.respond_when:
             await behaviour.respond_when.wait()
+        if behaviour.seconds:
+            await asyncio.sleep(behaviour.seconds)
         if not behaviour.status:
             return disconnect(request)
         return web.Response(status=behaviour.status, text=result if behaviour.text is None else behaviour.text)
@@ -139,6 +147,9 @@ class Proxy:
         """A push with this transaction id is forwarded only after `released`."""
         self.released = asyncio.Event()
         self.renewals = 0
+        self.holds_polls = False
+        """The response to a long poll is forwarded only after `released`."""
+        self.held_polls = 0
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         body, path = await request.read(), request.raw_path
@@ -165,6 +176,9 @@ class Proxy:
             return disconnect(request)
         self.writes += request.method != "GET"
         self.renewals += path.endswith("/extend") and response.ok and json.loads(content)["success"]
+        if self.holds_polls and "pollId=" in path:
+            self.held_polls += 1
+            await self.released.wait()
         if ids.intersection(self.lose):
             self.lose = [each for each in self.lose if each not in ids]
             return disconnect(request)

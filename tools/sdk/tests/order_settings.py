@@ -96,6 +96,8 @@ class Settings:
             raise (Retry if self._consume else NoEffect)("busy", retry_after=float(text))
         if status == 402:
             raise DeadLetter("declined") if self._consume else NoEffect("declined", permanent=True)
+        if status == 410:
+            os._exit(70)
         if status == 418:
             raise asyncio.CancelledError
         return checked(status, text)

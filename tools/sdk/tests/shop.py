@@ -1,6 +1,7 @@
 """A real daemon and worker processes. COMBD and RUST_WORKER name the programs; ../test.sh sets both."""
 
 import asyncio
+import contextlib
 import inspect
 import json
 import os
@@ -8,19 +9,21 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import jwt
 from comb_worker import Client, Push
-from doubles import Provider
+from doubles import CRASHED, Provider
 
 Process = subprocess.Popen[bytes]
 
 # Both names need escaping in paths and queries.
 QUEUE, GROUP = "orders/é #1", "bill&ing+?"
 CONTRACT = "/api/v1/contracts/orders%2F%C3%A9%20%231/bill%26ing%2B%3F"
+CONTROLS = "/api/v1/consumer-groups/bill%26ing%2B%3F/queues/orders%2F%C3%A9%20%231"
+UNFINISHED = ("pending", "processing")
 LANGUAGES = ["python", "python-sync", "rust", "typescript"]
 SMALL_FILES = [
     "--log-segment-bytes=4MiB",
@@ -56,6 +59,22 @@ async def exit_status(process: Process) -> int:
 def kill(process: Process) -> None:
     process.kill()
     process.wait()
+
+
+@contextlib.contextmanager
+def supervised(workers: list[Process], start: Callable[[], Process]) -> Iterator[None]:
+    """Replaces each worker that a fatal order ends."""
+
+    async def supervise() -> None:
+        while True:
+            workers[:] = [start() if worker.poll() == CRASHED else worker for worker in workers]
+            await asyncio.sleep(0.05)
+
+    task = asyncio.create_task(supervise())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 def result_ids(operation: dict[str, Any]) -> set[str]:
@@ -138,10 +157,14 @@ class Shop:
     async def operations(self, query: str) -> list[dict[str, Any]]:
         return list((await self.client.request("GET", f"/api/v1/operations?{query}"))["operations"])
 
-    async def drained(self, seconds: float = 60, left: int = 0) -> None:
+    async def messages(self, *states: str) -> int:
+        queues = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
+        (queue,) = (each for each in queues if each["name"] == QUEUE)
+        return sum(queue["messages"][state] for state in states)
+
+    async def drained(self, seconds: float = 60, left: int = 0, states: tuple[str, ...] = UNFINISHED) -> None:
         async def is_reached() -> bool:
-            (queue,) = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
-            return bool(queue["messages"]["pending"] + queue["messages"]["processing"] == left)
+            return await self.messages(*states) == left
 
         await until(is_reached, seconds)
 

@@ -117,6 +117,27 @@ def test_tracing_replaces_no_context_and_fails_no_push(daemon: Daemon, tmp_path:
     assert (list(added), kept, len(full)) == (["traceparent"], {"traceparent": "kept"}, 64)
 
 
+FORKING = """
+import multiprocessing, time, comb_worker
+worker = comb_worker.Worker()
+@worker.consume("q")
+%s handle(message):
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[30])
+    child.start()
+    child.terminate()
+    child.join()
+    print("child", child.exitcode)
+    worker.stop()
+worker.run_blocking()
+"""
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_a_process_that_a_handler_forks_can_be_terminated(daemon: Daemon, tmp_path: Path, keyword: str) -> None:
+    daemon.client.push("q", 1)
+    assert "child -15" in python(tmp_path, "-c", FORKING % keyword)
+
+
 DJANGO_TASKS = """
 import os, signal, comb_worker
 from django.contrib.contenttypes.models import ContentType

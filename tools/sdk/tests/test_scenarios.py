@@ -11,15 +11,16 @@ import copy
 import inspect
 import tomllib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster import Cluster
 from comb_worker import Push
-from doubles import DECLINED, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
+from doubles import BROKEN, DECLINED, FATAL, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
 from producers import ProducerSteps
-from shop import CONTRACT, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, until
+from shop import CONTRACT, CONTROLS, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, supervised, until
 
 Table = dict[str, Any]
 SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal"}
@@ -59,6 +60,8 @@ class Steps(ProducerSteps):
             "success": Behaviour(),
             "error": Behaviour(500),
             "busy": busy(0),
+            "broken": BROKEN,
+            "fatal": FATAL,
             "declined": DECLINED,
             "lost_request": LOST_REQUEST,
             "lost_response": LOST_RESPONSE,
@@ -69,12 +72,16 @@ class Steps(ProducerSteps):
         def custom(held: bool = False, **fields: Any) -> Behaviour:
             return named["held" if held else "success"]._replace(**fields)
 
-        for order, calls in orders.items():
-            self._provider.script[order] = [named[each] if isinstance(each, str) else custom(**each) for each in calls]
+        for names, calls in orders.items():
+            for order in names:
+                self._provider.script[order] = [named[it] if isinstance(it, str) else custom(**it) for it in calls]
 
     def respond(self, _: bool) -> None:
         """Lets the provider respond to held calls."""
         self._respond.set()
+
+    def hold_again(self, _: bool) -> None:
+        self._respond.clear()
 
     def lookups_fail(self, fail: bool) -> None:
         self._provider.lookup_fails = lambda: fail
@@ -87,6 +94,20 @@ class Steps(ProducerSteps):
         for partition, each in ({"Default": orders} if isinstance(orders, str) else orders).items():
             await self._shop.push(each, partition)
 
+    async def push_apart(self, orders: str) -> None:
+        """Pushes each order to its own partition."""
+        await self._shop.client.push_many(Push(QUEUE, {"id": order}, partition=order) for order in orders)
+
+    async def pause(self, paused: bool) -> None:
+        await self._shop.client.request("POST", f"{CONTROLS}/{'pause' if paused else 'resume'}")
+
+    async def limit(self, limits: Table) -> None:
+        await self._shop.client.request("PUT", f"{CONTROLS}/limits", limits)
+
+    def supervised_worker(self, settings: Table) -> None:
+        start = partial(self._shop.worker, **self._variant | settings)
+        self._cleanup.enter_context(supervised([start()], start))
+
     def worker(self, settings: Table) -> None:
         """Starts the library's order worker. Later steps refer to the newest one."""
         self._worker = self._shop.worker(**self._variant | settings)
@@ -96,6 +117,15 @@ class Steps(ProducerSteps):
 
     def terminate(self, _: bool) -> None:
         self._worker.terminate()
+
+    async def terminate_twice(self, _: bool) -> None:
+        """Like a service manager and a launcher. Signals without a gap would be merged."""
+        self._worker.terminate()
+        await self.logged("stopping")
+        self._worker.terminate()
+
+    async def keep_terminating(self, _: bool) -> None:
+        await until(lambda: self._worker.terminate() or self._worker.poll())
 
     def kill(self, victim: str) -> None:
         kill({"worker": self._worker, "daemon": self._shop.daemon}[victim])
@@ -148,6 +178,16 @@ class Steps(ProducerSteps):
 
     async def unfinished(self, messages: int) -> None:
         await self._shop.drained(left=messages)
+
+    async def unleased(self, _: bool) -> None:
+        await self._shop.drained(states=("processing",))
+
+    async def poll_held(self, _: bool) -> None:
+        await until(lambda: self._proxy.held_polls)
+
+    async def permit_expired(self, _: bool) -> None:
+        """Lets the time pass in which fetched messages may start without asking the daemon."""
+        await asyncio.sleep(0.3)
 
     async def renewed(self, _: bool) -> None:
         before = self._proxy.renewals
@@ -203,6 +243,9 @@ class Steps(ProducerSteps):
 
     def calls(self, orders: str) -> None:
         assert self._provider.calls == list(orders)
+
+    def call_count(self, count: int) -> None:
+        assert len(self._provider.calls) == count
 
     def max_requests(self, limit: int) -> None:
         print("requests:", self._proxy.writes)

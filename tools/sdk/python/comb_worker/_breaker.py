@@ -2,12 +2,26 @@
 
 import asyncio
 import contextlib
+import random
 import time
 from collections.abc import Iterator
 
 from ._errors import ConfigurationError
 from ._subscription import MAX_BACKOFF_SECONDS
 from ._transport import log
+
+# The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
+MAX_PROBE_SECONDS = 12
+# After a successful probe, pops stay at its position for this long, because the front may still be bad.
+STAY_SECONDS = 5
+MAX_REMEMBERED = 10_000
+
+
+def _position(probe: int) -> int:
+    """Where in the backlog the n-th probe looks, in percent from the oldest partition."""
+    if probe < 3:
+        return (100, 50, 0)[probe]
+    return 100 if probe % 2 else random.randrange(100)
 
 
 class Breaker:
@@ -18,13 +32,19 @@ class Breaker:
             raise ConfigurationError(f"pause_after is {limit!r}; use a whole number, or 0 to never pause")
         self._queue, self._limit = queue, limit
         # One message that keeps failing says nothing about the others, so each operation counts once.
-        self._unknown: set[str] = set()
+        self._failed: dict[str, None] = {}
+        self._count = self._probes = self._position = 0
         self._probing = False
-        self._delay = self._probe_at = self._pop_at = 0.0
+        self._delay = self._probe_at = self._repeat_at = self._pop_at = self._stay_until = 0.0
 
     @property
     def is_open(self) -> bool:
-        return 0 < self._limit <= len(self._unknown)
+        return 0 < self._limit <= self._count
+
+    @property
+    def position(self) -> int:
+        """The `probe` parameter of the next pop."""
+        return self._position if self.is_open or time.monotonic() < self._stay_until else 0
 
     def _blocks(self, until: float) -> bool:
         return self.is_open and (self._probing or time.monotonic() < until)
@@ -33,12 +53,12 @@ class Breaker:
         """Returns when a message may be popped."""
         while self._blocks(max(self._probe_at, self._pop_at)):
             await asyncio.sleep(0.1)
-        self._pop_at = time.monotonic() + 1
+        self._pop_at = time.monotonic() + max(1, self._delay / MAX_PROBE_SECONDS)
 
     @contextlib.contextmanager
-    def admission(self) -> Iterator[bool]:
-        """Yields whether the handler may be called."""
-        if not self.is_open or self._blocks(self._probe_at):
+    def admission(self, operation: str) -> Iterator[bool]:
+        """Yields whether the handler may be called. Repeats wait longer, because each uses up a failure budget."""
+        if not self.is_open or self._blocks(self._repeat_at if operation in self._failed else self._probe_at):
             yield not self.is_open
             return
         self._probing = True
@@ -50,19 +70,22 @@ class Breaker:
     def known(self) -> None:
         if self.is_open:
             log.warning("resuming the effect on %r: an outcome is known again", self._queue)
-        self._unknown.clear()
-        self._delay = 0
+            self._stay_until = time.monotonic() + STAY_SECONDS
+        self._delay = self._count = self._probes = 0
 
     def unknown(self, operation: str) -> None:
-        if len(self._unknown) < self._limit:
-            self._unknown.add(operation)
-        elif not self._probing:
-            return
-        if self.is_open:
+        was_open = self.is_open
+        self._count += operation not in self._failed
+        self._failed[operation] = None
+        if len(self._failed) > MAX_REMEMBERED:
+            del self._failed[next(iter(self._failed))]
+        if self.is_open and (self._probing or not was_open):
             self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
-            self._probe_at = time.monotonic() + self._delay
+            now, delay = time.monotonic(), min(self._delay, MAX_PROBE_SECONDS)
+            self._probe_at, self._repeat_at = now + delay, now + self._delay
+            self._position, self._probes = _position(self._probes), self._probes + 1
             log.error(
                 "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s",
                 self._queue,
-                self._delay,
+                delay,
             )

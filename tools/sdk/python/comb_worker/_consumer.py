@@ -31,6 +31,9 @@ class Consumer(Subscription):
         if message.operation:
             await session.request("POST", self.path, {"releaseLease": message.lease_id, "pop": False})
             raise ConfigurationError(f"the group {message.group!r} has a contract; use worker.effect for it")
+        if not await batch.lease.may_start(session):
+            batch.hand_back(message)
+            return False
         try:
             await session.deliver(Call._of(message, self._timeout), self._handler, message)
             return True

@@ -7,8 +7,9 @@ from collections.abc import Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+from ._intake import POLL_SECONDS
 from ._messages import Json, Message
-from ._subscription import POLL_SECONDS, Batch, Lease, Session, Subscription
+from ._subscription import Batch, Lease, Session, Subscription
 
 # The daemon's default limit.
 MAX_PARTITIONS = 64
@@ -84,7 +85,7 @@ class Dispatcher:
             if self._running < self._options.concurrency:
                 self._running += 1
                 self._spawn(self._handle(batch))
-            elif now >= deadline or self._session.stopping.is_set():
+            elif now >= deadline or not self._session.intake.is_open:
                 batch.hand_back(batch.messages[0])
                 self._finished.append((now, batch))
                 self._batch_seconds = START_SECONDS
@@ -125,7 +126,7 @@ class Dispatcher:
                 has_failed = batch.acks[-1]["status"] == "failed"
                 if is_full := has_failed or messages >= self._options.batch or count == MAX_PARTITIONS:
                     break
-            partitions = self._capacity(now, count, messages)
+            partitions = self._capacity(now, count, messages) if self._session.intake.is_open else 0
             may_grow = self._reports or self._waiting or (self._running and not partitions)
             if may_grow and not is_full and now < self._finished[0][0]:
                 return
@@ -138,10 +139,11 @@ class Dispatcher:
     async def _report(self, batches: list[Batch], partitions: int) -> None:
         try:
             acks = [ack for batch in batches for ack in batch.acks]
-            await self._request({"acknowledgments": acks, "pop": partitions > 0}, partitions, 0)
+            await self._request({"acknowledgments": acks, "pop": partitions > 0}, partitions)
         finally:
             self._reports -= 1
         self._consumer.batches_ended += len(batches)
+        self._session.intake.held -= len(batches)
         for batch in batches:
             self._renewals[batch.lease].batches -= 1
             if not self._renewals[batch.lease].batches:
@@ -156,20 +158,21 @@ class Dispatcher:
             partitions := min(self._capacity(now), self._options.concurrency - self._running)
         ):
             self._reserve(partitions)
-            self._poll = self._spawn(self._request({}, partitions, POLL_SECONDS))
+            self._poll = self._spawn(self._request(None, partitions))
 
-    async def _request(self, body: Json, partitions: int, wait: float) -> None:
-        consumer = self._consumer
-        response = await self._session.request("POST", f"{consumer.path}&partitions={partitions or 1}", body, wait)
+    async def _request(self, report: Json | None, partitions: int) -> None:
+        consumer, session = self._consumer, self._session
+        path = f"{consumer.path}&partitions={partitions or 1}"
+        response = await (session.request("POST", path, report) if report else session.intake.poll(path))
         self._reserve(partitions, -1)
         if not response:
             return
         if messages := Message.parse_all(response["pop"], self._options.queue):
-            self._receive(messages)
+            self._receive(Lease.of(response), messages)
         self._pop_after = max(self._pop_after, time.monotonic() + consumer.check_report(response))
 
-    def _receive(self, messages: list[Message]) -> None:
-        lease, batches = Lease(messages[0].lease_id), dict[str, list[Message]]()
+    def _receive(self, lease: Lease, messages: list[Message]) -> None:
+        batches = dict[str, list[Message]]()
         for message in messages:
             batches.setdefault(message.partition_id, []).append(message)
         self._renewals[lease] = _Renewal(self._spawn(self._consumer.renew(self._session, lease)), len(batches))
@@ -178,3 +181,4 @@ class Dispatcher:
         self._partitions += len(batches)
         self._messages += len(messages)
         self._consumer.batches_started += len(batches)
+        self._session.intake.held += len(batches)

@@ -138,6 +138,9 @@ class EffectRunner(Subscription):
     def is_paused(self) -> bool:
         return self._breaker.is_open
 
+    def pop_path(self) -> str:
+        return f"{self.path}&probe={self._breaker.position}"
+
     async def wait_to_pop(self) -> None:
         await self._breaker.wait()
 
@@ -234,7 +237,7 @@ class EffectRunner(Subscription):
 
     async def _attempt(self, session: Session, batch: Batch, message: Message, data: object) -> bool:
         """Calls the handler if that is allowed. Returns whether the batch's last step confirms the effect."""
-        with self._breaker.admission() as admitted:
+        with self._breaker.admission(message.operation["id"]) as admitted:
             if not admitted:
                 return False
             window = await self._open_attempt(session, batch, message)
@@ -250,6 +253,8 @@ class EffectRunner(Subscription):
             # If this message keeps killing its worker, the failures must not count against an earlier one.
             if batch.steps and message.delivery_attempt > 1:
                 await _flush(session, batch)
+            if not await batch.lease.may_start(session):
+                return None
             # Starting a message is progress, as its attempt would be.
             batch.lease.heartbeat = owner_step(operation, "heartbeat")
             return Window(self._terms.timeout)

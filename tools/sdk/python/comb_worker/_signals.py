@@ -2,13 +2,20 @@
 
 import asyncio
 import contextlib
+import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from ._transport import log
 
+# A service manager or terminal signals every process, and a launcher such as `uv run` forwards its own copy.
+DUPLICATE_SECONDS = 2
+
+_DEFAULTS: dict[signal.Signals, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+_FORKING = threading.local()
 _STOPS: list[Callable[[], object]] = []
 _PREVIOUS_HANDLERS: dict[signal.Signals, Any] = {}
 
@@ -19,6 +26,29 @@ def _restore() -> None:
         signal.signal(number, handler or signal.SIG_DFL)
 
 
+def _before_fork() -> None:
+    """Defers signals until the child has its own handlers. Python would discard one that arrives earlier."""
+    _FORKING.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS) if _STOPS else None
+
+
+def _after_fork() -> None:
+    if (mask := getattr(_FORKING, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _reset_child() -> None:
+    """A child runs no worker, and the previous handlers may belong to the parent's event loop."""
+    for number in _PREVIOUS_HANDLERS:
+        signal.signal(number, _DEFAULTS[number])
+    _PREVIOUS_HANDLERS.clear()
+    _STOPS.clear()
+    _after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_reset_child)
+
+
 @contextlib.contextmanager
 def stop_on_signals(stop: Callable[[], object]) -> Iterator[None]:
     """Calls `stop` on the running loop at the first SIGINT or SIGTERM. Only the main thread receives signals."""
@@ -26,20 +56,28 @@ def stop_on_signals(stop: Callable[[], object]) -> Iterator[None]:
         yield
         return
     loop = asyncio.get_running_loop()
+    first_at: float | None = None
 
-    def stop_all(*_: object) -> None:
-        _restore()
-        loop.call_soon_threadsafe(log.info, "stopping; send the signal again to exit immediately")
-        for each in _STOPS:
-            loop.call_soon_threadsafe(each)
+    def stop_all(number: int, _: object) -> None:
+        nonlocal first_at
+        if first_at is None:
+            first_at = time.monotonic()
+            text = "stopping; to exit immediately, send the signal again after %d s"
+            loop.call_soon_threadsafe(log.info, text, DUPLICATE_SECONDS)
+            for each in _STOPS:
+                loop.call_soon_threadsafe(each)
+        elif time.monotonic() - first_at >= DUPLICATE_SECONDS:
+            _restore()
+            signal.raise_signal(number)
 
     _STOPS.append(stop)
     if len(_STOPS) == 1:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in _DEFAULTS:
             _PREVIOUS_HANDLERS[number] = signal.signal(number, stop_all)
     try:
         yield
     finally:
-        _STOPS.remove(stop)
+        if stop in _STOPS:
+            _STOPS.remove(stop)
         if not _STOPS:
             _restore()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
@@ -11,6 +12,7 @@ from typing import Any, TypeVar
 from ._calls import Call, Overdue, call, late_result
 from ._client import pop_query
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
+from ._intake import POLL_SECONDS, Intake, until
 from ._messages import Json, Message, ack_item
 from ._threads import Threads
 from ._tracing import handling
@@ -18,8 +20,9 @@ from ._transport import Transport, is_transient, log, segment
 
 T = TypeVar("T")
 
-POLL_SECONDS = 20
 MAX_BACKOFF_SECONDS = 60
+# Without a rate limit, messages may start for this long after their pop or a permit.
+PERMIT_SECONDS = 0.25
 
 Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Receives the queue and the call of a handler, so that a test can inject a fault."""
@@ -35,6 +38,7 @@ class Session:
 
     transport: Transport
     stopping: asyncio.Event
+    intake: Intake
     intercept: Intercept | None = None
     threads: Threads = field(default_factory=Threads)
     aborted: asyncio.Future[CombError] = field(default_factory=asyncio.Future)
@@ -68,21 +72,15 @@ class Session:
         with handling(span, message, handle.attempt):
             return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
 
-    async def request(self, method: str, path: str, body: object = None, wait: float = 0) -> Any:
-        return await self.transport.request(method, path, body, retry_for=math.inf, wait=wait)
+    async def request(self, method: str, path: str, body: object = None) -> Any:
+        return await self.transport.request(method, path, body, retry_for=math.inf)
 
     async def steps(self, steps: list[Json]) -> list[Json]:
         return list((await self.request("POST", "/api/v1/operations/batch", {"steps": steps}))["results"])
 
     async def until_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Runs `work`, but cancels it and returns None when the worker stops."""
-        task, stop = asyncio.create_task(work), asyncio.create_task(self.stopping.wait())
-        try:
-            await asyncio.wait([task, stop], return_when=asyncio.FIRST_COMPLETED)
-            return task.result() if task.done() else None
-        finally:
-            task.cancel()
-            stop.cancel()
+        return await until(self.stopping, work)
 
 
 @dataclass(frozen=True)
@@ -115,6 +113,32 @@ class Lease:
     heartbeat: Json | None = None
     """Progress to report with the next renewal."""
     is_ending: bool = False
+    is_suspect: bool = False
+    permitted_until: float = 0
+
+    @staticmethod
+    def of(response: Json) -> "Lease":
+        lease = Lease(response["pop"]["leaseId"], is_suspect=response.get("alone", False))
+        lease._permit(response)
+        return lease
+
+    def _permit(self, response: Json) -> None:
+        if "limited" not in response:  # an older daemon has no permits
+            self.permitted_until = math.inf
+        else:
+            self.permitted_until = 0 if response["limited"] else time.monotonic() + PERMIT_SECONDS
+
+    async def may_start(self, session: Session) -> bool:
+        """Whether the group's pause and rate limit allow a call that records no attempt."""
+        if time.monotonic() < self.permitted_until:
+            return True
+        try:
+            permit = await session.until_stopped(session.request("GET", f"/api/v1/lease/{self.id}/permit"))
+        except Rejected:  # an older node has become the leader, or the report will meet the same rejection
+            permit = {"granted": True}
+        if permit:
+            self._permit(permit)
+        return bool(permit and permit["granted"])
 
 
 @dataclass
@@ -130,14 +154,14 @@ class Batch:
     overdue: asyncio.Task[None] | None = None
     """Follows a thread that outlives the batch. It counts towards `concurrency` until it ends."""
 
-    def hand_back(self, first: Message) -> None:
+    def hand_back(self, first: Message, delay: float = 0) -> None:
         """Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`."""
-        self.acks.append(ack_item(first, "retry", delay=0))
+        self.acks.append(ack_item(first, "retry", delay=delay))
 
 
 def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
     for step, result in zip(steps, results, strict=True):
-        if not result["success"]:
+        if not result["success"] and result.get("code") not in ("group_paused", "rate_limited"):
             log.warning("operation %s: %s was rejected: %s", step["operationId"], step["step"], result["error"])
 
 
@@ -156,7 +180,9 @@ class Subscription(ABC):
         self.options = options
         self.batches_started = self.batches_ended = 0
         query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
-        self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}"
+        self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}&hints=true"
+        if not self.reserves:
+            self.path += "&retryPerMessage=true"
 
     @abstractmethod
     def for_test(self, call_timeout: float) -> "Subscription":
@@ -174,6 +200,9 @@ class Subscription(ABC):
 
     def is_paused(self) -> bool:
         return False
+
+    def pop_path(self) -> str:
+        return self.path
 
     async def wait_to_pop(self) -> None:  # noqa: B027
         """Delays the next pop while the subscription is paused."""
@@ -197,23 +226,25 @@ class Subscription(ABC):
 
         async def poll() -> Any:
             await self.wait_to_pop()
-            return await session.request("POST", self.path, {}, POLL_SECONDS)
+            return await session.intake.poll(self.pop_path())
 
         while not session.stopping.is_set():
             response = await session.until_stopped(poll())
             while response and (messages := Message.parse_all(response["pop"], self.options.queue)):
-                batch = Batch(messages, lease=Lease(messages[0].lease_id))
+                batch = Batch(messages, lease=Lease.of(response))
                 self.batches_started += 1
+                session.intake.held += 1
                 try:
                     response = await self._process(session, batch)
                     if batch.overdue:
                         await batch.overdue
+                    if pause := self.check_report(response):
+                        await session.until_stopped(asyncio.sleep(pause))
                 finally:
                     self.batches_ended += 1
+                    session.intake.held -= 1
                     if batch.overdue:
                         batch.overdue.cancel()
-                if pause := self.check_report(response):
-                    await session.until_stopped(asyncio.sleep(pause))
 
     def check_report(self, response: Json) -> float:
         """Logs the failures in the response to a report, and returns the time to wait. Raises a permanent one."""
@@ -228,9 +259,20 @@ class Subscription(ABC):
         return 0.1 if rejected else 0  # the same batch may be rejected again
 
     async def handle_all(self, session: Session, batch: Batch) -> None:
+        first, intake = batch.messages[0], session.intake
+        if not (batch.lease.is_suspect and intake.is_open):
+            await self._handle_each(session, batch, lambda: intake.is_open)
+        elif intake.has_suspect:
+            batch.hand_back(first, delay=1)
+        else:
+            log.warning("running %r of %r alone, because its leases keep expiring", first.transaction_id, first.queue)
+            async with intake.alone():
+                await self._handle_each(session, batch, lambda: not session.stopping.is_set())
+
+    async def _handle_each(self, session: Session, batch: Batch, may_continue: Callable[[], bool]) -> None:
         try:
             for message in batch.messages:
-                if session.stopping.is_set() or batch.lease.is_ending:
+                if not may_continue() or batch.lease.is_ending:
                     batch.hand_back(message)
                     break
                 if not await self.handle(session, batch, message):
@@ -246,9 +288,9 @@ class Subscription(ABC):
         renewal = asyncio.create_task(self.renew(session, batch.lease))
         try:
             await self.handle_all(session, batch)
-            pop = not (session.stopping.is_set() or self.is_paused() or batch.overdue)
+            pop = session.intake.is_open and not (self.is_paused() or batch.overdue)
             body = {"steps": batch.steps, "acknowledgments": batch.acks, "releaseLease": batch.lease.id, "pop": pop}
-            response = await session.request("POST", self.path, body)
+            response = await session.request("POST", self.pop_path(), body)
         except BaseException:
             log_unrecorded(batch.steps)
             raise

@@ -12,6 +12,7 @@ from ._consumer import Consumer, Handler
 from ._contract import Requirements
 from ._effect import BlockingEffect, Effect, EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
+from ._intake import Intake
 from ._messages import ResultId
 from ._signals import stop_on_signals
 from ._subscription import Intercept, Options, Session, Subscription
@@ -186,7 +187,8 @@ class Worker:
         if not self._subscriptions:
             raise ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume")
         self._loop = asyncio.get_running_loop()
-        session = Session(self.client._transport, self._stopping, self._intercept)
+        transport = self.client._transport
+        session = Session(transport, self._stopping, Intake(transport, self._stopping), self._intercept)
         try:
             for subscription in self._subscriptions:
                 await session.until_stopped(subscription.prepare(session))
@@ -207,12 +209,15 @@ class Worker:
             # If one task fails, the others still finish and report their calls.
             await session.until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             self.stop()
+            returning = asyncio.create_task(session.intake.return_polls())
+            session.aborted.add_done_callback(lambda _: returning.cancel())
             _, unfinished = await asyncio.wait(tasks, timeout=self._shutdown_timeout)
         finally:
             self.stop()
             for task in tasks:
                 task.cancel()
             results = await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.wait([returning])
         if session.aborted.done():
             raise session.aborted.result()
         for result in results:

@@ -1,6 +1,6 @@
 //! Stops an effect whose outcomes keep being unknown, so that a bad deployment puts few operations in doubt.
 
-use std::collections::HashSet;
+use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,6 +9,17 @@ use tokio::time::{Instant, sleep};
 use crate::subscription::MAX_BACKOFF;
 
 const FIRST_DELAY: Duration = Duration::from_secs(1);
+/// The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
+const MAX_PROBE_SECONDS: u32 = 12;
+/// After a successful probe, pops stay at its position for this long, because the front may still be bad.
+const STAY: Duration = Duration::from_secs(5);
+const MAX_REMEMBERED: usize = 10_000;
+
+/// Where in the backlog the n-th probe looks, in percent from the oldest partition.
+fn position_of(probe: usize) -> u8 {
+    let later = || if probe % 2 == 1 { 100 } else { fastrand::u8(..100) };
+    [100, 50, 0].get(probe).copied().unwrap_or_else(later)
+}
 
 /// Opens after `limit` operations in a row had an unknown outcome. While it is open, one probe runs at a time.
 pub(crate) struct Breaker {
@@ -19,16 +30,25 @@ pub(crate) struct Breaker {
 struct State {
     limit: usize,
     /// One message that keeps failing says nothing about the others, so each operation counts once.
-    unknown: HashSet<String>,
+    failed: VecDeque<String>,
+    count: usize,
+    probes: usize,
+    position: u8,
     probing: bool,
     delay: Duration,
     probe_at: Instant,
+    repeat_at: Instant,
     pop_at: Instant,
+    stay_until: Instant,
 }
 
 impl State {
     fn is_open(&self) -> bool {
-        (1..=self.unknown.len()).contains(&self.limit)
+        (1..=self.count).contains(&self.limit)
+    }
+
+    fn has_failed(&self, operation: &str) -> bool {
+        self.failed.iter().any(|id| id == operation)
     }
 
     fn blocks(&self, until: Instant) -> bool {
@@ -44,9 +64,20 @@ pub(crate) struct Admission<'a> {
 
 impl Breaker {
     pub(crate) fn new(queue: String, limit: usize) -> Breaker {
-        let (unknown, now) = (HashSet::new(), Instant::now());
-        let state =
-            State { limit, unknown, probing: false, delay: Duration::ZERO, probe_at: now, pop_at: now };
+        let now = Instant::now();
+        let state = State {
+            limit,
+            failed: VecDeque::new(),
+            count: 0,
+            probes: 0,
+            position: 0,
+            probing: false,
+            delay: Duration::ZERO,
+            probe_at: now,
+            repeat_at: now,
+            pop_at: now,
+            stay_until: now,
+        };
         Breaker { queue, state: Mutex::new(state) }
     }
 
@@ -56,6 +87,12 @@ impl Breaker {
 
     pub(crate) fn is_open(&self) -> bool {
         self.state().is_open()
+    }
+
+    /// The `probe` parameter of the next pop.
+    pub(crate) fn position(&self) -> u8 {
+        let state = self.state();
+        if state.is_open() || Instant::now() < state.stay_until { state.position } else { 0 }
     }
 
     /// Returns when a message may be popped.
@@ -69,14 +106,15 @@ impl Breaker {
         let mut state = self.state();
         let may_pop = !state.blocks(state.probe_at.max(state.pop_at));
         if may_pop {
-            state.pop_at = Instant::now() + FIRST_DELAY;
+            state.pop_at = Instant::now() + FIRST_DELAY.max(state.delay / MAX_PROBE_SECONDS);
         }
         may_pop
     }
 
-    pub(crate) fn admit(&self) -> Option<Admission<'_>> {
+    /// Repeats wait longer, because each uses up a failure budget.
+    pub(crate) fn admit(&self, operation: &str) -> Option<Admission<'_>> {
         let mut state = self.state();
-        if state.blocks(state.probe_at) {
+        if state.blocks(state.probe_at) || (state.blocks(state.repeat_at) && state.has_failed(operation)) {
             return None;
         }
         let is_probe = state.is_open();
@@ -88,21 +126,25 @@ impl Breaker {
         let mut state = self.state();
         if state.is_open() {
             tracing::warn!(queue = self.queue, "resuming the effect: an outcome is known again");
+            state.stay_until = Instant::now() + STAY;
         }
-        state.unknown.clear();
-        state.delay = Duration::ZERO;
+        (state.count, state.probes, state.delay) = (0, 0, Duration::ZERO);
     }
 
     pub(crate) fn unknown(&self, operation: &str) {
         let mut state = self.state();
-        if state.unknown.len() < state.limit {
-            state.unknown.insert(operation.to_owned());
-        } else if !state.probing {
-            return;
+        let was_open = state.is_open();
+        if !state.has_failed(operation) {
+            state.count += 1;
+            state.failed.push_front(operation.to_owned());
+            state.failed.truncate(MAX_REMEMBERED);
         }
-        if state.is_open() {
-            let delay = (state.delay * 2).clamp(FIRST_DELAY, MAX_BACKOFF);
-            (state.delay, state.probe_at) = (delay, Instant::now() + delay);
+        if state.is_open() && (state.probing || !was_open) {
+            state.delay = (state.delay * 2).clamp(FIRST_DELAY, MAX_BACKOFF);
+            let (now, delay) =
+                (Instant::now(), state.delay.min(Duration::from_secs(MAX_PROBE_SECONDS.into())));
+            (state.probe_at, state.repeat_at) = (now + delay, now + state.delay);
+            (state.position, state.probes) = (position_of(state.probes), state.probes + 1);
             tracing::error!(
                 queue = self.queue,
                 "pausing the effect after repeated unknown outcomes; probing with one message in {delay:?}"

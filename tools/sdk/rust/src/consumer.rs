@@ -86,6 +86,9 @@ impl Handler for Consumer {
             Ok(work) => work,
             Err(ack) => return Ok(batch.end_with(ack)),
         };
+        if !batch.may_start(session, message).await {
+            return Ok(batch.end_with(message.hand_back()));
+        }
         let call = Call::new(Some(message), self.timeout);
         let span = Span::process(message, group, call.attempt);
         let failure = match call.run_in(span, session.take_fault(batch, message), |_| "Failure", work).await {

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::Method;
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -74,7 +73,7 @@ struct Dispatcher {
 pub(crate) fn spawn(consumer: Consumer, session: &Session, tasks: &mut Tasks) -> Result<(), Error> {
     let (fail, failed) = oneshot::channel();
     let dispatcher = Dispatcher {
-        path: consumer.subscription.path()?,
+        path: consumer.subscription.path()? + "&retryPerMessage=true",
         concurrency: consumer.subscription.options.concurrency,
         batch: consumer.subscription.options.batch as usize,
         consumer: Arc::new(consumer),
@@ -139,7 +138,7 @@ impl Dispatcher {
                     held.acks = std::mem::take(&mut batch.acks);
                     Ok(Event::Handled(held, started.elapsed()))
                 });
-            } else if now >= held.deadline || self.is_stopping() {
+            } else if now >= held.deadline || self.is_stopping() || !self.session.intake.is_open() {
                 held.acks.extend(held.messages.first().map(Delivery::hand_back));
                 self.finished.push_back(Held { deadline: now, ..held });
                 self.batch_time = START_WITHIN;
@@ -169,7 +168,8 @@ impl Dispatcher {
                 let has_failed = matches!(held.acks.last(), Some(Ack { status: Status::Failed, .. }));
                 is_full = has_failed || messages >= self.batch || count == MAX_PARTITIONS;
             }
-            let partitions = self.capacity(now, count, messages);
+            let partitions =
+                if self.session.intake.is_open() { self.capacity(now, count, messages) } else { 0 };
             let may_grow =
                 self.reports > 0 || !self.waiting.is_empty() || (self.running > 0 && partitions == 0);
             if may_grow && !is_full && now < first.deadline {
@@ -199,10 +199,10 @@ impl Dispatcher {
             (self.session.clone(), format!("{}&partitions={}", self.path, partitions.max(1)));
         self.tasks.spawn(async move {
             let acknowledgments = batches.iter().flat_map(|held| &held.acks).collect();
-            let request =
-                session.request(Method::POST, &path, Report { acknowledgments, pop: partitions > 0 });
-            let response =
-                if batches.is_empty() { session.until_stopped(request).await } else { Some(request.await) };
+            let response = match batches.is_empty() {
+                true => session.until_stopped(session.intake.poll(&session, &path)).await,
+                false => Some(session.pop(&path, Report { acknowledgments, pop: partitions > 0 }).await),
+            };
             Ok(Event::Responded { response: response.transpose()?, reported: batches.len(), partitions })
         });
     }
@@ -222,7 +222,7 @@ impl Dispatcher {
                 self.partitions -= partitions;
                 self.messages -= partitions.min(1) * self.batch;
                 let Some(mut response) = response else { return Ok(()) };
-                let started = self.receive(response.take_messages(&self.consumer.subscription));
+                let started = self.receive(&mut response);
                 self.session.count_batches(started, reported);
                 self.pop_after =
                     self.pop_after.max(Instant::now() + response.check(&self.consumer.subscription)?);
@@ -232,10 +232,16 @@ impl Dispatcher {
     }
 
     /// Returns the number of partitions.
-    fn receive(&mut self, messages: Vec<Delivery>) -> usize {
+    fn receive(&mut self, response: &mut Response) -> usize {
+        let messages = response.take_messages(&self.consumer.subscription);
         let Some(first) = messages.first() else { return 0 };
-        let lease =
-            Arc::new(Lease::keep(&self.session, &self.consumer.subscription, first, Default::default()));
+        let lease = Arc::new(Lease::keep(
+            &self.session,
+            &self.consumer.subscription,
+            response,
+            first,
+            Default::default(),
+        ));
         let (deadline, before) = (Instant::now() + START_WITHIN, self.waiting.len());
         self.messages += messages.len();
         // A pop lists its partitions one after another.

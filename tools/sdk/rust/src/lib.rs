@@ -51,6 +51,7 @@ mod effect;
 mod error;
 mod fault;
 mod fields;
+mod intake;
 mod ledger;
 mod message;
 mod nodes;

@@ -182,7 +182,7 @@ impl EffectRunner {
         operation: &Operation,
         work: BoxFuture<'static, CallResult>,
     ) -> Result<Flow, Error> {
-        let Some(_admission) = self.breaker.admit() else { return Ok(Flow::EndBatch) };
+        let Some(_admission) = self.breaker.admit(&operation.id) else { return Ok(Flow::EndBatch) };
         let Some(mut call) = self.open_attempt(session, batch, message, operation).await? else {
             return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
         };
@@ -224,6 +224,9 @@ impl EffectRunner {
             // If this message keeps killing its worker, the failures must not count against an earlier one.
             if message.delivery_attempt > 1 && !batch.steps.is_empty() {
                 batch.flush(session).await?;
+            }
+            if !batch.may_start(session, message).await {
+                return Ok(None);
             }
             // Starting a message is progress, as its attempt would be.
             batch.heartbeat.send_replace(Some(operation.step(Action::Heartbeat)));

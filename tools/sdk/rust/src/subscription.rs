@@ -11,15 +11,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::breaker::Breaker;
 use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
+use crate::intake::{Hold, Intake};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::transport::{Rejection, Transport, escape, segment};
 
 const POLL_MS: u32 = 20_000;
+/// Without a rate limit, messages may start for this long after their pop or a permit.
+const PERMIT: Duration = Duration::from_millis(250);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 pub(crate) type Tasks = JoinSet<Result<(), Error>>;
@@ -103,7 +106,7 @@ impl Subscription {
         }
         Ok(format!(
             "/api/v1/ack-and-pop/queue/{}?consumerGroup={}&batch={batch}&leaseSeconds={}&subscriptionMode={}\
-             &wait=true&timeout={POLL_MS}",
+             &wait=true&timeout={POLL_MS}&hints=true",
             segment(&self.queue)?,
             escape(&self.group),
             lease.as_secs(),
@@ -117,6 +120,7 @@ impl Subscription {
 pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
     pub(crate) stopping: watch::Receiver<bool>,
+    pub(crate) intake: Arc<Intake>,
     pub(crate) test: Option<Arc<TestRun>>,
 }
 
@@ -128,6 +132,16 @@ impl Session {
         body: impl Serialize,
     ) -> Result<T, Error> {
         self.transport.request(method, path, body, Duration::MAX).await
+    }
+
+    /// Sends an ack-and-pop request.
+    pub(crate) async fn pop(&self, path: &str, body: impl Serialize) -> Result<Response, Error> {
+        let hold = Some(self.intake.hold());
+        Ok(Response { hold, ..self.request(Method::POST, path, body).await? })
+    }
+
+    pub(crate) fn takes_messages(&self) -> bool {
+        self.intake.is_open() && !self.is_stopping()
     }
 
     pub(crate) async fn steps(&self, steps: &[Step]) -> Result<Vec<Verdict>, Error> {
@@ -179,10 +193,16 @@ pub(crate) struct Batch {
     pub(crate) heartbeat: watch::Sender<Option<Step>>,
     /// A test simulates a crash, so nothing is reported.
     pub(crate) has_crashed: bool,
+    /// From when a call needs a permit. An older daemon has none.
+    permit_due: Option<Instant>,
+}
+
+fn permit_due(limited: bool) -> Instant {
+    Instant::now() + if limited { Duration::ZERO } else { PERMIT }
 }
 
 pub(crate) fn log_rejected(operation: &str, result: &Verdict) {
-    if !result.success {
+    if !result.success && !matches!(result.code.as_str(), "group_paused" | "rate_limited") {
         tracing::warn!(operation, error = result.error, "a step was rejected");
     }
 }
@@ -198,6 +218,26 @@ impl Batch {
         let results = session.steps(&self.steps).await?;
         self.clear_steps(&results);
         Ok(results)
+    }
+
+    /// Whether the group's pause and rate limit allow a call that records no attempt.
+    pub(crate) async fn may_start(&mut self, session: &Session, message: &Delivery) -> bool {
+        #[derive(Deserialize)]
+        struct Permit {
+            granted: bool,
+            limited: bool,
+        }
+        if self.permit_due.is_none_or(|due| Instant::now() < due) {
+            return true;
+        }
+        let path = format!("/api/v1/lease/{}/permit", message.lease_id);
+        let Some(result) = session.until_stopped(session.request(Method::GET, &path, ())).await else {
+            return false;
+        };
+        // After a rejection, an older node has become the leader, or the report will meet the same rejection.
+        let permit: Option<Permit> = result.ok();
+        self.permit_due = permit.as_ref().map(|permit| permit_due(permit.limited));
+        permit.is_none_or(|permit| permit.granted)
     }
 
     /// Ends the batch with a negative ack.
@@ -248,13 +288,18 @@ pub(crate) trait Handler: Send + Sync + 'static {
     fn reported(&self, _: &Batch) {}
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Response {
     steps: Vec<Verdict>,
     acks: Vec<Verdict>,
     pop: Option<Popped>,
     pop_error: Option<Rejection>,
+    #[serde(default)]
+    alone: bool,
+    limited: Option<bool>,
+    #[serde(skip)]
+    hold: Option<Hold>,
 }
 
 impl Response {
@@ -300,7 +345,7 @@ async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Erro
         if let Some(breaker) = handler.breaker() {
             breaker.wait().await;
         }
-        session.request(Method::POST, &path, json!({})).await
+        session.intake.poll(&session, &probe_path(&*handler, &path)).await
     };
     while !session.is_stopping()
         && let Some(response) = session.until_stopped(poll()).await
@@ -308,7 +353,7 @@ async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Erro
         let mut response: Response = response?;
         while let messages @ [first, ..] = response.take_messages(handler.subscription()).as_slice() {
             session.count_batches(1, 0);
-            response = process(&*handler, &session, &path, first, messages).await?;
+            response = process(&*handler, &session, &path, &mut response, first, messages).await?;
             session.count_batches(0, 1);
             let pause = response.check(handler.subscription())?;
             if !pause.is_zero() {
@@ -319,6 +364,10 @@ async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Erro
     Ok(())
 }
 
+fn probe_path(handler: &impl Handler, path: &str) -> String {
+    format!("{path}&probe={}", handler.breaker().map_or(0, Breaker::position))
+}
+
 pub(crate) async fn handle_all<H: Handler>(
     handler: &H,
     session: &Session,
@@ -326,8 +375,34 @@ pub(crate) async fn handle_all<H: Handler>(
     batch: &mut Batch,
     messages: &[Delivery],
 ) -> Result<(), Error> {
+    batch.permit_due = lease.permit_due;
+    let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
+        return handle_each(handler, session, lease, batch, messages).await;
+    };
+    let Ok(_turn) = session.intake.suspect.try_lock() else {
+        batch.acks.push(first.hand_back().delay(Some(Duration::from_secs(session.takes_messages().into()))));
+        return Ok(());
+    };
+    tracing::warn!(
+        queue = first.queue,
+        transaction_id = first.transaction_id,
+        "running a message alone, because its leases keep expiring"
+    );
+    Box::pin(session.intake.alone(session, handle_each(handler, session, lease, batch, messages))).await
+}
+
+async fn handle_each<H: Handler>(
+    handler: &H,
+    session: &Session,
+    lease: &Lease,
+    batch: &mut Batch,
+    messages: &[Delivery],
+) -> Result<(), Error> {
     for message in messages {
-        if session.is_stopping() || lease.renewal.is_finished() {
+        if session.is_stopping()
+            || !(lease.is_suspect || session.intake.is_open())
+            || lease.renewal.is_finished()
+        {
             batch.acks.push(message.hand_back());
             break;
         }
@@ -350,19 +425,20 @@ async fn process<H: Handler>(
     handler: &H,
     session: &Session,
     path: &str,
+    popped: &mut Response,
     first: &Delivery,
     messages: &[Delivery],
 ) -> Result<Response, Error> {
     let mut batch = Batch::default();
-    let lease = Lease::keep(session, handler.subscription(), first, batch.heartbeat.clone());
+    let lease = Lease::keep(session, handler.subscription(), popped, first, batch.heartbeat.clone());
     handle_all(handler, session, &lease, &mut batch, messages).await?;
     let body = json!({
         "steps": batch.steps,
         "acknowledgments": batch.acks,
         "releaseLease": first.lease_id,
-        "pop": !(session.is_stopping() || handler.breaker().is_some_and(Breaker::is_open)),
+        "pop": session.takes_messages() && !handler.breaker().is_some_and(Breaker::is_open),
     });
-    let response: Response = session.request(Method::POST, path, body).await?;
+    let response = session.pop(&probe_path(handler, path), body).await?;
     handler.reported(&batch);
     batch.clear_steps(&response.steps);
     Ok(response)
@@ -371,17 +447,26 @@ async fn process<H: Handler>(
 /// The lease of one pop. It is renewed until it is dropped.
 pub(crate) struct Lease {
     renewal: AbortHandle,
+    is_suspect: bool,
+    permit_due: Option<Instant>,
+    _hold: Option<Hold>,
 }
 
 impl Lease {
     pub(crate) fn keep(
         session: &Session,
         subscription: &Subscription,
+        popped: &mut Response,
         message: &Delivery,
         heartbeat: watch::Sender<Option<Step>>,
     ) -> Lease {
         let renewal = renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeat);
-        Lease { renewal: tokio::spawn(renewal).abort_handle() }
+        Lease {
+            renewal: tokio::spawn(renewal).abort_handle(),
+            is_suspect: popped.alone,
+            permit_due: popped.limited.map(permit_due),
+            _hold: popped.hold.take(),
+        }
     }
 }
 

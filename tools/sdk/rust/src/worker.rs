@@ -18,6 +18,9 @@ use crate::fault::TestRun;
 use crate::runner::EffectRunner;
 use crate::subscription::{Session, Subscription, Tasks};
 
+/// A service manager or terminal signals every process, and a launcher forwards its own copy.
+const DUPLICATE_SIGNALS: Duration = Duration::from_secs(2);
+
 /// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.
 #[must_use]
 pub struct Worker {
@@ -57,13 +60,17 @@ impl Worker {
         Worker { shutdown_timeout, ..self }
     }
 
-    /// Runs until SIGINT or SIGTERM, then shuts down gracefully. A second signal cancels the running handlers.
+    /// Runs until SIGINT or SIGTERM, then shuts down gracefully. Another signal, two seconds or more after the first,
+    /// cancels the running handlers.
     pub async fn run(self) -> Result<(), Error> {
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let signals = async {
             signal().await?;
-            tracing::info!("stopping; send the signal again to exit immediately");
+            tracing::info!(
+                "stopping; to exit immediately, send the signal again after {DUPLICATE_SIGNALS:?}"
+            );
             let _ = stop.send(());
+            tokio::time::sleep(DUPLICATE_SIGNALS).await;
             signal().await
         };
         tokio::select! {
@@ -80,8 +87,12 @@ impl Worker {
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
         self.validate()?;
         let (stopping, mut stop) = (watch::Sender::new(false), pin!(stop));
-        let session =
-            Session { transport: self.client.transport, stopping: stopping.subscribe(), test: self.test };
+        let session = Session {
+            transport: self.client.transport,
+            stopping: stopping.subscribe(),
+            intake: Arc::default(),
+            test: self.test,
+        };
         let prepared =
             try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session)));
         let runners = tokio::select! {
@@ -104,12 +115,15 @@ impl Worker {
         };
         // If one task failed, the others still finish and report their calls.
         stopping.send_replace(true);
-        let drained = tokio::time::timeout(self.shutdown_timeout, async {
-            while let Some(error) = next_error(&mut tasks).await {
-                failure.get_or_insert(error);
-            }
-        });
-        let drained = drained.await.map_err(|_| Error::Interrupted);
+        let drained = async {
+            let drained = tokio::time::timeout(self.shutdown_timeout, async {
+                while let Some(error) = next_error(&mut tasks).await {
+                    failure.get_or_insert(error);
+                }
+            });
+            drained.await.map_err(|_| Error::Interrupted).inspect_err(|_| tasks.abort_all())
+        };
+        let (drained, ()) = tokio::join!(drained, session.intake.return_polls(&session));
         failure.map_or(drained, Err)
     }
 

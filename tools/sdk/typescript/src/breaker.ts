@@ -4,14 +4,30 @@ import { show } from "./log.js";
 import { type Session } from "./session.js";
 import { nextDelay, now } from "./time.js";
 
+// The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
+const MAX_PROBE_SECONDS = 12;
+// After a successful probe, pops stay at its position for this long, because the front may still be bad.
+const STAY_SECONDS = 5;
+const MAX_REMEMBERED = 10_000;
+
+/** Where in the backlog the n-th probe looks, in percent from the oldest partition. */
+function positionOf(probe: number): number {
+  return [100, 50, 0][probe] ?? (probe % 2 ? 100 : Math.floor(Math.random() * 100));
+}
+
 /** Opens after `limit` operations in a row had an unknown outcome. While it is open, one probe runs at a time. */
 export class Breaker {
   // One message that keeps failing says nothing about the others, so each operation counts once.
-  readonly #unknown = new Set<string>();
+  readonly #failed = new Set<string>();
+  #count = 0;
+  #probes = 0;
+  #position = 0;
   #probing = false;
   #delay = 0;
   #probeAt = 0;
+  #repeatAt = 0;
   #popAt = 0;
+  #stayUntil = 0;
 
   constructor(
     private readonly session: Session,
@@ -20,7 +36,12 @@ export class Breaker {
   ) {}
 
   get isOpen(): boolean {
-    return this.limit > 0 && this.#unknown.size >= this.limit;
+    return this.limit > 0 && this.#count >= this.limit;
+  }
+
+  /** The `probe` parameter of the next pop. */
+  get position(): number {
+    return this.isOpen || now() < this.#stayUntil ? this.#position : 0;
   }
 
   #blocks(until: number): boolean {
@@ -30,32 +51,40 @@ export class Breaker {
   /** Returns when a message may be popped. */
   async wait(): Promise<void> {
     while (this.#blocks(Math.max(this.#probeAt, this.#popAt))) await this.session.sleep(0.1);
-    this.#popAt = now() + 1;
+    this.#popAt = now() + Math.max(1, this.#delay / MAX_PROBE_SECONDS);
   }
 
   /** Runs `attempt` if the handler may be called, and returns false otherwise. */
-  async admit(attempt: () => Promise<boolean>): Promise<boolean> {
+  async admit(operation: string, attempt: () => Promise<boolean>): Promise<boolean> {
     if (!this.isOpen) return attempt();
-    if (this.#blocks(this.#probeAt)) return false;
+    // Repeats wait longer, because each uses up a failure budget.
+    if (this.#blocks(this.#failed.has(operation) ? this.#repeatAt : this.#probeAt)) return false;
     this.#probing = true;
     return attempt().finally(() => (this.#probing = false));
   }
 
   known(): void {
-    if (this.isOpen) this.session.log.warn(`resuming the effect on ${show(this.queue)}: an outcome is known again`);
-    this.#unknown.clear();
-    this.#delay = 0;
+    if (this.isOpen) {
+      this.session.log.warn(`resuming the effect on ${show(this.queue)}: an outcome is known again`);
+      this.#stayUntil = now() + STAY_SECONDS;
+    }
+    this.#delay = this.#count = this.#probes = 0;
   }
 
   unknown(operation: string): void {
-    if (this.#unknown.size < this.limit) this.#unknown.add(operation);
-    else if (!this.#probing) return;
-    if (!this.isOpen) return;
+    const wasOpen = this.isOpen;
+    if (!this.#failed.has(operation)) this.#count++;
+    this.#failed.add(operation);
+    if (this.#failed.size > MAX_REMEMBERED) this.#failed.delete(this.#failed.values().next().value!);
+    if (!this.isOpen || (wasOpen && !this.#probing)) return;
     this.#delay = nextDelay(this.#delay);
-    this.#probeAt = now() + this.#delay;
+    const delay = Math.min(this.#delay, MAX_PROBE_SECONDS);
+    this.#probeAt = now() + delay;
+    this.#repeatAt = now() + this.#delay;
+    this.#position = positionOf(this.#probes++);
     this.session.log.error(
       `pausing the effect on ${show(this.queue)} after repeated unknown outcomes; ` +
-        `probing with one message in ${this.#delay} s`,
+        `probing with one message in ${delay} s`,
     );
   }
 }

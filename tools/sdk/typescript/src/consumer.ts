@@ -26,6 +26,10 @@ export class Consumer extends Subscription<ConsumerOptions> {
     }
     const decoded = this.decodeOrDeadLetter(batch, message);
     if (!decoded) return false;
+    if (!(await this.mayStart(batch.lease))) {
+      batch.handBack(message);
+      return false;
+    }
     const call = new RunningCall(session, message, options.timeoutSeconds);
     try {
       await call.deliver("process", () => options.handler(decoded, call));

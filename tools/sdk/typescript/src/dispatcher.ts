@@ -2,8 +2,8 @@
 
 import { setImmediate } from "node:timers/promises";
 import { type Message, parseMessages } from "./messages.js";
-import { type Run, type Session } from "./session.js";
-import { Batch, type Lease, POLL_SECONDS, type Report, type Subscription } from "./subscription.js";
+import { type Run } from "./session.js";
+import { Batch, type Lease, type Report, type Subscription } from "./subscription.js";
 import { Latch, now, onAbort } from "./time.js";
 
 // The daemon's default limit.
@@ -76,7 +76,7 @@ export class Dispatcher {
     for (let held; (held = this.#waiting[0]); this.#waiting.shift()) {
       if (this.#active.handlers < this.consumer.concurrency) {
         this.#spawn("handlers", this.#handle(held));
-      } else if (time >= held.deadline || this.run.isStopping) {
+      } else if (time >= held.deadline || !this.run.intake.isOpen) {
         held.batch.handBack(held.messages[0]!);
         this.#finished.push({ ...held, deadline: time });
         this.#batchSeconds = START_SECONDS;
@@ -112,7 +112,7 @@ export class Dispatcher {
         const hasFailed = held.batch.acks.at(-1)?.status === "failed";
         isFull = hasFailed || messages >= this.consumer.batchSize || count === MAX_PARTITIONS;
       }
-      const partitions = this.#capacity(time, count, messages);
+      const partitions = this.run.intake.isOpen ? this.#capacity(time, count, messages) : 0;
       const mayGrow = this.#active.reports || this.#waiting.length || (this.#active.handlers && !partitions);
       if (mayGrow && !isFull && time < this.#finished[0].deadline) return;
       this.#partitions -= count;
@@ -123,7 +123,8 @@ export class Dispatcher {
 
   async #report(finished: Held[], partitions: number): Promise<void> {
     const acknowledgments = finished.flatMap(({ batch }) => batch.acks);
-    await this.#request(this.run.foreground, { acknowledgments, pop: partitions > 0 }, partitions, 0);
+    await this.#request(partitions, { acknowledgments, pop: partitions > 0 });
+    this.run.intake.held -= finished.length;
     this.consumer.batchesEnded += finished.length;
     for (const { batch } of finished) {
       const left = this.#leases.get(batch.lease)! - 1;
@@ -139,27 +140,26 @@ export class Dispatcher {
     const { concurrency } = this.consumer;
     // A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
     const partitions = Math.min(this.#capacity(time), concurrency - handlers);
-    if (partitions && !polls && reports < concurrency)
-      this.#spawn("polls", this.#request(this.run.background, {}, partitions, POLL_SECONDS));
+    if (partitions && !polls && reports < concurrency) this.#spawn("polls", this.#request(partitions));
   }
 
-  async #request(session: Session, body: object, partitions: number, wait: number): Promise<void> {
-    const { consumer } = this;
+  async #request(partitions: number, body?: object): Promise<void> {
+    const { consumer, run } = this;
     const messages = partitions && consumer.batchSize;
     const path = `${consumer.path}&partitions=${partitions || 1}`;
     this.#partitions += partitions;
     this.#messages += messages;
-    const report = await session.request<Report | null>("POST", path, body, wait);
+    const report = await (body ? run.foreground.request<Report>("POST", path, body) : run.intake.poll<Report>(path));
     this.#partitions -= partitions;
     this.#messages -= messages;
     // After an abort, nothing would stop the renewal of a new lease.
     if (!report || this.run.foreground.signal.aborted) return;
-    if (report.pop?.messages.length) this.#receive(parseMessages(report.pop, consumer.queue));
+    if (report.pop?.messages.length) this.#receive(parseMessages(report.pop, consumer.queue), report);
     this.#popAfter = Math.max(this.#popAfter, now() + consumer.checkReport(report));
   }
 
-  #receive(messages: Message[]): void {
-    const lease = this.consumer.keepLease(messages[0]!.leaseId);
+  #receive(messages: Message[], report: Report): void {
+    const lease = this.consumer.keepLease(messages[0]!.leaseId, report);
     const deadline = now() + START_SECONDS;
     const batches = new Map<string, Held>();
     for (const message of messages) {
@@ -172,5 +172,6 @@ export class Dispatcher {
     this.#partitions += batches.size;
     this.#messages += messages.length;
     this.consumer.batchesStarted += batches.size;
+    this.run.intake.held += batches.size;
   }
 }

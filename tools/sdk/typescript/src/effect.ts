@@ -110,7 +110,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
     }
 
-    if (!(await this.breaker.admit(() => this.#attempt(batch, message, data)))) return false;
+    if (!(await this.breaker.admit(id, () => this.#attempt(batch, message, data)))) return false;
     if (!reconciler && !this.ledger.commits) {
       batch.confirmed.add(id);
       return true;
@@ -160,6 +160,7 @@ export class Effect extends Subscription<EffectOptions> {
     if (this.options.repeatable) {
       // If this message keeps killing its worker, the failures must not count against an earlier one.
       if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
+      if (!(await this.mayStart(batch.lease))) return retry(batch, message, CONTENTION_SECONDS);
       // Starting a message is progress, as its attempt would be.
       batch.lease.heartbeat = ownerStep(operation, "heartbeat");
       return this.#call(batch, message, data, terms.timeout);

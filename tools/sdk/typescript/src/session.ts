@@ -1,6 +1,7 @@
 /** The tasks of one run of a worker, and their requests. */
 
 import { CombError } from "./errors.js";
+import { Intake } from "./intake.js";
 import { type Logger, show } from "./log.js";
 import type { Step, StepResult } from "./messages.js";
 import { Latch, onAbort, sharedController, sleep } from "./time.js";
@@ -28,6 +29,7 @@ export class Run {
   readonly foreground: Session;
   /** For work that is cancelled when a shutdown starts. */
   readonly background: Session;
+  readonly intake: Intake;
   readonly #stopping = sharedController();
   readonly #cancelled = sharedController();
   readonly #tasks = new Set<Promise<unknown>>();
@@ -39,6 +41,7 @@ export class Run {
   ) {
     this.foreground = new Session(this, this.#cancelled.signal);
     this.background = new Session(this, this.#stopping.signal);
+    this.intake = new Intake(transport, this.#stopping.signal);
   }
 
   get isStopping(): boolean {
@@ -73,9 +76,13 @@ export class Run {
     await new Promise((resolve) => onAbort(this.#stopping.signal, resolve));
     const text = "the shutdown timed out before all work was reported; it is recovered when its leases end";
     const timer = setTimeout(() => this.abort(new CombError(text)), shutdownTimeout * 1000 + 10);
+    const returning = this.intake.returnPolls();
     while (this.#tasks.size) await Promise.all(this.#tasks);
     clearTimeout(timer);
+    const wasAborted = this.#cancelled.signal.aborted;
     this.abort();
+    // After an abort, a handler may still be running, and the process must be able to exit now.
+    if (!wasAborted) await returning;
     if (this.#errors.length) throw this.#errors[0];
   }
 }
@@ -91,8 +98,8 @@ export class Session {
     this.log = run.transport.log;
   }
 
-  request<T>(method: string, path: string, body?: unknown, wait = 0): Promise<T> {
-    return this.run.transport.request(method, path, body, { retryFor: Infinity, wait, signal: this.signal });
+  request<T>(method: string, path: string, body?: unknown): Promise<T> {
+    return this.run.transport.request(method, path, body, { retryFor: Infinity, signal: this.signal });
   }
 
   sleep(seconds: number): Promise<void> {

@@ -4,6 +4,7 @@ import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
 import { popQuery } from "./client.js";
 import { type Failure, isTransient, Rejected } from "./errors.js";
+import { POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
 import { show, stackOf, typeOf } from "./log.js";
 import {
@@ -17,9 +18,10 @@ import {
 } from "./messages.js";
 import { type SubscriptionOptions } from "./options.js";
 import { Cancelled, type Run, Session, SimulatedCrash } from "./session.js";
-import { MAX_BACKOFF_SECONDS } from "./time.js";
+import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
-export const POLL_SECONDS = 20;
+// Without a rate limit, messages may start for this long after their pop or a permit.
+const PERMIT_SECONDS = 0.25;
 export const DEFAULT_LEASE_SECONDS = 30;
 
 export interface Report {
@@ -27,6 +29,13 @@ export interface Report {
   acks: (AckResult & { transactionId: string })[];
   pop: Pop;
   popError?: { status: number; code: string; error: string };
+  alone?: boolean;
+  limited?: boolean;
+}
+
+function permittedUntil(limited: boolean | undefined): number {
+  if (limited === undefined) return Infinity; // an older daemon has no permits
+  return limited ? 0 : now() + PERMIT_SECONDS;
 }
 
 /** The lease of one pop. */
@@ -35,6 +44,8 @@ export interface Lease {
   /** Progress to report with the next renewal. */
   heartbeat?: Step;
   isEnding: boolean;
+  readonly isSuspect: boolean;
+  permittedUntil: number;
   stopRenewal(): void;
 }
 
@@ -50,13 +61,13 @@ export class Batch {
   constructor(readonly lease: Lease) {}
 
   /** Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`. */
-  handBack(first: Message): void {
-    this.acks.push(ackItem(first, "retry", undefined, 0));
+  handBack(first: Message, delay = 0): void {
+    this.acks.push(ackItem(first, "retry", undefined, delay));
   }
 
   /** Sends the steps now instead of with the acks. */
   async flush(session: Session): Promise<StepResult[]> {
-    const results = await session.steps(this.steps);
+    const results = await session.steps(this.steps, ["group_paused", "rate_limited"]);
     this.steps = [];
     return results;
   }
@@ -85,7 +96,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       reserve ? "all" : options.start,
     );
     this.session = run.foreground;
-    this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}`;
+    this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}&hints=true&retryPerMessage=${!reserve}`;
     this.concurrency = concurrency;
     this.batchSize = batch;
     this.#lease = leaseSeconds;
@@ -96,7 +107,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   /** Runs when the outcomes of a batch are durable. */
   protected reported?(batch: Batch): void;
   /** Can pause the subscription. */
-  protected readonly breaker?: { isOpen: boolean; wait(): Promise<void> };
+  protected readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<void> };
 
   start(): void {
     for (let slot = 0; slot < this.concurrency; slot++) this.run.spawn(this.#serve());
@@ -130,15 +141,35 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return Math.min(first * 2 ** Math.min(message.deliveryAttempt - 1, 16), Math.max(first, MAX_BACKOFF_SECONDS));
   }
 
+  /** Whether the group's pause and rate limit allow a call that records no attempt. */
+  protected async mayStart(lease: Lease): Promise<boolean> {
+    if (now() < lease.permittedUntil) return true;
+    let permit: { granted: boolean; limited?: boolean } = { granted: true };
+    try {
+      permit = await this.run.background.request("GET", `/api/v1/lease/${lease.id}/permit`);
+    } catch (error) {
+      if (this.run.isStopping) return false;
+      // An older node has become the leader, or the report will meet the same rejection.
+      if (!(error instanceof Rejected)) throw error;
+    }
+    lease.permittedUntil = permittedUntil(permit.limited);
+    return permit.granted;
+  }
+
+  get #popPath(): string {
+    return `${this.path}&probe=${this.breaker?.position ?? 0}`;
+  }
+
   /** Processes one partition at a time, under a lease of its own. */
   async #serve(): Promise<void> {
-    const { background } = this.run;
+    const { background, intake } = this.run;
     while (!this.run.isStopping) {
       await this.breaker?.wait();
-      let report = await background.request<Report | null>("POST", this.path, {}, POLL_SECONDS);
+      let report = await intake.poll<Report>(this.#popPath);
       while (report?.pop?.messages.length) {
         const messages = parseMessages(report.pop, this.queue);
-        const batch = new Batch(this.keepLease(messages[0]!.leaseId));
+        const batch: Batch = new Batch(this.keepLease(messages[0]!.leaseId, report));
+        intake.held++;
         this.batchesStarted++;
         report = await this.#process(batch, messages);
         await batch.overdue;
@@ -146,6 +177,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
         const pause = this.checkReport(report);
         // Messages that arrived with the report are handed back even during a shutdown.
         if (pause) await (report.pop ? this.session : background).sleep(pause);
+        intake.held--;
       }
     }
   }
@@ -163,9 +195,20 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   async handleAll(batch: Batch, messages: Message[]): Promise<void> {
+    const { intake } = this.run;
+    const first = messages[0]!;
+    if (!batch.lease.isSuspect || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
+    if (intake.hasSuspect) return batch.handBack(first, 1);
+    this.session.log.warn(
+      `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its leases keep expiring`,
+    );
+    return intake.alone(() => this.#handleEach(batch, messages, () => !this.run.isStopping));
+  }
+
+  async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
     try {
       for (const message of messages) {
-        if (this.run.isStopping || batch.lease.isEnding) return batch.handBack(message);
+        if (!mayContinue() || batch.lease.isEnding) return batch.handBack(message);
         if (!(await this.handle(batch, message))) return;
         batch.acks.push(ackItem(message, "completed"));
         await setImmediate(); // lets the renewal run between handlers that never wait
@@ -184,10 +227,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     let report: Report;
     try {
       await this.handleAll(batch, messages);
-      report = await session.request("POST", this.path, {
+      report = await session.request("POST", this.#popPath, {
         steps: batch.steps,
         acknowledgments: batch.acks,
-        pop: !(this.run.isStopping || this.breaker?.isOpen || batch.overdue),
+        pop: this.run.intake.isOpen && !(this.breaker?.isOpen || batch.overdue),
         releaseLease: batch.lease.id,
       });
     } catch (error) {
@@ -202,9 +245,15 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   /** Starts to renew a lease. */
-  keepLease(id: string): Lease {
+  keepLease(id: string, { alone = false, limited }: Report): Lease {
     const renewal = new AbortController();
-    const lease = { id, isEnding: false, stopRenewal: () => renewal.abort(new Cancelled()) };
+    const lease = {
+      id,
+      isEnding: false,
+      isSuspect: alone,
+      permittedUntil: permittedUntil(limited),
+      stopRenewal: () => renewal.abort(new Cancelled()),
+    };
     this.run.spawn(this.#renew(new Session(this.run, renewal.signal), lease));
     return lease;
   }

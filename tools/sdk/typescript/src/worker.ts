@@ -13,6 +13,8 @@ import { type Subscription } from "./subscription.js";
 import { now, onAbort } from "./time.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM"];
+// A service manager or terminal signals every process, and a launcher such as `npm start` forwards its own copy.
+const DUPLICATE_SECONDS = 2;
 const BLOCKED_SECONDS = 1;
 
 export interface WorkerOptions {
@@ -110,10 +112,12 @@ export class Worker {
       throw new ConfigurationError("the worker is already running; raise concurrency to process more partitions");
     const run = (this.#active = new Run(this.client.transport));
     const restoreSignals = () => SIGNALS.forEach((name) => process.off(name, onSignal));
+    let duplicates: NodeJS.Timeout | undefined;
     const onSignal = () => {
-      restoreSignals();
+      if (duplicates) return;
+      duplicates = setTimeout(restoreSignals, DUPLICATE_SECONDS * 1000);
       run.stop();
-      run.transport.log.info("stopping; send the signal again to exit immediately");
+      run.transport.log.info(`stopping; to exit immediately, send the signal again after ${DUPLICATE_SECONDS} s`);
     };
     if (options.processSignals ?? !options.signal) SIGNALS.forEach((name) => process.on(name, onSignal));
     const unlisten = onAbort(options.signal, () => run.stop());
@@ -122,6 +126,7 @@ export class Worker {
     try {
       await run.finish(this.#shutdownTimeout);
     } finally {
+      clearTimeout(duplicates);
       restoreSignals();
       unlisten();
       this.#active = undefined;

@@ -70,6 +70,7 @@ async function charge(order: string, key: string, call: Call): Promise<string> {
   if (order === "instant") return "";
   const { status, text } = await post(`charge/${order}/${key}`, call.signal);
   if (status === 200) return text;
+  if (status === 410) process.exit(70);
   if (status === 429) throw new (settings.consume ? Retry : NoEffect)("busy", { retryAfterSeconds: Number(text) });
   if (status === 402)
     throw settings.consume ? new DeadLetter("declined") : new NoEffect("declined", { permanent: true });

@@ -96,6 +96,9 @@ impl Provider {
 
     async fn post(&self, path: &str) -> Result<(u16, String), BoxError> {
         let response = self.http.post(format!("{}/{path}", self.url)).send().await?;
+        if response.status() == 410 {
+            std::process::exit(70);
+        }
         Ok((response.status().as_u16(), response.text().await?))
     }
 
