@@ -1,7 +1,7 @@
 """Workers and the daemon are killed at random while a provider without idempotency loses requests and responses.
 
 The provider's books, the application's paid orders and the ledger must agree. With a prompt lookup, there are also
-orders that always raise or kill their worker, a full neighbouring queue, a pause and rolling restarts. Those workers
+orders that keep raising or killing their worker, a full neighbouring queue, a pause and rolling restarts. Those workers
 have the default concurrency, batch size, circuit breaker and failure budget; only their times are shorter.
 """
 
@@ -110,7 +110,7 @@ async def test_the_books_equal_the_paid_orders_and_the_ledger(
     bad = {} if lags else bad_orders(count)
     healthy = set(map(str, range(count))) - bad.keys()
     # The bad orders are declined in the end, so that a short run need not wait for their budgets.
-    provider.script |= {order: [behaviour] * 100 for order, behaviour in bad.items()}
+    provider.script |= {order: [each] * max(3, count // 200) + [DECLINED] * 100 for order, each in bad.items()}
     if lags:
         provider.script["0"] = [LOST_RESPONSE._replace(lag=math.inf)]  # at least one order is charged twice
     else:
@@ -143,6 +143,8 @@ async def test_the_books_equal_the_paid_orders_and_the_ledger(
             workers[victim] = start_worker()
             events["worker kills"] += 1
         await pushing
+    if bad:
+        provider.lookup_fails = lambda: False  # after many deliveries, each failure costs a backoff of a minute
     await until(lambda: provider.database.paid.keys() >= healthy, 180)
     events["calls of bad orders"] = sum(order in bad for order in provider.calls)
     provider.script |= {order: [DECLINED] * 100 for order in bad}
