@@ -21,6 +21,11 @@ struct Machine {
 impl Machine {
     fn run(&mut self, after_us: u64, turns: u64) {
         self.tiered.bench.hands.advance_us(after_us);
+        // This commit keeps a restart from turning log time back. The offloader would then need an index again, and wait
+        // for a fetch thread, which the simulator does not have.
+        let (target, group) =
+            (PopTarget::Queue("clock".to_owned()), self.tiered.bench.clock.boot_us().to_string());
+        self.tiered.bench.call(Command::Pop(Pop { target, group, ..pop_request(None) }));
         assert!((0..turns).all(|_| self.tiered.turn()));
     }
 
