@@ -218,6 +218,8 @@ impl<R: Ring> Engine<R> {
         tier.waker.get_or_init(|| self.ring.waker());
         tier.fetcher.observe(self.clock.clone(), Arc::clone(&self.meters));
         copies.into_iter().for_each(|copy| tier.add(copy));
+        // A survey also makes pushes independent of remote indexes, so the first must not wait for a check of the store.
+        tier.wants_survey.store(!tier.is_unused(), SeqCst);
         self.tier = OwnedTier(Arc::clone(tier));
     }
 
