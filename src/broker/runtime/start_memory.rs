@@ -14,12 +14,13 @@ use crate::engine::tables::work::TableJob;
 use crate::engine::tables::{self, Directory};
 use crate::engine::{EngineSettings, Layout};
 use crate::format::table::manifest::Manifest;
+use crate::format::table::row::StoredSpan;
 use crate::index::paged::FilterBound;
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
 use crate::types::LogTime;
-use crate::types::{FileNumber, LogId};
+use crate::types::{FileNumber, LogId, PartitionId};
 
 /// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
 pub(super) fn recover<F: Fs>(
@@ -194,6 +195,10 @@ impl MemoryGuard<State> for Guard<'_> {
             }
         }
         Ok(())
+    }
+
+    fn spans<'m>(&self, state: &'m State) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
+        Box::new(state.all_spans())
     }
 
     fn fits(&mut self, state: &mut State, is_complete: bool) -> bool {

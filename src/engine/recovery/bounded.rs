@@ -9,11 +9,12 @@ use crate::engine::reasons::LongReasons;
 use crate::engine::tables::expand::Remnants;
 use crate::engine::{EngineSettings, index_file};
 use crate::format::table::manifest::Manifest;
+use crate::format::table::row::StoredSpan;
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, OpenMode};
 use crate::log::files::Layout;
 use crate::log::sealed::Sealed;
-use crate::types::{FileNumber, LogId};
+use crate::types::{FileNumber, LogId, PartitionId};
 
 /// Records, runs and spans between two checks.
 const CHECK_EVERY: u32 = 1024;
@@ -33,6 +34,11 @@ pub(crate) trait MemoryGuard<M> {
     /// Gives such a machine the manifest of a checkpoint that began in `segment`.
     fn open_tables(&mut self, _machine: &mut M, _manifest: Manifest, _segment: FileNumber) -> io::Result<()> {
         Ok(())
+    }
+
+    /// The spans of such a machine's partitions, including those in tables.
+    fn spans<'m>(&self, _machine: &'m M) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
+        Box::new(std::iter::empty())
     }
 
     /// Replacements for the partitions whose rows are lost.

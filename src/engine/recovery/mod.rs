@@ -14,6 +14,7 @@ mod checkpoint;
 mod error;
 mod listed;
 pub mod marks;
+mod rebuilt;
 mod repair;
 
 use std::collections::VecDeque;
@@ -124,7 +125,8 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     recovery.replay()?;
     let is_complete = recovery
         .check_caught_up()
-        .and_then(|()| recovery.machine.verify().map_err(|error| recovery.incomplete(error)));
+        .and_then(|()| recovery.machine.verify().map_err(|error| recovery.incomplete(error)))
+        .and_then(|()| recovery.check_rebuilt());
     if let Err(error) = is_complete {
         return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
     }

@@ -10,7 +10,9 @@ use crate::engine::machine::{Impossible, Machine};
 use crate::engine::tables::read::Table;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::table::ids::IdSet;
+use crate::format::table::letters::is_letter;
 use crate::format::table::manifest::{EncodedManifest, Manifest, SpanList};
+use crate::format::table::row::{PartitionRow, StoredSpan};
 use crate::index::Index;
 use crate::types::{FileNumber, GroupId, Offset, PartitionId, QueueId};
 
@@ -85,6 +87,22 @@ impl State {
             summary.segments.iter().for_each(|(segment, messages)| self.index.add_live(*segment, *messages));
             self.store.queues.insert(queue, Stored::of(summary));
         }
+    }
+
+    /// The spans of all partitions. It scans the tables, so only recovery may use it. Unreadable rows are skipped.
+    pub(in crate::broker) fn all_spans(&self) -> impl Iterator<Item = (PartitionId, StoredSpan)> {
+        let rows = self.store.tables.iter().flat_map(|open| {
+            let rows = open.table.rows().flatten().map(|(id, bytes)| (PartitionId(id), bytes));
+            rows.filter(|(id, _)| open.live.contains(*id) && !is_letter(*id))
+        });
+        let stored = rows.flat_map(|(id, bytes)| {
+            let spans = PartitionRow::decode(id, &bytes).map(|row| row.spans).unwrap_or_default();
+            spans.into_iter().map(move |span| (id, span))
+        });
+        self.partitions
+            .values()
+            .flat_map(|it| it.spans.iter().map(|span| (it.id, span.stored())))
+            .chain(stored)
     }
 
     /// Checks what recovery can know of the stored partitions without reading them.
