@@ -1,6 +1,8 @@
 //! Internals for the tools in this repository. They need the feature `unstable`, and can change in any release.
 
-pub use crate::archive::tiering::offline::{Dependency, RemoteSegments, reencode_stub};
+pub use crate::archive::tiering::offline::{
+    CheckOptions, CopyCheck, Damage, Dependency, RemoteSegments, reencode_stub,
+};
 #[cfg(feature = "sim")]
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
@@ -31,6 +33,22 @@ pub fn span_bytes(span: &crate::index::spans::Span) -> Option<u64> {
 #[must_use]
 pub fn bare_bytes(segment: &crate::index::Segment) -> u64 {
     segment.bare_bytes()
+}
+
+/// Has a [`Tally`] estimate the sizes in a segment instead of reading its index.
+pub fn estimate_sizes(index: &mut crate::index::Index, segment: crate::types::FileNumber) {
+    index.set_unreadable(segment);
+}
+
+/// Like `index_file::gather`, with placeholders for the messages of `spans` that the frames lack.
+pub fn gather_index(
+    fs: &crate::io::OsFs,
+    layout: &crate::engine::Layout,
+    (log, segment): (crate::types::LogId, crate::types::FileNumber),
+    frames: impl Iterator<Item = std::io::Result<crate::log::walk::Found>>,
+    spans: &[crate::format::index::SpanRow],
+) -> std::io::Result<()> {
+    crate::engine::index_file::gather_spans(fs, layout, log, segment, frames, spans)
 }
 
 /// Sets how many index files a worker keeps open.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::{CoreSettings, PageLimits};
-use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, start_with};
+use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Repair, start_with};
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::state::rows::RowLimits;
 use crate::config::{self, Config, ConfigError, Settings};
@@ -98,6 +98,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
     Ok(BrokerOptions {
         memory_limit,
         resident_partitions: settings.resident_partitions(),
+        repair: Some(stub_repair(settings)),
         keys: Arc::new(keys),
         row_limits: row_limits(settings, memory_limit.map_or(u64::MAX, |limit| limit.bytes)),
         queue_defaults,
@@ -116,6 +117,15 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
             recovery_window_seconds: settings.recovery_window_seconds(),
         },
     })
+}
+
+/// Fetches lost stubs from the archive. The start itself reports invalid archive settings.
+fn stub_repair(settings: &Settings) -> Repair {
+    let settings = settings.clone();
+    Repair(Arc::new(move |layout| {
+        crate::archive::Options::load(&settings)
+            .is_ok_and(|options| crate::archive::tiering::stubs::repair_for_start(options.as_ref(), layout))
+    }))
 }
 
 /// The lower of `memory.limit` and what the cgroup or the machine allows.

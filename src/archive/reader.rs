@@ -1,6 +1,7 @@
 //! Lists, checks and downloads an archive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -12,6 +13,8 @@ use super::{ArchiveError, Location, Result, batch};
 use crate::engine::Layout;
 use crate::engine::export::Import;
 use crate::engine::rebuild::Rebuild;
+use crate::engine::tier::copies::Receipt;
+use crate::engine::tier::offload::write_stub;
 use crate::format::stub::{FOLDER, Half, segment_in};
 use crate::io::background::link_new;
 use crate::io::{Fs as _, OsFs, create_data_dir};
@@ -87,6 +90,10 @@ impl Store {
         }
         Ok((None, next))
     }
+}
+
+fn expired() -> ArchiveError {
+    ArchiveError::Invalid("the daemon deleted expired objects during the check; run it again".to_owned())
 }
 
 /// The state to download.
@@ -215,6 +222,50 @@ impl Archive {
         Ok(contents)
     }
 
+    /// What the latest state needs: the names of the other objects that are missing, and the copies of its segments.
+    #[cfg(feature = "unstable")]
+    pub(super) fn needs(&self) -> Result<(Vec<String>, Vec<crate::format::stub::RemoteCopy>)> {
+        let (snapshots, _, end) = self.survey()?;
+        let Some(id) = snapshots.last() else { return Ok(Default::default()) };
+        let manifest = readable(self.store.manifest(id))?.map(|(manifest, _)| manifest);
+        let files = manifest.iter().flat_map(|manifest| &manifest.files);
+        let parts = |file: &StoredFile| file.parts().map(|(name, _)| name).collect::<Vec<_>>();
+        let mut missing: BTreeSet<_> =
+            files.clone().flat_map(parts).chain((id.entry..end).map(Entry::name)).collect();
+        missing.extend(manifest.is_none().then(|| id.name()));
+        let before = Entry::name(id.entry.saturating_sub(1));
+        for name in self.store.names(FILES, None).chain(self.store.names(LOG, Some(&before))) {
+            missing.remove(&name?);
+        }
+        // A snapshot has the stub or names the receipt of each copy. Later copies are known only by their receipts.
+        let mut sources = self.store.receipts()?;
+        sources.retain(|name| {
+            segment_in(name).zip(manifest.as_ref()).is_some_and(|(it, of)| it.0 >= of.last_segment)
+        });
+        for file in files.filter(|file| file.segment().is_some() && !file.is_index()) {
+            sources.extend(file.copy.clone());
+            if file.file_bytes < crate::engine::tier::STUB_BYTES_MAX {
+                sources.extend(parts(file));
+            }
+        }
+        let mut copies = Vec::new();
+        for (name, data) in self.store.get_all(sources) {
+            let is_receipt = segment_in(&name).is_some();
+            let data =
+                data.and_then(|data| if is_receipt { Ok(data.into()) } else { Part::contents(&name, data) });
+            match readable(data)?.map(|data| crate::format::stub::Header::decode(&data)) {
+                Some(Ok(header)) => copies.push(header.copy),
+                // A well compressed segment is as small as a stub.
+                Some(Err(_)) if !is_receipt => {}
+                _ => _ = missing.insert(name),
+            }
+        }
+        if !missing.is_empty() && !self.store.snapshots()?.contains(id) {
+            return Err(expired());
+        }
+        Ok((missing.into_iter().collect(), copies))
+    }
+
     /// Reads and verifies every object that a restore can need.
     ///
     /// # Errors
@@ -266,8 +317,7 @@ impl Archive {
         }
         // Retention may have deleted objects meanwhile.
         if !audit.damaged.is_empty() && self.store.snapshots()?.first() != snapshots.first() {
-            let problem = "the daemon deleted expired objects during the check; run it again";
-            return Err(ArchiveError::Invalid(problem.to_owned()));
+            return Err(expired());
         }
         Ok(audit)
     }
@@ -288,14 +338,23 @@ impl Archive {
         };
         create_data_dir(directory)?;
         let mut skipped = Vec::new();
-        for id in snapshots.iter().filter(precedes).rev() {
-            let (mut rebuild, manifest) = match self.import(id, directory, progress) {
+        let candidates = snapshots.iter().filter(precedes).rev().enumerate();
+        // An older snapshot and the log may still have a lost segment, so accepting the loss is the last resort.
+        for ((newer, id), accepts_loss) in
+            [false, true].into_iter().flat_map(|it| candidates.clone().zip(repeat(it)))
+        {
+            let lost = skipped.get(newer).and_then(ArchiveError::damaged_object);
+            if accepts_loss && lost.and_then(segment_in).is_none() {
+                continue;
+            }
+            let (mut rebuild, manifest) = match self.import(id, directory, accepts_loss, progress) {
                 Err(error) if error.damaged_object().is_some() => {
                     skipped.push(error);
                     continue;
                 }
                 imported => imported?,
             };
+            skipped.truncate(newer);
             let obstacle = match self.replay(&mut rebuild, &manifest, id.entry..end, point, progress) {
                 Err(error) if error.damaged_object().is_none() && !matches!(error, ArchiveError::Gap(_)) => {
                     return Err(error);
@@ -327,10 +386,12 @@ impl Archive {
         }))
     }
 
+    /// With `accepts_loss`, a segment or index whose copy has lost an object becomes a stub.
     fn import(
         &self,
         id: &SnapshotId,
         directory: &Path,
+        accepts_loss: bool,
         progress: Progress<'_>,
     ) -> Result<(Rebuild<OsFs>, Manifest)> {
         let (manifest, superblock) = self.store.manifest(id)?;
@@ -341,18 +402,26 @@ impl Archive {
         let copied =
             manifest.files.iter().filter(|file| file.is_finished_in(&manifest) && !kept(file).is_file());
         let copied: Vec<_> = copied.filter_map(|file| Some((file, file.copy.as_ref()?))).collect();
+        let mut stubs = BTreeMap::new();
         for ((file, name), done) in copied.iter().zip(1..) {
-            self.store.download_copy(
-                name,
-                if file.is_index() { Half::Index } else { Half::Messages },
-                &fs,
-                &kept(file),
-            )?;
+            let half = if file.is_index() { Half::Index } else { Half::Messages };
+            match self.store.download_copy(name, half, &fs, &kept(file)) {
+                Err(error)
+                    if accepts_loss && error.damaged_object().is_some_and(|object| object != *name) =>
+                {
+                    let mut stub = Receipt::decode(name, &self.store.get(name)?)?.stub(half).clone();
+                    stub.header.copy.archive.clone_from(&self.url);
+                    stubs.insert(&file.name, stub);
+                }
+                result => result?,
+            }
             progress(done, copied.len() as u64);
         }
+        let files = manifest.files.iter().filter(|file| !stubs.contains_key(&file.name));
         let (present, wanted): (Vec<_>, Vec<_>) =
-            manifest.files.iter().partition(|file| file.is_finished_in(&manifest) && kept(file).is_file());
+            files.partition(|file| file.is_finished_in(&manifest) && kept(file).is_file());
         let mut import = Import::begin(&fs, &layout, wanted.iter().map(|file| file.image_file()).collect())?;
+        stubs.into_values().try_for_each(|stub| write_stub(&fs, &layout, &stub, |replace| replace()))?;
         for file in present {
             let (kept, path) = (kept(file), directory.join(&file.name));
             link_new(&kept, &path).or_else(|_| fs.rename(&kept, &path))?;

@@ -145,7 +145,14 @@ fn check_data(
         }
         return Ok(format!("{name} is in use by process {process}, which must stop first."));
     }
+    let archive = archive::Options::load(settings).ok().flatten();
     match rehearsal::rehearse(&broker, options) {
+        Err(StartError::Recovery(error))
+            if archive::tiering::stubs::can_repair(archive.as_ref(), &layout) =>
+        {
+            Findings::warn(error);
+            Ok(format!("A start would first fetch the lost stubs of {name} from the archive."))
+        }
         Err(StartError::Recovery(error)) if has_peers && error.is_corruption() => {
             Findings::warn(error);
             Ok(format!("{name} would be repaired from another member."))

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::format::DecodeError;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind};
-use crate::format::index::{Builder, RunRow};
+use crate::format::index::{Builder, RunRow, SpanRow};
 use crate::format::run::{RunForm, Runs};
 use crate::index::rows::SegmentRows;
 
@@ -264,10 +264,23 @@ pub fn gather<F: Fs>(
     segment: FileNumber,
     frames: impl Iterator<Item = io::Result<Found>>,
 ) -> io::Result<()> {
+    gather_spans(fs, layout, log, segment, frames, &[])
+}
+
+/// Like [`gather`], with placeholders for the messages of `spans` that the frames lack.
+pub(crate) fn gather_spans(
+    fs: &impl Fs,
+    layout: &Layout,
+    log: LogId,
+    segment: FileNumber,
+    frames: impl Iterator<Item = io::Result<Found>>,
+    spans: &[SpanRow],
+) -> io::Result<()> {
     let mut builder = Builder::new(log, segment);
     for found in frames {
         let _ = add_frame(&mut builder, &found?); // runs in front of the one that cannot be read are in
     }
+    builder.fill_gaps(spans);
     store(fs, layout, segment, builder)
 }
 

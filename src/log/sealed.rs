@@ -364,7 +364,6 @@ impl<File: FsFile> Sealed<File> {
     }
 
     /// Checks every page.
-    #[cfg(feature = "unstable")]
     pub(crate) fn verify(&self) -> Result<(), IndexError> {
         (0..self.info.first_page(Section::Filter) + self.info.pages(Section::Filter))
             .try_for_each(|page| self.page(page).map(drop))

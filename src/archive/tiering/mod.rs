@@ -3,10 +3,15 @@
 mod holds;
 mod keeper;
 #[cfg(feature = "unstable")]
+mod losses;
+#[cfg(feature = "unstable")]
 pub(crate) mod offline;
+#[cfg(feature = "unstable")]
+mod remains;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 mod stores;
+pub(crate) mod stubs;
 
 use std::io;
 use std::sync::{Arc, Mutex};

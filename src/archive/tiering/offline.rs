@@ -1,26 +1,31 @@
 //! Offloaded segments for commands that read a data directory without a daemon.
+//!
+//! A lost object reads as corrupt bytes, and an outage as an error. The first outage fails all later reads at once, and
+//! [`RemoteSegments::check_reachable`] reports it, so that code which tolerates read errors cannot mistake it for a loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
 
 use super::holds::Hold;
+pub use super::losses::Damage;
+use super::losses::Examiner;
+use super::remains::Spool;
+use super::stubs::{self, copy_in};
 use super::{BUFFER_BYTES, Connection, Stores, spawn_fetchers};
 use crate::archive::object::HOLDS;
-use crate::archive::{Access, Location};
+use crate::archive::{Access, Archive, Location};
 use crate::engine::Layout;
-use crate::engine::tier::copies::{Objects as _, Receipt, download, in_either, is_damage};
 use crate::engine::tier::offload::write_stub;
-use crate::engine::tier::{Limits, STUB_BYTES_MAX, Tier, Wait, path_of, stubs_in};
-use crate::format::file_header::FileKind;
-use crate::format::stub::{Half, RemoteCopy, segment_in};
+use crate::engine::tier::{Limits, Tier, Wait, path_of, stubs_in};
+use crate::format::stub::{Half, RemoteCopy};
 use crate::io::remote::Scratch;
-use crate::io::{Fs as _, FsFile, OpenMode, OsFs, entropy};
+use crate::io::{FsFile, OsFs, ReadAt, Unavailable, entropy};
 use crate::log::content::Content;
 use crate::log::offloaded::{copy_of, read_stub};
-use crate::log::sealed::Sealed;
-use crate::log::walk::Walk;
 use crate::types::{FileNumber, LogId};
 
 /// What a data directory keeps only in one archive.
@@ -32,64 +37,116 @@ pub struct Dependency {
     pub bytes: u64,
 }
 
+/// How copies are checked.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CheckOptions {
+    /// An object that is listed with the right size is not read.
+    pub is_quick: bool,
+    /// An absent or empty archive is a loss instead of an outage.
+    pub accepts_empty: bool,
+}
+
+/// The state of a segment's copy.
+#[derive(Debug, Default)]
+pub struct CopyCheck {
+    /// The bytes that were read.
+    pub bytes: u64,
+    /// What is lost of the segment.
+    pub messages: Damage,
+    /// What is lost of its index.
+    pub index: Damage,
+    /// The directory has only the stub of the index.
+    pub is_index_remote: bool,
+}
+
+/// The files that could not be read through the cache, each with its remains.
+type Examined = BTreeMap<(FileNumber, Half), (Damage, Arc<dyn ReadAt>)>;
+
 /// Access to the archives that stubs refer to. It contacts none until it is needed.
 pub struct RemoteSegments {
     tier: Tier,
     connection: Connection,
-    stores: Mutex<Stores>,
+    options: CheckOptions,
     started: OnceLock<io::Result<()>>,
-    /// The receipts in each archive that was listed.
-    receipts: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    examiner: Mutex<Examiner>,
+    spool: Mutex<Spool>,
+    examined: Mutex<Examined>,
+    outage: OnceLock<String>,
 }
 
-fn open(layout: &Layout, segment: FileNumber, half: Half) -> io::Result<impl FsFile + use<>> {
-    OsFs::buffered().open(&path_of(layout, segment, half), OpenMode::Read)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn copy_in(layout: &Layout, segment: FileNumber) -> Option<RemoteCopy> {
-    Half::BOTH.into_iter().find_map(|half| {
-        copy_of(&open(layout, segment, half).ok()?).ok()?.filter(|copy| copy.segment == segment)
-    })
-}
-
-/// Verifies a local file of an offloaded segment.
-fn check(
-    layout: &Layout,
-    log: LogId,
-    segment: FileNumber,
+/// Reads a file through the cache, and after a failure from its remains.
+struct Reader {
+    remote: &'static RemoteSegments,
+    copy: Arc<RemoteCopy>,
     half: Half,
-) -> Result<(), Box<dyn std::error::Error>> {
-    let file = open(layout, segment, half)?;
-    let is_stub = read_stub(&file)?.is_some();
-    match half {
-        Half::Messages => drop(Walk::open(file, log, FileKind::Segment, segment)?),
-        Half::Index if is_stub => drop(Sealed::open(file, log, segment)?),
-        Half::Index => Sealed::open(file, log, segment)?.verify()?,
+    cached: Arc<dyn ReadAt>,
+}
+
+impl ReadAt for Reader {
+    fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
+        let (remote, key) = (self.remote, (self.copy.segment, self.half));
+        let known = || lock(&remote.examined).get(&key).map(|(_, remains)| Arc::clone(remains));
+        remote.check_reachable()?;
+        if known().is_none() {
+            match self.cached.read_at(position, bytes) {
+                Err(error) if Unavailable::of(&error).is_some() => {}
+                result => return result,
+            }
+        }
+        let remains = remote.examine(|examiner| {
+            if let Some(remains) = known() {
+                return Ok(remains);
+            }
+            let (damage, remains) = lock(&remote.spool).download(examiner, &self.copy, self.half)?;
+            lock(&remote.examined).insert(key, (damage, Arc::clone(&remains)));
+            Ok(remains)
+        });
+        remains?.read_at(position, bytes)
     }
-    Ok(())
+
+    fn path(&self) -> &Path {
+        self.cached.path()
+    }
 }
 
 impl RemoteSegments {
     /// `moved_to` is tried before the archive that a stub names.
     #[must_use]
-    pub fn new(moved_to: Option<Location>, access: Access) -> RemoteSegments {
+    pub fn new(moved_to: Option<Location>, access: Access, options: CheckOptions) -> RemoteSegments {
         let connection = Connection { own: moved_to, access, is_command: true };
-        let stores = Mutex::new(Stores::new(connection.clone()));
         RemoteSegments {
             tier: Tier::default(),
-            connection,
-            stores,
+            examiner: Mutex::new(Examiner::new(Stores::new(connection.clone()), options.accepts_empty)),
+            // The examiner follows a failed fetch, so only one of them has to wait for an outage to end.
+            connection: Connection { is_command: false, ..connection },
+            options,
             started: OnceLock::new(),
-            receipts: Mutex::default(),
+            spool: Mutex::default(),
+            examined: Mutex::default(),
+            outage: OnceLock::new(),
         }
     }
 
-    fn stores(&self) -> MutexGuard<'_, Stores> {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Fails if this command has met an outage.
+    pub fn check_reachable(&self) -> io::Result<()> {
+        self.outage.get().map_or(Ok(()), |cause| Err(Unavailable::Failed(cause.clone()).into()))
+    }
+
+    /// Runs `work` unless there is an outage. Its failure is one.
+    fn examine<T>(&self, work: impl FnOnce(&mut Examiner) -> io::Result<T>) -> io::Result<T> {
+        let mut examiner = lock(&self.examiner);
+        self.check_reachable()?;
+        work(&mut examiner).map_err(|error| {
+            Unavailable::Failed(self.outage.get_or_init(|| error.to_string()).clone()).into()
+        })
     }
 
     /// Lets a file read from the archive, if it is a stub. A read that fails has the kind `HostUnreachable`.
-    pub fn attach(&self, content: &Content<impl FsFile>) -> io::Result<()> {
+    pub fn attach(&'static self, content: &Content<impl FsFile>) -> io::Result<()> {
         let Some(stub) = content.offloaded() else { return Ok(()) };
         let started = self.started.get_or_init(|| {
             let (cache_bytes, keep_free_bytes, memory_bytes) = (1 << 30, 1 << 30, 4 * BUFFER_BYTES);
@@ -99,8 +156,17 @@ impl RemoteSegments {
         });
         started.as_ref().map_err(|error| io::Error::other(format!("cannot start a thread: {error}")))?;
         self.tier.add(stub.header.copy.clone());
-        self.tier.attach(content, Wait::Block);
+        let (copy, half) = (Arc::new(stub.header.copy.clone()), stub.header.half);
+        let cached = self.tier.reader(Arc::clone(&copy), half, Wait::Block);
+        stub.remote.get_or_init(|| Arc::new(Reader { remote: self, copy, half, cached }));
         Ok(())
+    }
+
+    /// Describes the lost objects that reads of a segment's messages have met.
+    #[must_use]
+    pub fn loss_in(&self, segment: FileNumber) -> Option<String> {
+        let objects = lock(&self.examined).get(&(segment, Half::Messages))?.0.objects.join("; ");
+        Some(objects).filter(|objects| !objects.is_empty())
     }
 
     /// The dependencies of a directory, by the URL of the archive.
@@ -119,106 +185,94 @@ impl RemoteSegments {
     pub fn check_files(layout: &Layout, log: LogId, segment: FileNumber) -> Option<Vec<(PathBuf, String)>> {
         copy_in(layout, segment)?;
         let failure = |half| {
-            Some((path_of(layout, segment, half), check(layout, log, segment, half).err()?.to_string()))
+            Some((
+                path_of(layout, segment, half),
+                stubs::check(layout, log, segment, half).err()?.to_string(),
+            ))
         };
         Some(Half::BOTH.into_iter().filter_map(failure).collect())
     }
 
-    /// Reads the whole copy of a segment. Returns its size, and describes each object that is missing or corrupt.
-    pub fn check_copy(&self, layout: &Layout, segment: FileNumber) -> io::Result<(u64, Vec<String>)> {
-        let (Some(copy), mut damaged) = (copy_in(layout, segment), Vec::new()) else {
-            return Ok((0, Vec::new()));
-        };
-        for (half, chunks) in copy.objects() {
-            match download(&*self.stores(), &copy, half, &chunks) {
-                Err(error) if is_damage(&error) => damaged.push(error.to_string()),
-                result => drop(result?),
-            }
-        }
-        Ok((copy.messages.bytes + copy.index.bytes, damaged))
+    /// Whether checks rely on the archive's listing.
+    #[must_use]
+    pub fn is_quick(&self) -> bool {
+        self.options.is_quick
     }
 
-    fn with_receipts<T>(&self, url: &str, read: impl FnOnce(&BTreeSet<String>) -> T) -> io::Result<T> {
-        let mut listed = self.receipts.lock().unwrap_or_else(PoisonError::into_inner);
-        if !listed.contains_key(url) {
-            listed.insert(url.to_owned(), self.stores().with(url, false, |store| store.receipts())?);
+    /// Checks the copy of a segment.
+    pub fn check_copy(&self, layout: &Layout, segment: FileNumber) -> io::Result<CopyCheck> {
+        let Some(copy) = copy_in(layout, segment) else { return Ok(CopyCheck::default()) };
+        let index = stubs::open(layout, segment, Half::Index).and_then(|file| copy_of(&file));
+        self.examine(|examiner| {
+            if self.is_quick() && examiner.unlisted(&copy)?.is_empty() {
+                return Ok(CopyCheck::default());
+            }
+            Ok(CopyCheck {
+                bytes: copy.messages.bytes + copy.index.bytes,
+                messages: examiner.examine(&copy, Half::Messages, |_| Ok(()))?,
+                index: examiner.examine(&copy, Half::Index, |_| Ok(()))?,
+                is_index_remote: !matches!(index, Ok(None)),
+            })
+        })
+    }
+
+    /// Whether the archive has lost a part of a segment's index.
+    pub fn lacks_index(&self, layout: &Layout, segment: FileNumber) -> io::Result<bool> {
+        let Some(copy) = copy_in(layout, segment) else { return Ok(false) };
+        self.examine(|examiner| {
+            Ok((!self.is_quick() || !examiner.unlisted(&copy)?.is_empty())
+                && !examiner.examine(&copy, Half::Index, |_| Ok(()))?.objects.is_empty())
+        })
+    }
+
+    /// The objects that a directory needs, and that are not listed with the right size. It does not wait for an outage to end.
+    pub fn unlisted(&self, layout: &Layout) -> io::Result<Vec<String>> {
+        let mut examiner = Examiner::new(Stores::new(self.connection.clone()), self.options.accepts_empty);
+        let mut names = Vec::new();
+        for copy in stubs_in(&OsFs::buffered(), layout)? {
+            names.extend(self.examine(|_| examiner.unlisted(&copy))?);
         }
-        Ok(read(listed.entry(url.to_owned()).or_default()))
+        Ok(names)
+    }
+
+    /// The same for the latest state of an archive.
+    pub fn unlisted_in(&self, archive: &Archive) -> io::Result<Vec<String>> {
+        let (mut names, copies) = archive.needs().map_err(io::Error::other)?;
+        for copy in copies {
+            names.extend(self.examine(|examiner| examiner.unlisted(&copy))?);
+        }
+        Ok(names)
     }
 
     /// Fetches corrupt or missing stubs again, and replaces the corrupt indexes of offloaded segments with stubs.
-    pub fn repair(&self, layout: &Layout, log: LogId) -> io::Result<Vec<FileNumber>> {
-        let (fs, mut repaired) = (OsFs::new(layout.root())?, Vec::new());
-        let mut urls: BTreeSet<String> = Self::dependencies(layout)?.into_keys().collect();
-        urls.extend(self.stores().own().map(str::to_owned));
-        let numbers: BTreeSet<_> =
-            layout.numbers(&fs, FileKind::Segment)?.0.into_iter().chain(layout.indexes(&fs)?).collect();
-        for segment in numbers {
-            let is_valid = |half| check(layout, log, segment, half).is_ok();
-            let is_small = || {
-                open(layout, segment, Half::Messages).and_then(|it| it.bytes()).unwrap_or(0) < STUB_BYTES_MAX
-            };
-            let receipt = match copy_in(layout, segment) {
-                Some(_) if Half::BOTH.into_iter().all(is_valid) => continue,
-                Some(copy) => {
-                    let stores = self.stores();
-                    Some(in_either(&*stores, &copy, |url| Receipt::read(&*stores, url, &copy.name()))?)
-                }
-                None if is_small() && !is_valid(Half::Messages) => self.find(&urls, log, segment)?,
-                None => continue,
-            };
-            let Some(receipt) = receipt else { continue };
-            layout.create(&fs)?;
-            for half in Half::BOTH.into_iter().filter(|half| !is_valid(*half)) {
-                write_stub(&fs, layout, receipt.stub(half), |replace| replace())?;
-            }
-            repaired.push(segment);
-        }
-        Ok(repaired)
-    }
-
-    /// The receipt of a segment that has no readable stub, unless an archive has it from two histories.
-    fn find(&self, urls: &BTreeSet<String>, log: LogId, segment: FileNumber) -> io::Result<Option<Receipt>> {
-        for url in urls {
-            let names: Vec<String> = self.with_receipts(url, |all| {
-                all.iter().filter(|name| segment_in(name) == Some(segment)).cloned().collect()
-            })?;
-            if let [name] = names.as_slice() {
-                let receipt = Receipt::read(&*self.stores(), url, name)?;
-                return Ok(Some(receipt).filter(|receipt| receipt.copy().log.0 as u64 == log.0 as u64));
-            }
-        }
-        Ok(None)
+    pub fn repair(&self, layout: &Layout) -> io::Result<Vec<FileNumber>> {
+        stubs::repair(&lock(&self.examiner).stores, layout)
     }
 
     /// Copies a file to another data directory if it is a stub, and returns whether it is one.
     pub fn copy_stub(&self, file: &impl FsFile, fs: &OsFs, to: &Layout) -> io::Result<bool> {
         let Some(mut stub) = read_stub(file)? else { return Ok(false) };
-        let (copy, own) = (&mut stub.header.copy, self.stores().own().map(str::to_owned));
-        if let Some(own) = own.filter(|own| *own != copy.archive)
-            && self.with_receipts(&own, |all| all.contains(&copy.name()))?
-        {
-            copy.archive = own;
-        }
+        stub.header.copy.archive = self.examine(|examiner| examiner.home(&stub.header.copy))?;
         write_stub(fs, to, &stub, |replace| replace()).map(|()| true)
     }
 
     /// Keeps an archive from deleting what a new copy needs. The daemon of `log` releases the hold; without a log, the
-    /// operator does. Returns the hold's name, and the segments that the archive has already lost.
+    /// operator does. Returns the hold's name, unless the archive is lost.
     pub fn hold(
         &self,
         url: &str,
         needed: &Dependency,
         copy: &Path,
         log: Option<LogId>,
-    ) -> io::Result<(String, Vec<u64>)> {
+    ) -> io::Result<Option<String>> {
+        // Nothing may be written below the mount point of an unmounted volume.
+        if !self.examine(|examiner| examiner.confirm(url))? {
+            return Ok(None);
+        }
         let name =
             log.map_or_else(|| format!("{HOLDS}/backup-{:016x}", entropy::random_u64()), Hold::name_of);
-        let stores = self.stores();
-        Hold::new(copy, needed.segments.clone()).place(&*stores, url, &name)?;
-        let receipts = stores.with(url, false, |store| store.receipts())?;
-        let present: BTreeSet<u64> = receipts.iter().filter_map(|name| Some(segment_in(name)?.0)).collect();
-        Ok((name, needed.segments.difference(&present).copied().collect()))
+        Hold::new(copy, needed.segments.clone()).place(&lock(&self.examiner).stores, url, &name)?;
+        Ok(Some(name))
     }
 }
 

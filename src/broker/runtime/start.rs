@@ -1,9 +1,10 @@
 //! Starting the broker: lock, recovery, maintenance, storage thread.
 
-use std::io;
+use std::panic::RefUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::thread::JoinHandle;
+use std::{fmt, io};
 
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -69,6 +70,18 @@ pub struct BrokerOptions {
     pub(crate) memory_limit: Option<Limit>,
     /// Overrides the number of partitions that the memory limit keeps resident.
     pub(crate) resident_partitions: Option<usize>,
+    /// Tried once if recovery fails.
+    pub(crate) repair: Option<Repair>,
+}
+
+/// Restores lost files of a locked data directory from elsewhere, and returns whether it changed any.
+#[derive(Clone)]
+pub(crate) struct Repair(pub(crate) Arc<dyn Fn(&Layout) -> bool + Send + Sync + RefUnwindSafe>);
+
+impl fmt::Debug for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Repair")
+    }
 }
 
 #[cfg(feature = "sim")]
@@ -282,15 +295,24 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let began_us = clock.boot_us();
     let progress = |done, all| status.set_progress(done, all);
     options.memory_limit.inspect(|limit| status.memory.set_limit(*limit));
-    let recovered = recover(
-        &fs,
-        &layout,
-        &settings.engine,
-        LogId(ids.random_u128()),
-        &progress,
-        &status.memory,
-        (version.get(), options.engine.replayable.clone()),
-    )?;
+    let attempt = || {
+        recover(
+            &fs,
+            &layout,
+            &settings.engine,
+            LogId(ids.random_u128()),
+            &progress,
+            &status.memory,
+            (version.get(), options.engine.replayable.clone()),
+        )
+    };
+    let repair = || options.repair.as_ref().is_some_and(|repair| (repair.0)(&layout));
+    let recovered = match attempt() {
+        Err(StartError::Recovery(error)) if !matches!(error, RecoveryError::Newer { .. }) && repair() => {
+            attempt()?
+        }
+        recovered => recovered?,
+    };
     let report = recovered.report;
     tracing::info!(
         checkpoint = report.checkpoint.0,

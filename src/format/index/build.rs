@@ -2,12 +2,15 @@
 //!
 //! Memory: the rows; the file itself is handed out page by page.
 
+use std::collections::BTreeMap;
+
 use super::{
     FILTER_BLOCK_BYTES, Filter, IdRow, IndexInfo, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow,
     id_key, place_of, print_of, seal_page, span_key,
 };
 use crate::format::BLOCK_BYTES;
-use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId};
+use crate::format::run::Packing;
+use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset};
 
 /// Collects runs in commit order and writes the file.
 #[derive(Debug)]
@@ -36,6 +39,36 @@ impl Builder {
         let row = number(self.runs.len());
         self.runs.push(RunRow { first_id: number(self.ids.len()), ..run });
         self.ids.extend(ids.iter().map(|(hash, id)| IdRow { hash: *hash, id: *id, run: row }));
+    }
+
+    /// Adds a placeholder run for each message of these spans that no run holds, so that its partition has no gap. A
+    /// placeholder points at the first frame header, where no run can be, so reading it reports corruption.
+    pub(crate) fn fill_gaps(&mut self, spans: &[SpanRow]) {
+        let known = self.runs.iter().filter(|run| !run.bare);
+        let known: BTreeMap<_, _> =
+            known.map(|run| ((run.partition, run.base), (run.count, run.created))).collect();
+        for span in spans.iter().filter(|span| !span.bare) {
+            let mut run = RunRow {
+                partition: span.partition,
+                base: span.base,
+                count: 1,
+                bytes: 1,
+                created: span.first_created,
+                logged: span.last_logged,
+                position: BLOCK_BYTES as u32,
+                first_id: 0,
+                bare: false,
+                packing: Packing::from_kib(0),
+            };
+            while run.base < span.end {
+                if let Some(&(count, created)) = known.get(&(run.partition, run.base)) {
+                    (run.base, run.created) = (Offset(run.base.0 + u64::from(count)), created);
+                } else {
+                    self.push_run(run, &[(IdHash(run.base.0.into()), MessageId(0))]);
+                    run.base = run.base.next();
+                }
+            }
+        }
     }
 
     /// Writes the file: the header block and every page, in order.
@@ -93,7 +126,7 @@ impl Builder {
 fn spans(runs: impl Iterator<Item = RunRow>) -> Vec<SpanRow> {
     let mut spans: Vec<SpanRow> = Vec::new();
     for (row, run) in (0..).zip(runs) {
-        let end = crate::types::Offset(run.base.0 + u64::from(run.count));
+        let end = Offset(run.base.0 + u64::from(run.count));
         match spans.last_mut() {
             Some(last)
                 if last.partition == run.partition && last.end == run.base && last.bare == run.bare =>

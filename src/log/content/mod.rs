@@ -25,7 +25,7 @@ use crate::format::compressed::Header;
 use crate::io::{AlignedBuf, BLOCK_BYTES, CachedRead, Fs, FsFile, OpenMode, ReadAt, with_path};
 
 /// What the bytes of a corrupt block read as.
-const CORRUPT: u8 = 0xFF;
+pub(crate) const CORRUPT: u8 = 0xFF;
 
 /// The uncompressed content of a file.
 #[derive(Debug)]

@@ -215,6 +215,8 @@ impl Remote<'_> {
     /// Runs `inspect`. The result is whether the last commit can be restored.
     pub(crate) fn inspect(&self, output: &Output) -> Result<bool, Failure> {
         let contents = self.archive.contents()?;
+        let missing = crate::remote::segments()?.unlisted_in(&self.archive);
+        let is_restorable = contents.is_current && missing.as_ref().is_ok_and(Vec::is_empty);
         let snapshots = contents.snapshots.iter();
         let snapshots: Vec<Value> = snapshots
             .map(|it| json!({"seq": it.seq.0, "time": wire_time(it.time), "object": it.name}))
@@ -229,7 +231,8 @@ impl Remote<'_> {
             "restorableFromTime": oldest.map(|snapshot| wire_time(WallTime(snapshot.time.0 + 1000))),
             "lastSeq": contents.last.map(|(seq, _)| seq.0),
             "lastUploadTime": contents.last.map(|(_, time)| wire_time(time)),
-            "lastSeqIsRestorable": contents.is_current,
+            "lastSeqIsRestorable": is_restorable,
+            "missingObjects": missing.as_ref().ok(),
             "objects": contents.objects,
             "sizeBytes": contents.bytes,
             "snapshots": snapshots,
@@ -250,8 +253,9 @@ impl Remote<'_> {
             if !holds.is_empty() {
                 output.text(&format!("\nHolds\n{}", Table::of(&["object", "copy"], &holds).text()))?;
             }
+            output.text(&crate::inspect::missing_objects(&document))?;
         }
-        Ok(contents.is_current)
+        Ok(missing.map(|_| is_restorable)?)
     }
 
     /// Runs `verify`: checks every object, then rebuilds the latest state and checks that too.

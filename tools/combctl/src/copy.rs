@@ -31,11 +31,12 @@ use comb::io::{
     create_data_dir,
 };
 use comb::log::files::{fill, prepare};
-use comb::log::sealed::{IndexError, Sealed};
+use comb::log::sealed::Sealed;
 use comb::log::walk::Walk;
 use comb::replication::is_member;
 use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
+use crate::completeness::Completeness;
 use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
 use crate::index::known_runs;
@@ -86,8 +87,8 @@ pub(crate) fn backup(
         );
     }
     let log = directory.log();
-    name_damage(&copy(&mut directory, target, log, offloaded)?);
-    report(&directory, &lost, target, output)
+    let damaged = copy(&mut directory, target, log, offloaded)?;
+    report(&directory, &lost, &damaged, target, output)
 }
 
 /// Runs `restore`.
@@ -118,8 +119,8 @@ pub(crate) fn write_restored(
     offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    name_damage(&copy_anew(directory, target, offloaded)?);
-    report(directory, lost, target, output)
+    let damaged = copy_anew(directory, target, offloaded)?;
+    report(directory, lost, &damaged, target, output)
 }
 
 /// What a target holds, except for the `lost+found` of a fresh volume and downloads from an archive.
@@ -140,17 +141,17 @@ pub(crate) fn require_empty(target: &Path) -> Result<(), Failure> {
 
 /// A stretch of a file that is damaged, and is so in the copy.
 pub(crate) struct Damaged {
+    pub(crate) segment: FileNumber,
     pub(crate) path: PathBuf,
     pub(crate) from: u64,
     pub(crate) to: u64,
 }
 
 fn name_damage(damaged: &[Damaged]) {
-    for Damaged { path, from, to } in damaged {
-        warn(&format!(
-            "{}, bytes {from} to {to}, is corrupt in the source and in the copy; run `combctl verify` to see what is lost",
-            path.display()
-        ));
+    for Damaged { segment, path, from, to } in damaged {
+        warn(&remote::loss_in(*segment).unwrap_or_else(|| {
+            format!("{}, bytes {from} to {to}, is corrupt in the source and in the copy", path.display())
+        }));
     }
 }
 
@@ -169,8 +170,15 @@ pub(crate) fn copy_anew(
     copy(directory, target, log, offloaded)
 }
 
-/// Reads the copy as a start would, and says what it is.
-fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output) -> Result<bool, Failure> {
+/// Reads the copy as a start would, and says what it is. Returns whether every retained message can be read.
+fn report(
+    directory: &Directory,
+    lost: &LostWork,
+    damaged: &[Damaged],
+    target: &Path,
+    output: &Output,
+) -> Result<bool, Failure> {
+    name_damage(damaged);
     let copy = Loading::Paged.during(|| Directory::open(target))?;
     if copy.last_seq != directory.last_seq {
         let (one, other) = (copy.last_seq, directory.last_seq);
@@ -184,7 +192,10 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
         count => format!("the last {count} commits are from the member's Raft log\n"),
     };
     let mut document = output.about(&copy);
-    let remote = remote::hold(target, Some(copy.log()).filter(|log| *log != directory.log()), &mut document)?;
+    let new_log = Some(copy.log()).filter(|log| *log != directory.log());
+    drop(copy);
+    let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
+    let checked = Completeness::check(target, new_log, &corrupt, &mut document)?;
     match output.is_json {
         true => {
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
@@ -192,13 +203,14 @@ fn report(directory: &Directory, lost: &LostWork, target: &Path, output: &Output
             output.json(&document)?;
         }
         false => output.text(&format!(
-            "{} contains all commits up to seq {} and passed the recovery check\n{remote}{origin}{}",
-            target.display(),
-            copy.last_seq,
+            "{}{}\n{}{origin}{}",
+            checked.headline(target, directory.last_seq.0),
+            if matches!(checked.verdict(), Ok(true)) { " and passed the recovery check" } else { "" },
+            checked.text,
             lost.text()
         ))?,
     }
-    Ok(true)
+    checked.verdict()
 }
 
 /// Writes the log as it is behind the last group of a directory, under this id.
@@ -219,6 +231,7 @@ fn copy(
         comb::unstable::tables::copy_tables(&mut directory.state, directory.segment_end.0, &fs, &to)?;
     let copy = Copy { from: directory, fs, to, log };
     let damaged = copy.segments(offloaded)?;
+    remote::check_reachable()?;
     copy.cursor_file()?;
     copy.checkpoint(FileNumber(1), &manifest)?;
     let block = Superblock {
@@ -254,6 +267,32 @@ pub(crate) fn save_state(directory: &Directory) -> Result<(), Failure> {
     Ok(superblock::write(&copy.fs, layout, &mut block, |block| {
         (block.checkpoint, block.previous_checkpoint) = (seq, Seq(0))
     })?)
+}
+
+/// Replaces the stubs of a segment with the segment itself and a new index, unless messages are lost. Returns whether it did.
+pub(crate) fn download_segment(directory: &Directory, segment: FileNumber) -> Result<bool, Failure> {
+    let (layout, log) = (&directory.layout, directory.log());
+    let work = layout.root().join(format!("{WORK_DIR_PREFIX}segment"));
+    if work.exists() {
+        std::fs::remove_dir_all(&work)?;
+    }
+    let copy = Copy { from: directory, fs: OsFs::new(layout.root())?, to: Layout::new(&work), log };
+    create_data_dir(&work)?;
+    copy.to.create(&copy.fs)?;
+    let is_complete = copy.segment(segment)?.is_none() && remote::loss_in(segment).is_none();
+    if is_complete {
+        index_file::rebuild(&copy.fs, &copy.to, log, segment)
+            .map_err(|error| Failure::Plain(error.to_string()))?;
+        comb::unstable::compress_segment(&copy.fs, &copy.to, log, segment)?;
+        // A local index beside the stub of its segment is valid, so an interruption between these does no harm.
+        let paths = |layout: &Layout| [layout.index(segment), layout.path(FileKind::Segment, segment)];
+        for (from, to) in paths(&copy.to).iter().zip(paths(layout)) {
+            copy.fs.replace(from, &to)?;
+            copy.fs.sync_dir(&layout.dir(FileKind::Segment))?;
+        }
+    }
+    std::fs::remove_dir_all(&work)?;
+    Ok(is_complete)
 }
 
 /// Writes bytes that begin at a block, and zeros to the end of the last one.
@@ -322,7 +361,7 @@ impl Copy<'_> {
                 Some((from, to)) => {
                     self.carry_index(number)?;
                     let path = self.from.layout.path(FileKind::Segment, number);
-                    damaged.push(Damaged { path, from, to });
+                    damaged.push(Damaged { segment: number, path, from, to });
                 }
             }
         }
@@ -341,17 +380,18 @@ impl Copy<'_> {
     /// Of a damaged segment its index tells best what is left. Consumers meet the damage in the copy as they did before.
     fn carry_index(&self, segment: FileNumber) -> Result<(), Failure> {
         let file = self.from.view.open(&self.from.layout.index(segment), OpenMode::Read);
-        let carried = file
-            .map_err(IndexError::from)
-            .and_then(|file| Sealed::open(file, self.from.log(), segment))
-            .and_then(|sealed| index_file::carry(&sealed, &self.fs, &self.to, self.log, segment));
-        if carried.is_ok() {
-            return Ok(());
+        let mut spans = Vec::new();
+        if let Some(sealed) = file.ok().and_then(|file| Sealed::open(file, self.from.log(), segment).ok()) {
+            if index_file::carry(&sealed, &self.fs, &self.to, self.log, segment).is_ok() {
+                return Ok(());
+            }
+            // A stub has the spans even if the archive has lost the index. Recovery notices if any are missing.
+            let _ = sealed.spans(&mut |span| spans.push(span));
         }
         // It is damaged as well, or gone: what the segment still says of itself is all there is.
         let path = self.from.layout.path(FileKind::Segment, segment);
         let frames = headed(self.from.view.open(&path, OpenMode::Read)?, self.from.log(), segment)?;
-        Ok(index_file::gather(&self.fs, &self.to, self.log, segment, frames)?)
+        Ok(comb::unstable::gather_index(&self.fs, &self.to, (self.log, segment), frames, &spans)?)
     }
 
     /// Copies a segment: frames sealed for the new log, at the same places. The first damaged stretch, if any; what is there
@@ -396,7 +436,11 @@ impl Copy<'_> {
         let source = self.from.view.open(&path, OpenMode::Read)?;
         for (from, to) in &scan.damaged {
             for position in (*from..*to).step_by(BLOCK_BYTES) {
-                write(&file, position, &[&source.read_at(position, BLOCK_BYTES)?])?;
+                let block = source.read_at(position, BLOCK_BYTES)?;
+                // Lost bytes read as ones and need no space. Two blocks of them keep the range from passing for the file's end.
+                if position < from + 2 * BLOCK_BYTES as u64 || *block != [0xFF; BLOCK_BYTES] {
+                    write(&file, position, &[&block])?;
+                }
             }
         }
         if file.bytes()? < header.file_bytes {
@@ -405,7 +449,8 @@ impl Copy<'_> {
         file.sync_data()?;
         // Frames that are gone without a trace are missed by the index alone.
         let known = known_runs(&self.from.view, &self.from.layout, self.from.log(), number);
-        let is_short = number < active && known.is_some_and(|known| known > runs);
+        let is_short =
+            number < active && known.map_or(remote::loss_in(number).is_some(), |known| known > runs);
         Ok(scan.damaged.first().copied().or(is_short.then_some((BLOCK_BYTES as u64, header.file_bytes))))
     }
 

@@ -243,7 +243,12 @@ impl Directory {
     ) -> Result<Directory, Failure> {
         let progress = Progress::new("reading the log");
         let told = |done, all| progress.set(done, all);
-        let mut recovered = crate::partitions::recover_state(&view, &layout, &block, &told)?;
+        let recovered = crate::partitions::recover_state(&view, &layout, &block, &told);
+        if matches!(recovered, Err(RecoveryError::Io(_))) {
+            // `salvage` would give up the state if this passed for corruption.
+            crate::remote::check_reachable()?;
+        }
+        let mut recovered = recovered?;
         // The newest stamp may be the version of a deleted key, which only the checkpoint's footer remembers.
         recovered.machine.last_stamp = recovered.machine.last_stamp.max(recovered.last_stamp);
         let active = &recovered.parts.segments.active;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use comb::broker::state::State;
 use comb::types::{FileNumber, Offset, PartitionId, QueueId};
-use comb::unstable::{ArchiveShares, Round, Tally, span_bytes};
+use comb::unstable::{ArchiveShares, Round, Tally, estimate_sizes, span_bytes};
 
 use crate::failure::Failure;
 use crate::messages::Messages;
@@ -20,7 +20,7 @@ pub(crate) struct DiskUse {
     pub(crate) segments: BTreeMap<FileNumber, u64>,
 }
 
-/// The stored bytes of a partition.
+/// The stored bytes of a partition. Those in an unreadable offloaded segment are estimated.
 ///
 /// # Errors
 /// An index file is corrupt, and so is its segment.
@@ -34,7 +34,12 @@ pub(crate) fn partition_bytes(
         match tally.advance(state, &mut { usize::MAX }) {
             Ok(true) => return Ok(tally.bytes()),
             Ok(false) => {}
-            Err(lookup) => messages.cache_runs(state, lookup)?,
+            Err(lookup) => match messages.cache_runs(state, lookup) {
+                Err(Failure::Lost(_) | Failure::Outage(_)) => {
+                    estimate_sizes(&mut state.index, lookup.segment())
+                }
+                result => result?,
+            },
         }
     }
 }
@@ -60,7 +65,7 @@ impl DiskUse {
                 let (start, end) = (partition.start, partition.next);
                 let (mut shares, mut round) = (ArchiveShares::default(), Round::new(start, end));
                 while let Some(offset) = shares.wanted(&round, start)
-                    && let Some(run) = messages.run(state, id, offset)?
+                    && let Ok(Some(run)) = messages.run(state, id, offset)
                 {
                     // Reporting corruption is the job of `verify`.
                     shares.add(&mut round, &run, id, &messages.stored_entries(&run).unwrap_or_default());

@@ -42,6 +42,12 @@ pub(crate) enum Failure {
         /// The first group that is not whole, where it is that.
         seq: Option<Seq>,
     },
+    /// The archive has lost messages together with their index.
+    #[error("{0}")]
+    Lost(String),
+    /// The archive cannot be read now. Its data may be intact.
+    #[error("{0}")]
+    Outage(String),
     /// What the text says.
     #[error("{0}")]
     Plain(String),

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::directory::{Directory, identify};
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, warn};
 use crate::progress::Progress;
 use crate::view::{Horizon, View};
 
@@ -86,9 +86,10 @@ pub(crate) fn lost_redundancy(layout: &Layout, segment: FileNumber) -> Vec<(Path
 /// # Errors
 /// A daemon runs on the directory, a start would be refused, or a segment is damaged.
 pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
-    let (layout, block, _) = identify(path)?; // before a lock file is made where none belongs
+    let (layout, ..) = identify(path)?; // before a lock file is made where none belongs
     let _lock = LockGuard::acquire(path)?;
-    let repaired = crate::remote::segments()?.repair(&layout, block.log)?;
+    let remote = crate::remote::segments()?;
+    let repaired = remote.repair(&layout)?;
     let directory = Directory::open(path)?;
     let (layout, log, disk) = (&directory.layout, directory.log(), OsFs::new(path)?);
     // A copy may lack the empty directories.
@@ -99,9 +100,11 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     let sealed: Vec<FileNumber> = sealed.collect();
     let progress = Progress::new("building indexes");
     let mut built: Vec<u64> = repaired.iter().map(|segment| segment.0).collect();
+    let mut offloaded = Vec::new();
     for (done, segment) in sealed.iter().enumerate() {
         progress.set(done as u64, sealed.len() as u64);
-        if comb::unstable::RemoteSegments::check_files(layout, log, *segment).is_some() {
+        if let Some(corrupt) = comb::unstable::RemoteSegments::check_files(layout, log, *segment) {
+            offloaded.push((*segment, !corrupt.is_empty()));
             continue;
         }
         let difference = compare(layout, log, *segment)?;
@@ -122,11 +125,31 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
         }
     }
     drop(progress);
+    // These come last, so that an outage does not prevent local repairs.
+    let mut is_complete = true;
+    for (segment, is_corrupt) in offloaded {
+        let lacks_index = remote.lacks_index(layout, segment).map_err(|error| {
+            Failure::Outage(format!(
+                "the local indexes are valid now, but the offloaded ones are unchecked: {error}"
+            ))
+        })?;
+        if !is_corrupt && !lacks_index {
+            continue;
+        }
+        if crate::copy::download_segment(&directory, segment)? {
+            built.push(segment.0);
+        } else {
+            is_complete = false;
+            warn(&format!("segment {segment} has lost its index and messages; `combctl verify` names them"));
+        }
+    }
+    built.sort_unstable();
+    built.dedup();
     match output.is_json {
         true => output.json(&json!({"segments": sealed.len(), "built": built}))?,
         false => {
             output.text(&format!("sealed segments: {}, indexes rebuilt: {}\n", sealed.len(), built.len()))?
         }
     }
-    Ok(true)
+    Ok(is_complete)
 }

@@ -21,7 +21,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::table::{Table, lines};
 
-/// Runs the command; whether a start would succeed.
+/// Runs the command; whether a start would succeed, and the archive lists all offloaded segments.
 ///
 /// # Errors
 /// It is no data directory, it cannot be read, or there is no such queue.
@@ -29,6 +29,7 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
     let (layout, superblock, live) = identify(path)?;
     let files = files(&layout)?;
     let mut document = json!({"superblock": described(&superblock), "files": files, "liveProcess": live});
+    let has_objects = archives(&layout, &mut document)?;
     let looked = Directory::look(path, |directory| {
         add(&mut document, "superblock", described(&directory.superblock));
         add(&mut document, "log", output.about(directory));
@@ -45,13 +46,45 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
             add(&mut document, "refused", why.into());
             false
         }
+        Err(Failure::Outage(_)) => false,
         Err(other) => return Err(other),
     };
+    let outage = crate::remote::check_reachable().err().map(|error| error.to_string());
+    add(&mut document, "archiveError", outage.clone().into());
     match output.is_json {
         true => output.json(&document)?,
         false => output.text(&text(&document))?,
     }
-    Ok(is_sound)
+    Ok(is_sound && has_objects && outage.is_none())
+}
+
+/// Adds the archives that hold offloaded segments. Returns `false` if they lack an object.
+fn archives(layout: &Layout, document: &mut Value) -> Result<bool, Failure> {
+    let archives = comb::unstable::RemoteSegments::dependencies(layout).unwrap_or_default();
+    let missing = match archives.is_empty() {
+        true => Vec::new(),
+        false => match crate::remote::segments()?.unlisted(layout) {
+            Err(_) if crate::remote::check_reachable().is_err() => Vec::new(),
+            names => names?,
+        },
+    };
+    let rows = archives
+        .iter()
+        .map(|(url, it)| json!({"url": url, "segments": it.segments.len(), "bytes": it.bytes}));
+    add(document, "remote", rows.collect());
+    add(document, "missingObjects", json!(missing));
+    Ok(missing.is_empty())
+}
+
+/// The paragraph about the `missingObjects` of a document.
+pub(crate) fn missing_objects(document: &Value) -> String {
+    let names = document.get("missingObjects").and_then(Value::as_array).into_iter().flatten();
+    match names.filter_map(Value::as_str).collect::<Vec<_>>().join("\n") {
+        names if names.is_empty() => names,
+        names => format!(
+            "\nThese archive objects are missing or truncated; `combctl verify` shows what is lost:\n{names}\n"
+        ),
+    }
 }
 
 pub(crate) fn add(document: &mut Value, field: &str, value: Value) {
@@ -275,8 +308,9 @@ fn text(document: &Value) -> String {
         );
         text += &lines(&fields, part("member"));
     }
-    let tables: [(&str, &[&str]); 10] = [
+    let tables: [(&str, &[&str]); 11] = [
         ("files", &["kind", "files", "bytes"]),
+        ("remote", &["url", "segments", "bytes"]),
         ("checkpoints", &["seq", "until", "records", "tables", "replayFrom", "usable", "error"]),
         ("segments", &["segment", "messages", "live", "liveRatio", "usefulBytes", "indexed"]),
         (
@@ -314,5 +348,8 @@ fn text(document: &Value) -> String {
             _ => {}
         }
     }
-    text
+    if let Some(cause) = part("archiveError").as_str() {
+        let _ = writeln!(text, "\nThe figures for offloaded messages are estimates: {cause}");
+    }
+    text + &missing_objects(document)
 }

@@ -17,6 +17,7 @@ use comb::unstable::view;
 mod archive;
 mod arguments;
 mod cluster;
+mod completeness;
 mod conflicts;
 mod copy;
 mod destination;
@@ -56,6 +57,7 @@ mod spool;
 mod table;
 mod timeline;
 mod token;
+mod unreadable;
 mod verify;
 
 use directory::Directory;
@@ -121,7 +123,8 @@ Example:
     ///
     /// With --from, lists the snapshots of an archive and the range that can be restored.
     #[command(after_help = "\
-Exit status: 0 success, 1 the daemon cannot start, 2 missing or unreadable data directory.
+Exit status: 0 success, 1 the daemon cannot start, or the archive is unreachable or lacks objects,
+2 missing or unreadable data directory.
 
 Examples:
   combctl --data /var/lib/comb/data inspect
@@ -144,7 +147,7 @@ Examples:
     /// With --from, reads every object of an archive and names those that are missing or corrupt. It then
     /// downloads the latest state and checks it like a data directory.
     #[command(after_help = "\
-Exit status: 0 no corruption, 1 corruption found, 2 missing or unreadable data directory.
+Exit status: 0 no corruption, 1 corruption or lost objects found, 2 unreadable directory or unreachable archive.
 
 Examples:
   combctl --data /var/lib/comb/data verify
@@ -161,9 +164,10 @@ Exit status: 0 success, 1 a needed key is not among the given ones, 2 invalid ke
 Example:
   combctl --data /var/lib/comb/data keys --encryption-key-file /etc/comb/keys")]
     Keys,
-    /// Rebuild missing or invalid index files (stop the daemon first).
+    /// Rebuild missing or invalid index files and stubs (stop the daemon first).
     #[command(after_help = "\
-Exit status: 0 success, 2 directory in use, recovery failed or corrupt segment.
+Exit status: 0 success, 1 an offloaded index cannot be rebuilt,
+2 directory in use, recovery failed, corrupt segment or unreachable archive.
 
 Example:
   combctl --data /var/lib/comb/data reindex")]
@@ -177,7 +181,7 @@ Example:
     /// In the backup of a running daemon or of a cluster member, unfinished work under a contract is marked
     /// indeterminate, because the source may still complete it. A member's backup is a single-node directory.
     #[command(after_help = "\
-Exit status: 0 success, 2 failure.
+Exit status: 0 success, 1 written without the messages that it names, 2 failure or unreachable archive.
 
 Example:
   combctl --data /var/lib/comb/data backup /backup/comb-monday")]
@@ -199,7 +203,7 @@ Example:
     ///
     /// `inspect` shows the oldest restore point; the daemon's --log-recovery-window-seconds keeps more history.
     #[command(after_help = "\
-Exit status: 0 success, 2 failure.
+Exit status: 0 success, 1 written without the messages that it names, 2 failure or unreachable archive.
 
 Examples:
   combctl --data /var/lib/comb/data restore /var/lib/comb-before --to-seq 4710
@@ -223,7 +227,7 @@ Examples:
     /// Restores the last consistent state to a new directory and lists every lost byte range. Readable messages
     /// after that state are written to <target>.ndjson for `import`; their acknowledgements are lost.
     #[command(after_help = "\
-Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered.
+Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered or unreachable archive.
 
 Example:
   combctl --data /var/lib/comb/data salvage /var/lib/comb-saved

@@ -2,7 +2,9 @@
 //!
 //! Must not: scan segments for what an index file knows.
 
+use std::collections::HashSet;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use comb::broker::state::{Partition, State};
@@ -20,6 +22,7 @@ use comb::log::walk::{self, Walk};
 use comb::types::{FileNumber, GroupId, IdHash, LogId, LogTime, Offset, PartitionId, Seq, WallTime};
 
 use crate::failure::Failure;
+use crate::remote;
 use crate::view::{View, ViewFile};
 
 /// Reads messages.
@@ -30,6 +33,8 @@ pub(crate) struct Messages {
     worker: LookupWorker<View>,
     /// The segment that was read last.
     open: Option<(FileNumber, ViewFile)>,
+    /// Offloaded segments whose index is lost and cannot be rebuilt. Each attempt would scan the segment again.
+    unindexed: HashSet<FileNumber>,
 }
 
 impl Messages {
@@ -38,7 +43,7 @@ impl Messages {
     pub(crate) fn new(layout: &Layout, view: &View, log: LogId) -> Messages {
         let (layout, view) = (layout.clone(), view.clone());
         let worker = LookupWorker::new(view.clone(), layout.clone(), log);
-        Messages { layout, view, log, worker, open: None }
+        Messages { layout, view, log, worker, open: None, unindexed: HashSet::new() }
     }
 
     /// Sets the maximum number of open index files.
@@ -47,13 +52,20 @@ impl Messages {
     }
 
     pub(crate) fn look(&mut self, lookup: Lookup) -> Result<Found, Failure> {
+        let segment = lookup.segment();
+        if self.unindexed.contains(&segment) {
+            return Err(Failure::Lost(remote::loss_in(segment).unwrap_or_default()));
+        }
         let asked = self.worker.work(Ask::Look { key: 0, lookups: vec![lookup] });
         let Some(LookedUp::Index(_, answers)) = asked else {
             unreachable!("a question about the index has an answer from it")
         };
         let answer = answers.into_iter().next().map(|(_, answer)| answer);
-        let path = self.layout.index(lookup.segment());
-        answer.unwrap_or_else(|| Err("no answer".to_owned())).map_err(|error| Failure::file(&path, 0, error))
+        answer.unwrap_or_else(|| Err("no answer".to_owned())).or_else(|error| {
+            remote::check_reachable()?;
+            let loss = remote::loss_in(segment).inspect(|_| _ = self.unindexed.insert(segment));
+            Err(loss.map_or_else(|| Failure::file(&self.layout.index(segment), 0, error), Failure::Lost))
+        })
     }
 
     /// The run that holds an offset of a partition, or the first one behind it.
@@ -97,7 +109,8 @@ impl Messages {
         Ok(self.segment(run.place.segment)?.read_at(position, run.bytes as usize)?)
     }
 
-    /// Where a group stands in a partition, also where it has yet to begin.
+    /// Where a group stands in a partition, also where it has yet to begin. If only an unreadable offloaded index
+    /// knows its start, this is the earliest that is possible.
     ///
     /// # Errors
     /// As `run`.
@@ -114,8 +127,12 @@ impl Messages {
                 Ok(cursor) => return Ok(Some(cursor)),
                 Err(lookup) => lookup,
             };
-            if let (Lookup::Created { time, .. }, Found::Created(offset)) = (lookup, self.look(lookup)?) {
-                state.seed(partition, time, offset);
+            match (lookup, self.look(lookup)) {
+                (Lookup::Created { time, .. }, Ok(Found::Created(offset)))
+                | (Lookup::Created { time, base: offset, .. }, Err(Failure::Lost(_) | Failure::Outage(_))) => {
+                    state.seed(partition, time, offset);
+                }
+                (_, other) => drop(other?),
             }
         }
     }
@@ -195,6 +212,7 @@ impl Messages {
     }
 
     /// Offset of the first message of a partition that was created at a time or later; behind the last where there is none.
+    /// It is the start and the end of the result, unless it is somewhere in a range of lost messages.
     ///
     /// # Errors
     /// As `run`.
@@ -203,15 +221,17 @@ impl Messages {
         state: &State,
         partition: &Partition,
         time: WallTime,
-    ) -> Result<Offset, Failure> {
+    ) -> Result<Range<Offset>, Failure> {
         let known = state.index.first_created_from(partition.id, &partition.spans, time, partition.next);
         let lookup = match known {
-            Ok(offset) => return Ok(offset),
+            Ok(offset) => return Ok(offset..offset),
             Err(lookup) => lookup,
         };
-        match self.look(lookup)? {
-            Found::Created(offset) => Ok(offset),
-            other => unreachable!("{other:?} is no answer to {lookup:?}"),
+        match (lookup, self.look(lookup)) {
+            (_, Ok(Found::Created(offset))) => Ok(offset..offset),
+            (Lookup::Created { base, end, .. }, Err(Failure::Lost(_))) => Ok(base..end),
+            (_, Err(error)) => Err(error),
+            (_, Ok(other)) => unreachable!("{other:?} is no answer to {lookup:?}"),
         }
     }
 
@@ -304,6 +324,9 @@ pub(crate) fn decode_run(
     let (header, body) = (run.header(partition), bytes.get(RUN_HEADER_BYTES..).unwrap_or_default());
     let read = header.check_identity(bytes).map_err(|error| Damage { at: 0, error });
     read.and_then(|()| header.messages(body, first, last, each)).map_err(|damage| {
+        if let Some(objects) = remote::loss_in(run.place.segment) {
+            return Failure::Plain(objects);
+        }
         let (path, begins) =
             (layout.path(FileKind::Segment, run.place.segment), run.place.position + RUN_HEADER_BYTES as u64);
         match path.exists() {
@@ -317,5 +340,6 @@ pub(crate) fn decode_run(
 /// Whether a read failed because the data is gone: a missing or truncated file, or a bad sector.
 pub(crate) fn is_loss(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-        || error.to_string().ends_with(&io::Error::from(rustix::io::Errno::IO).to_string())
+        || (error.kind() != io::ErrorKind::HostUnreachable
+            && error.to_string().ends_with(&io::Error::from(rustix::io::Errno::IO).to_string()))
 }

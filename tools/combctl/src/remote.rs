@@ -1,19 +1,16 @@
-//! Offloaded segments: how every offline command reaches them, and what a copy that refers to them has to report.
+//! Offloaded segments: how every offline command reaches them.
 
-use std::fmt::Write as _;
-use std::path::Path;
 use std::sync::OnceLock;
 
 use clap::{Args, FromArgMatches as _};
 use comb::archive::{Access, Location};
-use comb::engine::Layout;
-use comb::types::LogId;
-use comb::unstable::RemoteSegments;
-use serde_json::{Value, json};
+use comb::types::FileNumber;
+use comb::unstable::{CheckOptions, RemoteSegments};
 
 use crate::failure::Failure;
-use crate::output::warn;
-use crate::table;
+
+/// The line that qualifies a report after `--archive-quick-check`.
+pub(crate) const QUICK_NOTE: &str = "offloaded segments were checked by name and size only\n";
 
 /// How to reach a bucket.
 #[derive(Clone, Debug, Args)]
@@ -37,6 +34,12 @@ pub(crate) struct Store {
     /// Without keys, use the role of this pod, container or instance.
     #[arg(long)]
     archive_instance_credentials: bool,
+    /// Check offloaded segments by name and size instead of reading them. This does not detect changed bytes.
+    #[arg(long)]
+    archive_quick_check: bool,
+    /// Treat an absent or empty archive as permanently lost, instead of as an outage.
+    #[arg(long)]
+    archive_lost: bool,
 }
 
 impl Store {
@@ -66,15 +69,16 @@ impl Store {
 
     fn connect(&self) -> Result<RemoteSegments, Failure> {
         let (access, url) = (self.access()?, self.archive_url.as_ref().filter(|url| !url.is_empty()));
-        Ok(RemoteSegments::new(url.map(|url| Location::new(url, &access)).transpose()?, access))
+        let options = CheckOptions { is_quick: self.archive_quick_check, accepts_empty: self.archive_lost };
+        Ok(RemoteSegments::new(url.map(|url| Location::new(url, &access)).transpose()?, access, options))
     }
 }
 
+static REMOTE: OnceLock<Result<RemoteSegments, String>> = OnceLock::new();
 static SELECTED: OnceLock<Store> = OnceLock::new();
 
 /// Access by the selected settings. A command without such flags uses their environment variables.
 pub(crate) fn segments() -> std::io::Result<&'static RemoteSegments> {
-    static REMOTE: OnceLock<Result<RemoteSegments, String>> = OnceLock::new();
     let remote = REMOTE.get_or_init(|| {
         let from_environment = || {
             Store::from_arg_matches(
@@ -101,36 +105,13 @@ impl Offloaded {
     }
 }
 
-/// Places holds on the segments that a new copy refers to. `log` is set if the copy is a new log. Adds `selfContained`
-/// and `remote` to the command's document, and returns the same as text.
-pub(crate) fn hold(target: &Path, log: Option<LogId>, document: &mut Value) -> Result<String, Failure> {
-    let (mut rows, mut text) = (Vec::new(), String::new());
-    for (url, needed) in RemoteSegments::dependencies(&Layout::new(target))? {
-        let (count, size) = (needed.segments.len(), table::size(needed.bytes));
-        let _ = writeln!(text, "it is not self-contained: {count} segments ({size}) are only in {url}");
-        let held = segments()?.hold(&url, &needed, target, log).inspect_err(|error| {
-            warn(&format!(
-                "cannot place a hold: {error}; the source's daemon can delete these segments after archive.retention_seconds, so allow writes to holds/ or make a self-contained copy"
-            ));
-        });
-        let (name, missing) = held.ok().unzip();
-        let _ = match (&name, log) {
-            (Some(name), Some(_)) => writeln!(
-                text,
-                "{name} keeps them until a daemon on this copy has moved them to its own archive"
-            ),
-            (Some(name), None) => writeln!(text, "{name} keeps them; delete that object with this backup"),
-            (None, _) => Ok(()),
-        };
-        if let Some(missing) = missing.as_ref().filter(|missing| !missing.is_empty()) {
-            warn(&format!(
-                "{} of these segments are no longer in {url}; `combctl verify` lists them",
-                missing.len()
-            ));
-        }
-        rows.push(json!({"url": url, "segments": count, "bytes": needed.bytes, "hold": name, "missingSegments": missing}));
-    }
-    crate::inspect::add(document, "selfContained", rows.is_empty().into());
-    crate::inspect::add(document, "remote", rows.into());
-    Ok(if text.is_empty() { "it is self-contained\n".to_owned() } else { text })
+/// Fails if this command has met an outage, so that the reads which it failed are not reported as losses.
+pub(crate) fn check_reachable() -> Result<(), Failure> {
+    let used = REMOTE.get().and_then(|remote| remote.as_ref().ok());
+    used.map_or(Ok(()), RemoteSegments::check_reachable).map_err(|error| Failure::Outage(error.to_string()))
+}
+
+/// Describes the lost objects that reads of a segment's messages have met.
+pub(crate) fn loss_in(segment: FileNumber) -> Option<String> {
+    REMOTE.get()?.as_ref().ok()?.loss_in(segment)
 }

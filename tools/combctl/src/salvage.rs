@@ -28,6 +28,7 @@ use comb::unstable::Content;
 use comb::unstable::tables::TableFiles;
 use serde_json::{Value, json};
 
+use crate::completeness::Completeness;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::{Directory, MadeUp, checkpoint_info, last_in_a_row};
 use crate::export::Message;
@@ -67,13 +68,6 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     name_newest(&layout, &mut block);
     let mended = mend(&layout, &block)?;
-    if mended.iter().any(|file| file.header.kind == FileKind::Segment)
-        && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
-    {
-        warn(
-            "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
-        );
-    }
     let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
     let find = || match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
         Ok(Ok(directory)) => Ok(Ok(directory)),
@@ -91,6 +85,13 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     {
         found = Loading::Salvage.during(find)?;
     }
+    if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
+        && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
+    {
+        warn(
+            "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
+        );
+    }
     let tables =
         found.as_ref().map(|it| lost_rows(&layout, &block, it.report.checkpoint)).unwrap_or_default();
     let mut in_doubt = match &mut found {
@@ -107,6 +108,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         Err(why) => (None, Some(why)),
     };
     let (restored, damaged) = restored.unzip();
+    let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
     let mut rest = Rest::new(&layout, &block, made_up, spools);
     for Mended { path, lost: (from, to), why, .. } in &mended {
         rest.lose(path, *from, *to, why);
@@ -114,7 +116,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     let is_named = |damaged: &Damaged| {
         mended.iter().any(|file| file.path == damaged.path && file.lost.0 <= damaged.from)
     };
-    for Damaged { path, from, to } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
+    for Damaged { path, from, to, .. } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
         rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
     }
     for (table, (partitions, letters)) in &tables {
@@ -143,7 +145,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         warn(CONTRACT_LOST);
     }
     rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
-    rest.report(restored.as_ref(), target, output)
+    rest.report(restored.as_ref(), &corrupt, target, output)
 }
 
 /// The tables of a checkpoint that have lost partitions or dead letters, each with those numbers.
@@ -609,7 +611,13 @@ impl<'a> Rest<'a> {
         Ok(self.saved.finish().and(self.contracted.finish())?)
     }
 
-    fn report(&self, restored: Option<&Directory>, target: &Path, output: &Output) -> Result<bool, Failure> {
+    fn report(
+        &self,
+        restored: Option<&Directory>,
+        corrupt: &[FileNumber],
+        target: &Path,
+        output: &Output,
+    ) -> Result<bool, Failure> {
         let last = restored.map(|directory| directory.last_seq.0);
         let groups = self.reached.0.saturating_sub(last.unwrap_or(0));
         let is_whole = self.lost.is_empty() && restored.is_some() && self.saved.messages == 0 && groups == 0;
@@ -619,7 +627,8 @@ impl<'a> Rest<'a> {
             self.lost.iter().any(|lost| lost.get("file").is_some_and(|name| *name == file))
         };
         let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
-        let loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
+        let mut loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
+        crate::remote::check_reachable()?;
         let mut document = json!({
             "restoredTo": restored.map(|_| target.display().to_string()),
             "lastSeq": last,
@@ -630,18 +639,25 @@ impl<'a> Rest<'a> {
             "inDoubt": self.in_doubt.rows(),
             "messagesIn": file,
             "lost": self.lost,
-            "lostMessages": loss.messages,
             "lostMessagesIsMinimum": loss.is_minimum,
         });
-        let hold =
-            |_| crate::remote::hold(target, Some(crate::directory::identify(target)?.1.log), &mut document);
-        let remote = restored.map(hold).transpose()?.unwrap_or_default();
+        let check = |_| {
+            Completeness::check(
+                target,
+                Some(crate::directory::identify(target)?.1.log),
+                corrupt,
+                &mut document,
+            )
+        };
+        let checked = restored.map(check).transpose()?.unwrap_or_default();
+        loss.messages += checked.lost_remotely;
+        crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
         if output.is_json {
             output.json(&document)?;
-            return Ok(is_whole);
+            return Ok(checked.verdict()? && is_whole);
         }
         let mut text = match last {
-            Some(last) => format!("{} contains all commits up to seq {last}\n{remote}", target.display()),
+            Some(last) => format!("{}\n{}", checked.headline(target, last), checked.text),
             None => {
                 format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
             }
@@ -675,6 +691,6 @@ impl<'a> Rest<'a> {
             text += &format!("lost in total: {loss}\n");
         }
         output.text(&(text + &self.in_doubt.text()))?;
-        Ok(is_whole)
+        Ok(checked.verdict()? && is_whole)
     }
 }

@@ -18,8 +18,9 @@ use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 use comb::log::walk::{Found, Walk};
 use comb::telemetry::escape;
-use comb::types::{FileNumber, LogId, Offset, PartitionId, Seq};
+use comb::types::{FileNumber, LogId, Offset, Seq};
 use comb::unstable::tables::TableFiles;
+use comb::unstable::{CopyCheck, RemoteSegments};
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
@@ -30,6 +31,8 @@ use crate::messages::Messages;
 use crate::output::{Output, relative};
 use crate::partitions::Loading;
 use crate::progress::Progress;
+use crate::remote;
+use crate::unreadable::Unreadable;
 use crate::view::{Horizon, View, ViewFile};
 
 /// Something that is not as it should be.
@@ -97,6 +100,8 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         unpaired: BTreeMap::new(),
         truncated: MadeUp::new(),
         lost: Loss::default(),
+        unreadable: Unreadable::default(),
+        has_stubs: false,
         lacks_partitions: false,
     };
     check.superblock()?;
@@ -105,7 +110,8 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.tail()?;
     check.cursor_files()?;
     check.segments()?;
-    Ok(check.report(refused.as_deref()))
+    let report = check.report(refused.as_deref());
+    remote::check_reachable().map(|()| report)
 }
 
 struct Check {
@@ -125,6 +131,8 @@ struct Check {
     /// Truncated files, which are read at their full size to count what is left in them.
     truncated: MadeUp,
     lost: Loss,
+    unreadable: Unreadable,
+    has_stubs: bool,
     /// The state has left partitions in their tables.
     lacks_partitions: bool,
 }
@@ -279,7 +287,7 @@ impl Check {
             Ok(walk) => Ok(Some(walk)),
             Err(error) => {
                 let cost = if kind == FileKind::Segment {
-                    self.lost_in(number)?
+                    self.lost_in(number, None)?
                 } else {
                     "a start is refused".to_owned()
                 };
@@ -294,7 +302,7 @@ impl Check {
 
     /// Every frame of every cursor file, and its pair in a segment.
     fn cursor_files(&mut self) -> Result<(), Failure> {
-        let archives = comb::unstable::RemoteSegments::dependencies(&self.layout).unwrap_or_default();
+        let archives = RemoteSegments::dependencies(&self.layout).unwrap_or_default();
         let offloaded: std::collections::BTreeSet<u64> =
             archives.into_values().flat_map(|it| it.segments).collect();
         let needed = self.directory.as_ref().and_then(|directory| directory.checkpoints.first().copied());
@@ -380,7 +388,7 @@ impl Check {
             let path = self.layout.path(FileKind::Segment, number);
             match damage.or_else(|| self.unpaired.remove(&number)) {
                 Some((position, what)) => {
-                    let cost = self.lost_in(number)?;
+                    let cost = self.lost_in(number, None)?;
                     self.find(&path, position, what, cost);
                 }
                 None if indexes.contains(&number) => {
@@ -397,7 +405,7 @@ impl Check {
         // A daemon removes the index before its segment.
         for number in indexes.into_iter().filter(|number| numbers.binary_search(number).is_err()) {
             if self.directory.is_none() {
-                let cost = self.lost_in(number)?;
+                let cost = self.lost_in(number, None)?;
                 self.find(&self.layout.path(FileKind::Segment, number), 0, "the file is missing", cost);
             }
         }
@@ -406,27 +414,26 @@ impl Check {
 
     /// Checks the stubs of an offloaded segment and its copy in the archive. Returns `false` for a local segment.
     fn offloaded(&mut self, segment: FileNumber) -> Result<bool, Failure> {
-        let Some(corrupt) = comb::unstable::RemoteSegments::check_files(&self.layout, self.log, segment)
-        else {
+        let Some(corrupt) = RemoteSegments::check_files(&self.layout, self.log, segment) else {
             return Ok(false);
         };
         for (path, what) in corrupt {
+            self.find(&path, 0, what, "no message: the daemon or `combctl reindex` fetches the file again");
+        }
+        let copy = remote::segments()?.check_copy(&self.layout, segment)?;
+        self.has_stubs = true;
+        self.count(copy.bytes);
+        let what = [&copy.messages.objects[..], &copy.index.objects].concat().join("; ");
+        let path = self.layout.path(FileKind::Segment, segment);
+        if !copy.messages.objects.is_empty() {
+            let cost = self.lost_in(segment, Some(&copy))?;
+            self.find(&path, 0, what, cost);
+        } else if !what.is_empty() {
             self.find(
                 &path,
                 0,
                 what,
-                "no message, but a start can fail until `combctl reindex` has fetched the file again",
-            );
-        }
-        let (bytes, damaged) = crate::remote::segments()?.check_copy(&self.layout, segment)?;
-        self.count(bytes);
-        for what in damaged {
-            self.lost.is_minimum = true;
-            self.find(
-                &self.layout.path(FileKind::Segment, segment),
-                0,
-                what,
-                "the messages in that object, unless the store can restore it",
+                "no message, but reads can fail; stop the daemon and run `combctl reindex`",
             );
         }
         Ok(true)
@@ -438,7 +445,7 @@ impl Check {
         match compare(&self.layout, self.log, segment) {
             Ok(None) => {}
             Ok(Some(Difference::SegmentIsShort)) => {
-                let cost = self.lost_in(segment)?;
+                let cost = self.lost_in(segment, None)?;
                 let path = self.layout.path(FileKind::Segment, segment);
                 self.find(&path, end, "the segment ends here, but its index lists more messages", cost);
             }
@@ -454,7 +461,7 @@ impl Check {
     }
 
     /// Which messages of a damaged segment cannot be read any more.
-    fn lost_in(&mut self, segment: FileNumber) -> Result<String, Failure> {
+    fn lost_in(&mut self, segment: FileNumber, remote: Option<&CopyCheck>) -> Result<String, Failure> {
         let Some(directory) = &mut self.directory else {
             let view = View::new(Horizon { made_up: self.truncated.clone(), ..Horizon::default() });
             let loss = losses::count(&self.layout, &view, self.log, [segment])?;
@@ -467,52 +474,20 @@ impl Check {
                 Err(_) => self.lost.is_minimum = true,
             }
         }
-        let messages = &mut self.messages;
-        let state = &mut directory.state;
-        let holds = |partition: &comb::broker::state::Partition| {
-            let spans = partition.spans.iter().filter(|span| span.segment() == segment);
-            spans.map(|span| (partition.id, span.base, span.end())).collect::<Vec<_>>()
+        let lost = Unreadable::find(&mut self.messages, &mut directory.state, segment, remote);
+        let text = match lost.count() {
+            0 if self.lost.is_minimum => "an unknown number of messages".to_owned(),
+            0 => "no message that is still needed".to_owned(),
+            _ => format!("cannot be read any more: {}", lost.phrases(&directory.state).join("; ")),
         };
-        let spans: Vec<(PartitionId, Offset, Offset)> = state.partitions.values().flat_map(holds).collect();
-        let mut lost: BTreeMap<PartitionId, Vec<Offset>> = BTreeMap::new();
-        for (partition, mut offset, end) in spans {
-            while offset < end {
-                let Ok(Some(run)) = messages.run(state, partition, offset) else {
-                    lost.entry(partition).or_default().extend((offset.0..end.0).map(Offset));
-                    break;
-                };
-                let gone = messages.lost(partition, &run).into_iter();
-                let gone: Vec<Offset> = gone.filter(|gone| (offset..end).contains(gone)).collect();
-                if !gone.is_empty() {
-                    lost.entry(partition).or_default().extend(gone);
-                }
-                offset = run.end();
-            }
-        }
-        if lost.is_empty() && self.lost.is_minimum {
-            return Ok("an unknown number of messages".to_owned());
-        }
-        if lost.is_empty() {
-            return Ok("no message that is still needed".to_owned());
-        }
-        self.lost.messages += lost.values().map(|offsets| offsets.len() as u64).sum::<u64>();
-        let mut text = String::from("cannot be read any more: ");
-        for (place, (id, offsets)) in lost.iter().enumerate() {
-            let partition = state.partitions.get(id);
-            let queue = partition.and_then(|partition| state.queues.get(&partition.queue));
-            let name = match (queue, partition) {
-                (Some(queue), Some(partition)) if !queue.name.is_empty() && !partition.name.is_empty() => {
-                    format!("partition {} of queue {}", partition.name, queue.name)
-                }
-                _ => format!("internal partition {id}"),
-            };
-            let _ =
-                write!(text, "{}offsets {} of {name}", if place > 0 { "; " } else { "" }, ranges(offsets));
-        }
+        self.lost.messages += lost.count();
+        self.unreadable.extend(lost);
         Ok(text)
     }
 
-    fn report(&self, refused: Option<&str>) -> Report {
+    fn report(&mut self, refused: Option<&str>) -> Report {
+        let unreadable =
+            self.directory.as_mut().map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
         let damaged = self.findings.iter().filter(|finding| !finding.is_harmless).count();
         let is_whole = damaged == 0 && refused.is_none();
         let document = json!({
@@ -520,6 +495,7 @@ impl Check {
             "refused": refused,
             "lostMessages": self.lost.messages,
             "lostMessagesIsMinimum": self.lost.is_minimum,
+            "unreadable": unreadable.unwrap_or_default(),
             "findings": self.findings.iter().map(Finding::json).collect::<Value>(),
             "files": self.files,
             "bytes": self.bytes,
@@ -532,6 +508,13 @@ impl Check {
         }
         if let Some(why) = refused {
             let _ = writeln!(text, "REFUSED   startup fails with: {why}");
+            if self.has_stubs {
+                text +=
+                    "          if that file was offloaded, a start or `combctl reindex` fetches it again\n";
+            }
+        }
+        if self.has_stubs && remote::segments().is_ok_and(RemoteSegments::is_quick) {
+            text += remote::QUICK_NOTE;
         }
         if self.lost.messages > 0 {
             let _ = writeln!(text, "LOST      {}", self.lost);
@@ -568,14 +551,4 @@ fn damage_in(found: &Found) -> Option<(u64, String)> {
         }
     }
     None
-}
-
-/// `3`, or `3 to 7`, or both kinds with commas.
-fn ranges(offsets: &[Offset]) -> String {
-    let all = offsets.chunk_by(|one, next| next.0 == one.0 + 1);
-    let each = all.filter_map(|range| match (range.first()?, range.last()?) {
-        (first, last) if first == last => Some(first.to_string()),
-        (first, last) => Some(format!("{first} to {last}")),
-    });
-    each.collect::<Vec<_>>().join(", ")
 }

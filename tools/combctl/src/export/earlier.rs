@@ -154,13 +154,14 @@ impl EarlierIds {
         partition: PartitionId,
     ) -> Result<(), Failure> {
         let mut offsets = std::mem::replace(&mut self.before, Offset(0)..Offset(0));
-        while !offsets.is_empty()
-            && let Some(run) = messages
-                .run(state, partition, offsets.start)
-                .ok()
-                .flatten()
-                .filter(|run| run.base < offsets.end)
-        {
+        while !offsets.is_empty() {
+            let Ok(run) = messages.run(state, partition, offsets.start) else {
+                crate::remote::check_reachable()?;
+                let span = state.partitions.get(&partition).and_then(|it| it.spans.holding(offsets.start));
+                offsets.start = span.map_or(offsets.end, |span| span.end());
+                continue;
+            };
+            let Some(run) = run.filter(|run| run.base < offsets.end) else { break };
             let range = (offsets.start.max(run.base), Offset(run.end().min(offsets.end).0 - 1));
             match messages.read(partition, &run, range, |_, entry| _ = self.note(Ids::of(entry))) {
                 Err(Failure::Io(error)) if !is_loss(&error) => return Err(error.into()),

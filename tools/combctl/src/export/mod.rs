@@ -247,10 +247,10 @@ fn stretches(
         let mut first = partition.start.max(Offset(first));
         let mut end = partition.next.min(Offset(last.saturating_add(1)));
         if let Some(since) = selection.since.filter(|_| first < end) {
-            first = first.max(messages.first_since(state, partition, since)?);
+            first = first.max(messages.first_since(state, partition, since)?.start);
         }
         if let Some(before) = selection.before.filter(|_| first < end) {
-            end = end.min(messages.first_since(state, partition, before)?);
+            end = end.min(messages.first_since(state, partition, before)?.end);
         }
         if first < end {
             stretches.push(Stretch {

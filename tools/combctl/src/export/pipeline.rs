@@ -4,6 +4,7 @@
 //! the same turn. A fixed number of jobs is in flight.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::mpsc;
 use std::thread;
 
@@ -55,7 +56,9 @@ pub(crate) fn each_message(
     let total = stretches.iter().map(|stretch| stretch.end.0 - stretch.first.0).sum();
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
     let (mut earlier, state) = (EarlierIds::new(directory), &mut directory.state);
-    let mut planner = Planner { stretches: &stretches, next: Offset(0) };
+    let mut planner =
+        Planner { stretches: &stretches, next: Offset(0), losses: Losses::new(&selection.queue) };
+    let mut losses = Losses::new(&selection.queue);
     thread::scope(|scope| {
         let spawn = |_| {
             let ((jobs, inbox), (outbox, results)) = (mpsc::channel::<Vec<Piece<'_>>>(), mpsc::channel());
@@ -67,7 +70,7 @@ pub(crate) fn each_message(
             .map(spawn)
             .collect::<Result<Vec<_>, _>>()?;
         let (mut turns, mut in_flight) = (workers.iter().cycle(), VecDeque::new());
-        let (mut planned, mut done, mut lost) = (Ok(()), 0, 0);
+        let (mut planned, mut done) = (Ok(()), 0);
         loop {
             while planned.is_ok()
                 && !planner.stretches.is_empty()
@@ -81,25 +84,22 @@ pub(crate) fn each_message(
                 // If the worker has ended, its missing result is reported below.
                 let _ = jobs.send(job);
             }
-            let Some((results, _)) = in_flight.pop_front() else { return planned.map(|()| lost) };
+            let Some((results, _)) = in_flight.pop_front() else {
+                return planned.map(|()| losses.count + planner.losses.count);
+            };
             for (stretch, offset, outcome) in
                 results.recv().map_err(|_| Failure::Plain("a reader thread failed".into()))?
             {
                 let partition = &*stretch.name;
                 match outcome {
                     Outcome::Line { mut line, ids } => {
+                        losses.flush();
                         if earlier.is_repeat(&mut messages, state, stretch, ids)? {
                             super::mark_repeat(&mut line);
                         }
                         each(&Exported { partition, offset, line: &line })?;
                     }
-                    Outcome::Lost(error) => {
-                        lost += 1;
-                        warn(&format!(
-                            "message {offset} of partition {partition} of queue {} is lost: {error}",
-                            selection.queue
-                        ));
-                    }
+                    Outcome::Lost(cause) => losses.add(partition, offset.0..offset.0 + 1, cause),
                     Outcome::Failed(error) => return Err(error),
                 }
                 done += 1;
@@ -111,10 +111,53 @@ pub(crate) fn each_message(
     })
 }
 
+/// Names lost messages on standard error, in one line for consecutive messages with the same cause.
+struct Losses<'a> {
+    queue: &'a str,
+    count: u64,
+    pending: Option<(&'a str, Range<u64>, String)>,
+}
+
+impl<'a> Losses<'a> {
+    fn new(queue: &'a str) -> Self {
+        Losses { queue, count: 0, pending: None }
+    }
+
+    fn add(&mut self, partition: &'a str, offsets: Range<u64>, cause: String) {
+        self.count += offsets.end - offsets.start;
+        match &mut self.pending {
+            Some((name, range, why)) if (*name, range.end, &*why) == (partition, offsets.start, &cause) => {
+                range.end = offsets.end
+            }
+            _ => {
+                self.flush();
+                self.pending = Some((partition, offsets, cause));
+            }
+        }
+    }
+
+    fn flush(&mut self) {
+        if let Some((partition, offsets, cause)) = self.pending.take() {
+            let (noun, verb) =
+                if offsets.end - offsets.start == 1 { ("message", "is") } else { ("messages", "are") };
+            let (offsets, queue) = (crate::unreadable::span(&offsets), self.queue);
+            warn(&format!("{noun} {offsets} of partition {partition} of queue {queue} {verb} lost: {cause}"));
+        }
+    }
+}
+
+impl Drop for Losses<'_> {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
 /// The part of the selection that is in no job yet.
 struct Planner<'a> {
     stretches: &'a [Stretch],
     next: Offset,
+    /// The messages that were skipped because their index is lost too.
+    losses: Losses<'a>,
 }
 
 impl<'a> Planner<'a> {
@@ -129,8 +172,18 @@ impl<'a> Planner<'a> {
             && let Some((stretch, rest)) = self.stretches.split_first()
         {
             let next = self.next.max(stretch.first);
-            let run = if next < stretch.end { messages.run(state, stretch.partition, next)? } else { None };
-            let Some(run) = run.filter(|run| run.base < stretch.end) else {
+            let run =
+                if next < stretch.end { messages.run(state, stretch.partition, next) } else { Ok(None) };
+            if let Err(Failure::Lost(cause)) = &run
+                && let Some(span) =
+                    state.partitions.get(&stretch.partition).and_then(|it| it.spans.holding(next))
+            {
+                self.next = span.end().min(stretch.end);
+                self.losses.add(&stretch.name, next.0..self.next.0, cause.clone());
+                self.losses.flush();
+                continue;
+            }
+            let Some(run) = run?.filter(|run| run.base < stretch.end) else {
                 (self.stretches, self.next) = (rest, Offset(0));
                 continue;
             };

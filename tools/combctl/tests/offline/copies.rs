@@ -192,7 +192,8 @@ async fn damage_in_a_sealed_segment_costs_a_copy_what_it_cost_before() {
     for command in ["backup", "restore"] {
         let (_home, path) = target();
         let made = ctl_still(damaged.path(), &[command, path.to_str().unwrap()]);
-        assert!(made.status == 0 && made.error.contains("0000000000000001.seg"), "{made:?}");
+        assert!(made.status == 1 && made.error.contains("0000000000000001.seg"), "{made:?}");
+        assert!(made.out.contains("cannot be read: offsets 1 of partition p"), "{made:?}");
         let after = ctl_still(&path, &["export", &lane.queue]);
         assert!(after.status == 1 && after.out == before.out, "{command}: {}", after.error);
         let new = lane_on(Daemon::start_on(&path, SMALL_FILES), &lane);

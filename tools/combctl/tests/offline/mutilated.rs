@@ -14,10 +14,10 @@ use crate::ctl::{copy, ctl, ctl_still};
 /// What a daemon left that was killed (`tests/fixtures/data` of the daemon).
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/data/v1");
 
-type Hurt = (&'static str, fn(&Path, &mut Vec<u8>, &[u8]));
+pub(crate) type Hurt = (&'static str, fn(&Path, &mut Vec<u8>, &[u8]));
 
 /// What is done to the bytes of a file; the last are those of another one of its kind.
-const HURTS: [Hurt; 6] = [
+pub(crate) const HURTS: [Hurt; 6] = [
     ("flipped in the header", |_, bytes, _| bytes[30] ^= 4),
     ("flipped in the last block", |_, bytes, _| {
         let last = bytes.iter().rposition(|byte| *byte != 0).unwrap();

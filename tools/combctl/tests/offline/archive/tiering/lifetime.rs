@@ -110,6 +110,10 @@ async fn a_cluster_uploads_once_and_a_new_member_copies_only_stubs() {
     cluster.add(&member).await;
     assert!(is_stub(&member.daemon.data(), FIRST_SEGMENT));
     assert_eq!(bucket.count("segments/0000000000000001"), 0);
+    member.daemon.kill();
+    corruption::remove_files(&member.daemon.data(), 1);
+    member.daemon.restart();
+    member.daemon.expect_log("fetched a missing or corrupt stub");
     cluster.leader().await.daemon.kill();
     lane.api = member.api();
     assert_eq!(drain(&lane).await, MESSAGES);

@@ -2,9 +2,11 @@
 
 mod checks;
 mod copies;
+mod corruption;
 mod lifetime;
 mod owners;
 mod reads;
+mod recovery;
 mod released;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,170 @@
+//! The last step of `backup`, `restore` and `salvage`: holds the offloaded segments that the new directory refers to, and
+//! finds the messages that cannot be read from it.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use comb::engine::Layout;
+use comb::telemetry::escape;
+use comb::types::{FileNumber, LogId};
+use comb::unstable::{CopyCheck, Dependency, RemoteSegments};
+use serde_json::{Value, json};
+
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::inspect::add;
+use crate::output::warn;
+use crate::progress::Progress;
+use crate::unreadable::Unreadable;
+use crate::{remote, table};
+
+/// Reading more than this from an archive is announced.
+const LONG_CHECK_BYTES: u64 = 1 << 30;
+
+/// What a new directory depends on, and what it lacks.
+#[derive(Default)]
+pub(crate) struct Completeness {
+    pub(crate) text: String,
+    /// The unreadable messages in offloaded segments.
+    pub(crate) lost_remotely: u64,
+    has_loss: bool,
+    outage: Option<String>,
+    /// The segments that have lost messages, each with the check of its copy if it is offloaded.
+    damaged: BTreeMap<FileNumber, Option<CopyCheck>>,
+}
+
+impl Completeness {
+    /// Checks a new directory with these corrupt segments, and adds the result to the command's document. `log` is set
+    /// if it is a new log.
+    pub(crate) fn check(
+        target: &Path,
+        log: Option<LogId>,
+        corrupt: &[FileNumber],
+        document: &mut Value,
+    ) -> Result<Completeness, Failure> {
+        let damaged = corrupt.iter().map(|segment| (*segment, None)).collect();
+        let mut result = Completeness { damaged, ..Completeness::default() };
+        let archives = RemoteSegments::dependencies(&Layout::new(target))?;
+        // All holds come first, so that the directory is safe if the check is interrupted.
+        let rows = archives.iter().map(|(url, needed)| result.hold(target, log, url, needed));
+        let mut rows: Vec<Value> = rows.collect::<Result<_, _>>()?;
+        for (row, needed) in rows.iter_mut().zip(archives.values()) {
+            add(row, "missingSegments", result.read(target, needed).ok().into());
+        }
+        if rows.is_empty() {
+            result.text += "it is self-contained\n";
+        }
+        let (count, ranges) = result.name_messages(target)?;
+        result.outage = remote::check_reachable().err().map(|error| error.to_string());
+        add(document, "selfContained", rows.is_empty().into());
+        add(document, "remote", rows.into());
+        add(document, "lostMessages", count.into());
+        add(document, "unreadable", ranges.into());
+        add(document, "archiveError", result.outage.clone().into());
+        Ok(result)
+    }
+
+    fn hold(
+        &mut self,
+        target: &Path,
+        log: Option<LogId>,
+        url: &str,
+        needed: &Dependency,
+    ) -> Result<Value, Failure> {
+        let (count, size) = (needed.segments.len(), table::size(needed.bytes));
+        let _ = writeln!(self.text, "it is not self-contained: {count} segments ({size}) are only in {url}");
+        let name = remote::segments()?.hold(url, needed, target, log).unwrap_or_else(|error| {
+            if remote::check_reachable().is_ok() {
+                warn(&format!(
+                    "cannot place a hold: {error}; the source's daemon can delete these segments after archive.retention_seconds, so allow writes to holds/ or make a self-contained copy"
+                ));
+            }
+            None
+        });
+        self.text.extend(name.as_ref().map(|name| match log {
+            Some(_) => {
+                format!("{name} keeps them until a daemon on this copy has moved them to its own archive\n")
+            }
+            None => format!("{name} keeps them; delete that object with this backup\n"),
+        }));
+        Ok(json!({"url": url, "segments": count, "bytes": needed.bytes, "hold": name}))
+    }
+
+    /// Returns the segments that have lost an object. It fails only in an outage.
+    fn read(&mut self, target: &Path, needed: &Dependency) -> Result<Vec<u64>, Failure> {
+        let (remote, layout, mut missing) = (remote::segments()?, Layout::new(target), Vec::new());
+        remote.check_reachable()?;
+        if remote.is_quick() {
+            self.text += remote::QUICK_NOTE;
+        } else if needed.bytes > LONG_CHECK_BYTES {
+            warn(&format!(
+                "{} is written, and a daemon can start on it now; reading {} from the archive to check it, which --archive-quick-check avoids",
+                target.display(),
+                table::size(needed.bytes)
+            ));
+        }
+        let progress = Progress::new("checking offloaded segments");
+        for (done, segment) in (0..).zip(needed.segments.iter().copied().map(FileNumber)) {
+            progress.set(done, needed.segments.len() as u64);
+            let copy = remote.check_copy(&layout, segment)?;
+            let objects = [&copy.messages.objects[..], &copy.index.objects].concat().join("; ");
+            if objects.is_empty() {
+                continue;
+            }
+            self.has_loss = true;
+            missing.push(segment.0);
+            if copy.messages.objects.is_empty() {
+                let _ = writeln!(self.text, "{objects}; run `combctl reindex` on the new directory");
+            } else {
+                let _ = writeln!(self.text, "{objects}");
+                self.damaged.insert(segment, Some(copy));
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Returns the number of unreadable messages, and their ranges.
+    fn name_messages(&mut self, target: &Path) -> Result<(u64, Vec<Value>), Failure> {
+        if self.damaged.is_empty() {
+            return Ok((0, Vec::new()));
+        }
+        let (mut directory, mut all) = (Directory::open(target)?, Unreadable::default());
+        let (mut messages, state) = (directory.messages(), &mut directory.state);
+        for (segment, copy) in &self.damaged {
+            let found = Unreadable::find(&mut messages, state, *segment, copy.as_ref());
+            if copy.is_none() || remote::check_reachable().is_ok() {
+                self.lost_remotely += copy.as_ref().map_or(0, |_| found.count());
+                all.extend(found);
+            }
+        }
+        self.has_loss |= all.count() > 0;
+        self.text.extend(
+            all.phrases(state).iter().map(|phrase| format!("cannot be read: {}\n", escape::text(phrase))),
+        );
+        Ok((all.count(), all.rows(&mut messages, state)))
+    }
+
+    /// The first line of a report, without its end.
+    pub(crate) fn headline(&self, target: &Path, seq: u64) -> String {
+        let target = target.display();
+        match (self.has_loss, &self.outage) {
+            (true, _) => format!(
+                "{target} is INCOMPLETE: it has the state at seq {seq}, except for what is named below"
+            ),
+            (_, Some(_)) => {
+                format!("{target} has the state at seq {seq}, but its offloaded segments were NOT CHECKED")
+            }
+            _ => format!("{target} contains all commits up to seq {seq}"),
+        }
+    }
+
+    /// Whether every retained message can be read. An outage leaves that open, and is an error.
+    pub(crate) fn verdict(&self) -> Result<bool, Failure> {
+        self.outage.as_ref().map_or(Ok(!self.has_loss), |cause| {
+            Err(Failure::Outage(format!(
+                "the new directory is written, but its offloaded segments are unchecked and may have no hold: {cause}"
+            )))
+        })
+    }
+}
