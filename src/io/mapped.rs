@@ -147,6 +147,10 @@ impl<File: FsFile> ReadAt for MappedFile<File> {
 }
 
 impl<File: FsFile> FsFile for MappedFile<File> {
+    fn offloaded_by(&self) -> Option<crate::types::LogId> {
+        self.file.offloaded_by()
+    }
+
     fn bytes(&self) -> io::Result<u64> {
         self.file.bytes()
     }

@@ -82,11 +82,14 @@ async fn no_damage_to_a_stub_or_an_object_is_silent_or_costs_other_messages() {
         assert!(verified.status == 1 || (verified.status == 0 && !has_valid_stubs), "{verified:?}");
         let lost = named(&verified);
         assert!(lost.is_empty() != set.contains(&messages) && lost.len() < 110, "{verified:?}");
+        let mut uncopied = BTreeSet::new();
         for command in commands.by_ref().take(if is_exhaustive { COPIES.len() } else { 1 }) {
             let (said, _home, path) = make_copy(data, command);
             if has_valid_stubs || said.status == 0 {
                 assert!(said.status == 1 || (said.status == 0 && named(&said).is_empty()), "{said:?}");
-                assert!(unexported(&path, &lane).is_subset(&named(&said)), "{command:?}: {said:?}");
+                let missing = unexported(&path, &lane);
+                assert!(missing.is_subset(&named(&said)), "{command:?}: {said:?}");
+                uncopied.extend(missing);
                 assert!(named(&said).is_subset(&lost), "{command:?}: {said:?}");
             }
         }
@@ -94,7 +97,8 @@ async fn no_damage_to_a_stub_or_an_object_is_silent_or_costs_other_messages() {
             let said = [ctl(data, &["reindex"]), ctl(data, &["verify"])];
             assert!(said.iter().all(|it| it.status == 0), "{said:?}");
         }
-        assert!(unexported(data, &lane).is_subset(&lost));
+        let missing = unexported(data, &lane);
+        assert!(missing.is_subset(&lost) && uncopied.is_subset(&missing));
         paths.iter().zip(originals).for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
     }
 }
