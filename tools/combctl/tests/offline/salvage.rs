@@ -143,12 +143,16 @@ async fn a_segment_whose_index_is_damaged_as_well_costs_what_cannot_be_read() {
     daemon.terminate(Duration::from_secs(20));
     let all = messages(&daemon.data(), &lane.queue).len();
     // The payload of one message, and the header of the run of a hundred.
-    for (position, is_restored, lost) in [(SECOND_PAYLOAD, true, 1), (4096 + 128 + 10, false, 100)] {
+    let header = 4096 + 128 + 10;
+    for (position, is_restored, lost) in
+        [(SECOND_PAYLOAD, true, 1), (header, true, 100), (header, false, 100)]
+    {
         let damaged = copy(&daemon.data());
         write(damaged.path(), FIRST_SEGMENT, position, b"!");
-        // Behind the header, the runs and the partitions, which is all that a start reads of it.
-        write(damaged.path(), &FIRST_SEGMENT.replace(".seg", ".idx"), 3 * 4096 + 100, b"damage");
-        assert_eq!(ctl(damaged.path(), &["inspect"]).status, 0, "a start passes by both");
+        // Block 2 has the spans, which a start and a restore need. Block 3 has only ids.
+        let block = if is_restored { 3 } else { 2 };
+        write(damaged.path(), &FIRST_SEGMENT.replace(".seg", ".idx"), block * 4096 + 100, b"damage");
+        assert_eq!(ctl(damaged.path(), &["inspect"]).status == 0, is_restored);
         let (home, target, said) = salvage(damaged.path());
         let report = said.json();
         assert_eq!((said.status, target.exists()), (1, is_restored), "{said:?}");

@@ -112,7 +112,7 @@ async fn a_cluster_uploads_once_and_a_new_member_copies_only_stubs() {
     assert_eq!(bucket.count("segments/0000000000000001"), 0);
     member.daemon.kill();
     corruption::remove_files(&member.daemon.data(), 1);
-    member.daemon.restart();
+    member.daemon.restart_in_place();
     member.daemon.expect_log("fetched a missing or corrupt stub");
     cluster.leader().await.daemon.kill();
     lane.api = member.api();
