@@ -9,6 +9,7 @@ use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{Import, Imported};
+use crate::broker::queue::push::check::{CheckPush, Handling};
 use crate::broker::queue::push::combined::CombinedPush;
 
 /// The result of a push.
@@ -40,6 +41,18 @@ impl Service {
         // Boxed, so that this rare case does not enlarge the future of every push.
         let differing = Box::pin(differing(self, &repeated)).await?;
         Ok(Stored { verdicts, differing })
+    }
+
+    /// Compares a finished `PushBatch` with the stored messages as `push` does, but stores no message.
+    pub(crate) async fn check_push(
+        &self,
+        groups: Vec<PushGroup>,
+        places: &[Place<'_>],
+        payloads: &[&str],
+    ) -> Result<(Vec<Handling>, Stored), Error> {
+        let (handling, verdicts) = self.run(CheckPush::new(groups)).await?;
+        let differing = differing(self, &repeated(places, &verdicts, payloads)?).await?;
+        Ok((handling, Stored { verdicts, differing }))
     }
 
     /// Queues the pushes of several requests at once. Those without a result were not stored.

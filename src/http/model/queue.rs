@@ -47,6 +47,20 @@ impl<'a> PushResult<'a> {
     }
 }
 
+/// How a push would treat one message.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PushCheck {
+    /// A stored message has this transaction id.
+    pub(crate) duplicate: bool,
+    /// Under a contract: this duplicate's payload differs from the stored one.
+    pub(crate) payload_differs: bool,
+    /// The queue has a deduplication window.
+    pub(crate) deduplicates: bool,
+    /// False if `autoPartitions` chooses the partition.
+    pub(crate) keeps_order: bool,
+}
+
 /// The short response to a binary push.
 #[derive(Serialize)]
 pub(crate) struct PushCounts {

@@ -10,6 +10,7 @@
 //!
 //! Must not: look at payloads.
 
+pub(crate) mod check;
 pub(crate) mod combined;
 mod probe;
 pub(in crate::broker) mod routing;

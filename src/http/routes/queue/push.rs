@@ -1,4 +1,4 @@
-//! `POST /api/v1/push`
+//! `POST /api/v1/push` and `POST /api/v1/push/check`
 
 use hyper::StatusCode;
 
@@ -8,8 +8,8 @@ use crate::http::app::combiner;
 use crate::http::codec::binary::push::Push;
 use crate::http::codec::binary::{Kind, Room};
 use crate::http::codec::message::{PushRequest, RESULT_BYTES, put_result, scan_push};
-use crate::http::codec::response::{Reply, json_response, json_response_in};
-use crate::http::model::queue::{PushCounts, PushResult};
+use crate::http::codec::response::{Reply, json_response, json_response_in, json_value};
+use crate::http::model::queue::{PushCheck, PushCounts, PushResult};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::wire::body::Received;
 use crate::service::batch::{Item, Part, Place, PushBatch, results_bytes};
@@ -27,6 +27,13 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<Vec<PushResult>>(StatusCode::CREATED, "The messages are durable.")
             .example_body(PUSH_EXAMPLE)
             .strictness(Strictness::Lenient),
+        Route::post("/api/v1/push/check", check)
+            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("checkPush")
+            .summary("Find the duplicates among messages without storing any")
+            .body::<PushRequest>()
+            .returns::<Vec<PushCheck>>()
+            .example_body(PUSH_EXAMPLE),
     ]
 }
 
@@ -87,6 +94,26 @@ async fn push_binary(app: &App, received: &Received) -> Reply {
     };
     let (groups, places) = groups.finish();
     created(&places, &app.push(groups, &places, payloads).await?, push.short)
+}
+
+async fn check(request: &mut Request) -> Reply {
+    let (_, received) = request.body(None).await?;
+    let (app, mut parsed) = (&*request.app, None);
+    let items = items(&received.bytes, &app.config.limits, &mut parsed)?;
+    let (groups, places) = encoded(&items, app.push_batch()?, false)?;
+    let payloads: Vec<_> = items.iter().map(|item| item.payload).collect();
+    let (handling, Stored { verdicts, differing }) = app.check_push(groups, &places, &payloads).await?;
+    let mut results = Vec::with_capacity(places.len());
+    for (index, place) in places.iter().enumerate() {
+        let handling = handling.get(place.group).expect("every batch is described");
+        results.push(PushCheck {
+            duplicate: verdict(&verdicts, place)?.duplicate,
+            payload_differs: differing.binary_search(&index).is_ok(),
+            deduplicates: handling.deduplicates,
+            keeps_order: handling.keeps_order,
+        });
+    }
+    Ok(json_value(&results))
 }
 
 /// The items of a JSON body. If the body needs the full parser, `parsed` holds their unescaped names.
