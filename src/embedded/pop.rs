@@ -142,6 +142,8 @@ pub struct Message {
     pub id: String,
     /// The deduplication key.
     pub transaction_id: String,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    pub original_transaction_id: Option<String>,
     /// The partition's name.
     pub partition: String,
     /// The position in the partition.
@@ -247,6 +249,10 @@ fn decode(group: &str, claimed: Claimed<'_>) -> Result<Vec<Message>, Error> {
                 messages.push(Message {
                     id: entry.id.text(),
                     transaction_id: entry.transaction_id.to_string(),
+                    original_transaction_id: match entry.original_id {
+                        [] => None,
+                        json => serde_json::from_slice(json).ok(),
+                    },
                     partition: claim.partition_name.to_string(),
                     offset,
                     payload: String::from_utf8_lossy(payload).into_owned(),

@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 use super::error::clip;
 use super::json::put_text;
 use super::json::schema::inline_schema;
-use super::{Error, ErrorKind};
+use super::read::Message;
+use super::{Error, ErrorKind, original_id};
 
 const HEADERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
@@ -57,10 +58,16 @@ pub(crate) fn compact(json: &str, at: fmt::Arguments<'_>) -> Result<Vec<u8>, Err
     let mut parser = serde_json::Deserializer::from_str(json);
     let parsed = parser.deserialize_map(Compactor(Vec::with_capacity(json.len())));
     match parsed.and_then(|out| parser.end().map(|()| out)) {
-        Ok(out) if out.len() > BYTES_MAX => Err(invalid("too large")),
+        Ok(out) if out.len() > BYTES_MAX && !fits_without_original_id(&out) => Err(invalid("too large")),
         Ok(out) => Ok(out),
         Err(error) => Err(invalid(clip(&error.to_string(), 400))),
     }
+}
+
+/// The header that a replay adds does not count towards the limits, so that every exported message can be imported.
+fn fits_without_original_id(headers: &[u8]) -> bool {
+    u16::try_from(headers.len()).is_ok()
+        && original_id::split(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
 }
 
 /// A string that is borrowed unless it has escapes.
@@ -78,6 +85,7 @@ impl<'de> Visitor<'de> for Compactor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
         let (mut out, mut names) = (self.0, SmallVec::<[Cow<'de, str>; HEADERS_MAX]>::new());
+        let mut limit = HEADERS_MAX;
         while let Some(Part(name)) = map.next_key()? {
             let wrong =
                 |cause: &dyn fmt::Display| A::Error::custom(format_args!("{:?}: {cause}", clip(&name, 60)));
@@ -87,7 +95,8 @@ impl<'de> Visitor<'de> for Compactor {
             if names.contains(&name) {
                 return Err(wrong(&"duplicate name"));
             }
-            if names.len() == HEADERS_MAX {
+            limit += usize::from(name == original_id::HEADER);
+            if names.len() == limit {
                 return Err(wrong(&"too many headers"));
             }
             let Part(value) = map.next_value().map_err(|error| wrong(&error))?;
@@ -102,11 +111,15 @@ impl<'de> Visitor<'de> for Compactor {
     }
 }
 
-/// Appends stored headers to a JSON object that has other fields, if there are any.
+/// Appends a message's headers and original id, if it has them, to a JSON object that has other fields.
 #[inline]
-pub(crate) fn put_headers(out: &mut Vec<u8>, headers: &[u8]) {
-    if !headers.is_empty() {
+pub(crate) fn put_headers(out: &mut Vec<u8>, message: &Message<'_>) {
+    if !message.headers.is_empty() {
         out.extend_from_slice(b",\"headers\":");
-        out.extend_from_slice(headers);
+        out.extend_from_slice(message.headers);
+    }
+    if !message.original_id.is_empty() {
+        out.extend_from_slice(b",\"originalTransactionId\":");
+        out.extend_from_slice(message.original_id);
     }
 }

@@ -30,6 +30,7 @@ pub(crate) mod lease;
 pub(crate) mod locks;
 pub(crate) mod messages;
 pub(crate) mod names;
+mod original_id;
 pub(crate) mod permissions;
 pub(crate) mod pop;
 pub(crate) mod positions;

@@ -6,8 +6,9 @@ mod cached;
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use self::batch::Batch;
+use super::evidence::lookup::REPLAY_PREFIX;
 use super::inflight::Priority;
-use super::{Error, Service};
+use super::{Error, Service, original_id};
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::{KeyId, Keyring};
@@ -27,6 +28,8 @@ pub(crate) struct Message<'a> {
     pub(crate) entry: &'a Entry<'a>,
     /// A JSON object, or empty.
     pub(crate) headers: &'a [u8],
+    /// The transaction id before the first replay as a JSON string, or empty.
+    pub(crate) original_id: &'a [u8],
 }
 
 impl Message<'_> {
@@ -35,7 +38,11 @@ impl Message<'_> {
     pub(crate) fn open(entry: &Entry<'_>, then: impl FnOnce(&Message<'_>)) {
         let (headers, payload) = split_headers(entry.payload);
         let stripped = (!headers.is_empty()).then(|| Entry { payload, ..entry.clone() });
-        then(&Message { entry: stripped.as_ref().unwrap_or(entry), headers });
+        let is_replay = !headers.is_empty() && entry.transaction_id.starts_with(REPLAY_PREFIX);
+        let parts = if is_replay { original_id::split(headers) } else { None };
+        let (original_id, headers) =
+            parts.as_ref().map_or((&[][..], headers), |(id, others)| (*id, others.as_slice()));
+        then(&Message { entry: stripped.as_ref().unwrap_or(entry), headers, original_id });
     }
 }
 

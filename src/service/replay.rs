@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::evidence::admission::asked_before;
+use super::json::put_text;
 use super::names::check_names;
-use super::{Error, Service, read};
+use super::{Error, Service, original_id, read};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::dead_letters::list::DeadLetterRow;
 pub(crate) use crate::broker::queue::dead_letters::bulk::ReplayScope;
@@ -17,7 +18,7 @@ use crate::broker::queue::dead_letters::removal::Replay;
 pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
 use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
-use crate::format::headers::join_headers;
+use crate::format::headers::{SINCE_FORMAT, join_headers};
 use crate::format::id_hash;
 
 /// Where replayed messages go. The default is the partition that they came from.
@@ -48,9 +49,14 @@ pub(crate) async fn prepare(
     let (id, transaction) = (handle.ids().message_id(), format!("dlq:{}", row.id.text()));
     let hash = id_hash(handle.log(), &transaction);
     let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
+    let stores_headers = handle.status().format_version() >= SINCE_FORMAT;
     let copied = read::one(service, row.copy.clone(), |entry| {
-        let mut payload = Vec::new();
-        join_headers(entry.headers, entry.payload, &mut payload);
+        let (mut first_id, mut payload) = (entry.original_id.to_vec(), Vec::new());
+        if first_id.is_empty() {
+            put_text(&mut first_id, &entry.transaction_id);
+        }
+        let headers = original_id::join(&first_id, entry.headers);
+        join_headers(if stores_headers { &headers } else { entry.headers }, entry.payload, &mut payload);
         let moved =
             Entry { id, hash, transaction_id: (&*transaction).into(), payload: &payload, ..*entry.entry };
         let appended = service.status.encryption.encryptor().append(&queue, &moved, &mut group.entries);

@@ -165,3 +165,39 @@ async fn a_contract_finds_its_key_in_a_payload_with_headers() {
     let jobs = desk.reserve_all(2).await;
     assert_eq!((jobs[0].id(), jobs[0].state()), (jobs[1].id(), "reserved"));
 }
+
+#[tokio::test]
+async fn the_original_id_follows_a_message_through_replays_and_changes_no_header() {
+    let full = (0..64).map(|name: u32| (format!("{name:02}"), "v".repeat(119))).collect::<Value>();
+    let lookalike = json!({"a,\"comb-original-id": ",\"comb-original-id\":\"x", "b": "comb-original-id"});
+    for headers in [Value::Null, full, lookalike] {
+        let (lane, original) = (Lane::new("original"), "order \"é\", 4711\\");
+        let Lane { api, queue, partition, .. } = &lane;
+        let mut item = json!({"queue": queue, "partition": partition, "transactionId": original, "payload": 7, "headers": headers});
+        assert_eq!(api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201);
+        for _ in 0..3 {
+            let popped = lane.pop(1).await;
+            lane.settle(&popped, &[(popped.messages[0].transaction_id.as_str(), "dlq")]).await;
+            let replay = api.post(&format!("/api/v1/dlq/replay?queue={queue}"), &json!({})).await;
+            assert_eq!(replay.json()["replayed"], 1);
+        }
+        // This is how an export carries it.
+        item["transactionId"] = json!("dlq:imported");
+        item["headers"]["comb-original-id"] = json!(original);
+        assert_eq!(api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201);
+
+        for path in [
+            format!("pop/queue/{queue}?subscriptionMode=all&consumerGroup=all"),
+            format!("messages?queue={queue}"),
+        ] {
+            let page = api.get(&format!("/api/v1/{path}")).await.json();
+            let messages = page["messages"].as_array().unwrap();
+            assert_eq!(messages.len(), 5);
+            for message in messages {
+                let is_replay = message["transactionId"].as_str().unwrap().starts_with("dlq:");
+                assert_eq!(message["originalTransactionId"].as_str(), is_replay.then_some(original));
+                assert_eq!(message["headers"], headers);
+            }
+        }
+    }
+}

@@ -74,7 +74,10 @@ pub(crate) fn page_bytes<'a>(pieces: impl Iterator<Item = &'a Piece> + Clone, co
 /// Makes sure that a message fits in a response, with `extra` bytes of fields. Escapes can make it exceed its estimate.
 #[inline]
 pub(crate) fn reserve_entry(out: &mut Vec<u8>, entry: &read::Message<'_>, extra: usize) {
-    let (id, rest) = (&*entry.transaction_id, entry.payload.len() + entry.headers.len() + extra + 256);
+    let (id, rest) = (
+        &*entry.transaction_id,
+        entry.payload.len() + entry.headers.len() + entry.original_id.len() + extra + 256,
+    );
     if out.capacity() - out.len() < rest + 6 * id.len() {
         grow(out, rest + text_bytes(id));
     }
@@ -135,10 +138,12 @@ pub(crate) fn put_message(
     message: Option<&read::Message<'_>>,
 ) {
     put_row(out, fields, keys, message.map(|message| message.payload));
-    if let Some(message) = message.filter(|message| !message.headers.is_empty()) {
+    if let Some(message) =
+        message.filter(|message| !(message.headers.is_empty() && message.original_id.is_empty()))
+    {
         out.pop();
-        grow(out, message.headers.len() + 16);
-        put_headers(out, message.headers);
+        grow(out, message.headers.len() + message.original_id.len() + 48);
+        put_headers(out, message);
         out.push(b'}');
     }
 }

@@ -50,6 +50,9 @@ pub(crate) struct DeliveredMessage {
     data: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Headers>,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    original_id: Option<String>,
     /// The authenticated subject that pushed the message.
     producer_sub: Option<String>,
     created_at: Timestamp,
@@ -239,6 +242,9 @@ pub(crate) struct FetchedRecord {
     payload: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Headers>,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    original_id: Option<String>,
     /// When it was stored.
     ts: ExactTimestamp,
 }
@@ -260,6 +266,9 @@ pub(crate) struct DeadLetter {
     data: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Headers>,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    original_id: Option<String>,
 }
 
 /// A page of messages, newest first.
@@ -279,6 +288,9 @@ pub(crate) struct ListedMessage {
     payload: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Headers>,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    original_id: Option<String>,
 }
 
 /// A stored message and each consumer group's progress with it. `data` and `payload` are equal.
@@ -290,6 +302,9 @@ pub(crate) struct MessageDetail {
     payload: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Headers>,
+    /// For a replayed dead letter: the transaction id that it was pushed with.
+    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    original_id: Option<String>,
 }
 
 /// A page of traces, oldest first.

@@ -27,7 +27,7 @@ use crate::service::{Error, Service, read};
 use crate::types::{Offset, PartitionId, QueueId};
 
 /// The transaction id of a replayed dead letter starts with this.
-pub(super) const REPLAY_PREFIX: &str = "dlq:";
+pub(crate) const REPLAY_PREFIX: &str = "dlq:";
 
 /// Longer keys are shown truncated.
 const KEY_BYTES_MAX: usize = 1024;

@@ -324,7 +324,7 @@ fn answer(
                 }
                 out.extend_from_slice(b",\"data\":");
                 put_payload(&mut out, entry.payload);
-                put_headers(&mut out, entry.headers);
+                put_headers(&mut out, entry);
                 out.extend_from_slice(b",\"producerSub\":");
                 put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"createdAt\":");

@@ -286,7 +286,7 @@ fn fetched(
                 put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"payload\":");
                 put_payload(&mut out, entry.payload);
-                put_headers(&mut out, entry.headers);
+                put_headers(&mut out, entry);
                 out.extend_from_slice(b",\"ts\":");
                 put_text(&mut out, &stored);
                 out.push(b'}');

@@ -39,6 +39,7 @@ pub(crate) struct Record {
     pub(crate) transaction_id: String,
     /// Daemons up to version 0.2.0 do not send it.
     pub(super) message_id: Option<String>,
+    original_transaction_id: Option<String>,
     producer_sub: Option<String>,
     pub(super) ts: String,
     #[serde(default)]
@@ -72,7 +73,14 @@ pub(crate) fn read<'a>(
     let entry = |(queue, partition, offset)| json!({"queue": queue, "partition": partition, "offset": offset, "maxBytes": bytes});
     let entries: Value = places.into_iter().map(entry).collect();
     let request = json!({"entries": entries, "maxBytes": RESPONSE_BYTES});
-    Ok(client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries)
+    let mut entries = client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries;
+    // An export has the original id of a replayed message in its stored form, so that an import keeps it.
+    for record in entries.iter_mut().flat_map(|entry| &mut entry.records) {
+        record
+            .headers
+            .extend(record.original_transaction_id.take().map(|id| ("comb-original-id".to_owned(), id)));
+    }
+    Ok(entries)
 }
 
 /// The payload of the message with this transaction id and offset, if it is in an automatic partition.
