@@ -104,6 +104,7 @@ async fn without_a_majority_requests_are_held_and_then_rejected() {
     let item = json!({"queue": queue.queue, "transactionId": "rejected", "payload": 1});
     let rejected = queue.api.post("/api/v1/push", &json!({"items": [item]})).await;
     assert_eq!((rejected.status.as_u16(), &rejected.json()["code"]), (503, &json!("no_leader")));
+    assert!(rejected.text.contains("connection"), "the published clients' consumers stop without this word");
     let health = queue.api.get("/health").await;
     assert!(health.status == 503 && health.text.contains("knows no leader"), "{health:?}");
     for path in ["/health/live", "/metrics", "/", "/auth/me"] {
