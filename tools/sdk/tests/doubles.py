@@ -150,8 +150,16 @@ class Proxy:
         self.holds_polls = False
         """The response to a long poll is forwarded only after `released`."""
         self.held_polls = 0
+        self.own_responses: list[tuple[int, str]] = []
+        """The next requests get these instead of being forwarded."""
+        self.clients = set[object]()
+        """The address of each connection."""
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
+        self.clients.add(request.get_extra_info("peername"))
+        if self.own_responses:
+            status, text = self.own_responses.pop(0)
+            return web.Response(status=status, text=text)
         body, path = await request.read(), request.raw_path
         fields: dict[str, Any] = json.loads(body or "{}")
         if self.outdated and (any(map(_needs_0_3, fields.get("steps", []))) or "start" in fields):

@@ -39,6 +39,14 @@ class ProducerSteps:
 
         self.produce([[call(task, number) for number in range(shape["calls"])] for task in range(shape["tasks"])])
 
+    def produce_beside_full(self, count: int) -> None:
+        """Starts so many calls for the queue `full`, each for its own partition, and among them a, b and c for another."""
+        waiting = [{"id": str(number), "queue": "full", "partition": str(number)} for number in range(count)]
+        self.produce([*waiting[::2], [{"id": id} for id in "abc"], *waiting[1::2]])
+
+    async def fill(self, queue: str) -> None:
+        await self._shop.client.push(queue, None)
+
     def _outcomes(self) -> dict[str, Table]:
         return {report["id"]: report for report in self._shop.reports("push")}
 

@@ -32,14 +32,15 @@ def simulate(rng: random.Random) -> None:
         if rng.random() < 0.2:
             return Unavailable()
         for entry in request.entries:
-            for partition in {id[1] for id in entry.ids}:
+            for partition in {id[:2] for id in entry.ids}:
                 stored[partition].append(entry.number)
         return [{"id": id} for entry in request.entries for id in entry.ids]
 
     for step in range(100_000):
         action = rng.randrange(5)
         if action < 2 and step < 300:
-            ids = [("q", str(rng.randrange(6)), str(rng.randrange(20))) for _ in range(rng.choice([1, 1, 1, 3, 8]))]
+            count = rng.choice([1, 1, 1, 3, 8])
+            ids = [(rng.choice("pq"), str(rng.randrange(3)), str(rng.randrange(20))) for _ in range(count)]
             callers[entry := schedule.add(ids, "", math.inf)] = None
             bad.update([entry] * (rng.random() < 0.1))
             schedule.submit(entry, rng.choice("aaab"), False)
@@ -60,15 +61,29 @@ def simulate(rng: random.Random) -> None:
                     schedule.remove(entry)
         if step > 300 and not (starts or requests or any(callers.values())):
             break
-    assert not callers and not schedule._partitions
+    assert not (callers or schedule._partitions or schedule._turns or schedule._lines)
     assert stored and all(numbers == sorted(set(numbers)) for numbers in stored.values())
 
 
 def test_every_call_ends_with_its_own_result_and_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_schedule, "MAX_MESSAGES", 6)
     monkeypatch.setattr(_schedule, "SLOW_SECONDS", math.inf)
+    monkeypatch.setattr(_schedule, "MAX_TURNS", 2)
     for seed in range(40):
         simulate(random.Random(seed))
+
+
+def test_a_call_does_not_wait_for_the_failures_of_another_queue() -> None:
+    starts, outcomes = list[_schedule.Channel](), dict[Entry, Outcome]()
+    schedule = Schedule(lambda _, channel: starts.append(channel), outcomes.__setitem__)
+    for number in range(3000):
+        schedule.submit(schedule.add([("full", str(number), "")], "", math.inf), None, number < 2500)
+    schedule.submit(healthy := schedule.add([("other", "", "")], "", math.inf), None, False)
+    for _ in range(4 * _schedule.MAX_TURNS):
+        assert len(starts) <= _schedule.MAX_TURNS + 1
+        request = schedule.take(starts.pop(0))
+        schedule.finish(request, [{}] if request.entries == [healthy] else Rejected(429, "backlog_full", ""))
+    assert outcomes[healthy] == [{}]
 
 
 async def test_each_push_is_sent_with_the_token_of_its_caller(shop: Shop) -> None:

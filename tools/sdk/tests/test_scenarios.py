@@ -136,6 +136,20 @@ class Steps(ProducerSteps):
         vars(self._proxy).update(copy.deepcopy(fields))
         self._shop.url = self._proxy.url
 
+    def proxy_responds(self, responses: list[tuple[int, str]]) -> None:
+        self._proxy.own_responses = list(responses)
+
+    async def push_replayed(self, times: int) -> None:
+        """Pushes the order a as order-4711, and lets the default group dead-letter and replay it."""
+        client = self._shop.client
+        await client.push("first", {"id": "a"}, transaction_id="order-4711", headers={"tenant": "1"})
+        for left in reversed(range(times)):
+            (message,) = await client.pop("first")
+            assert (message.original_transaction_id, message.transaction_id) == ("order-4711", message.ack_id)
+            assert (await client.ack(message, "dlq")).success
+            await client.request("POST", "/api/v1/dlq/replay?queue=first", {} if left else {"queue": QUEUE})
+        await client.request("DELETE", "/api/v1/resources/queues/first")
+
     def release(self, _: bool) -> None:
         self._proxy.released.set()
 
@@ -188,6 +202,9 @@ class Steps(ProducerSteps):
     async def permit_expired(self, _: bool) -> None:
         """Lets the time pass in which fetched messages may start without asking the daemon."""
         await asyncio.sleep(0.3)
+
+    async def requests(self, count: int) -> None:
+        await until(lambda: self._proxy.writes >= count)
 
     async def renewed(self, _: bool) -> None:
         before = self._proxy.renewals
@@ -246,6 +263,12 @@ class Steps(ProducerSteps):
 
     def call_count(self, count: int) -> None:
         assert len(self._provider.calls) == count
+
+    def not_logged(self, text: str) -> None:
+        assert text not in self._shop.log()
+
+    def max_connections(self, limit: int) -> None:
+        assert len(self._proxy.clients) <= limit
 
     def max_requests(self, limit: int) -> None:
         print("requests:", self._proxy.writes)

@@ -27,6 +27,8 @@ class Rejected(CombError):
 
     _never_fits = False
     """The request is larger than a whole backlog limit or quota."""
+    _quota = ""
+    """The name of the quota that is used up."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(status, code, message)

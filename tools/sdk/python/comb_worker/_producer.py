@@ -15,6 +15,9 @@ from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
 from ._tracing import with_context
 from ._transport import CONNECT_SECONDS, RESPONSE_SECONDS, Transport, encode
 
+# A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests.
+REST_SECONDS = 0.05
+
 
 def may_concern_headers(error: Rejected) -> bool:
     return error.code == "cluster_upgrade_pending" or (error.status in (400, 413) and "header" in error.message)
@@ -98,6 +101,8 @@ class Producer(ABC):
                 outcome = results
         except CombError as error:
             outcome = error
+            if isinstance(error, Rejected) and error.status == 429 and request.is_early_resend():
+                await self._transport._sleep(REST_SECONDS)
         finally:
             with self._lock:
                 self._schedule.finish(request, outcome)

@@ -1,6 +1,9 @@
 """Decides which pushes share a request. It does no I/O; see docs/adr/0080-libraries-combine-requests.md.
 
 A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+
+The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send at a time, which bounds
+the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
 """
 
 import bisect
@@ -18,12 +21,15 @@ MAX_MESSAGES = 1000
 MAX_BYTES = 512 * 1024
 MAX_REQUESTS = 4
 MAX_TOKENS = 1024
+MAX_TURNS = 16
 # After this time, a request no longer delays the calls for other partitions.
 SLOW_SECONDS = 1
 
 Outcome = list[Json] | Exception
 Identity = tuple[str, str, str]
 """The queue, partition and transaction id of a message."""
+Line = tuple[str, bool]
+"""A queue, or "" for several, and whether the calls are resends."""
 
 
 @dataclass(eq=False, slots=True)
@@ -55,6 +61,8 @@ class Channel:
     """Calls that may share a request."""
 
     token: str | None
+    line: Line | None = None
+    """Where it waits for a turn. The channel in which calls start needs none."""
     ready: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
     """The unsent calls that are first in all their partitions."""
     requests: int = 0
@@ -74,6 +82,10 @@ class Request:
                 return False
         return entry.channel is self.channel
 
+    def is_early_resend(self) -> bool:
+        """Whether it resends a call that has time for another attempt."""
+        return bool(self.channel.line and self.channel.line[1]) and time.monotonic() < self.entries[0].resend_until
+
 
 def _concerns_all(error: Exception) -> bool:
     if isinstance(error, Rejected):
@@ -88,6 +100,8 @@ class Schedule:
         self._partitions: dict[tuple[str, str], Partition] = {}
         self._shared: dict[str | None, Channel] = {}
         self._numbers = itertools.count()
+        self._turns: set[Channel] = set()
+        self._lines: OrderedDict[Line, OrderedDict[Channel, None]] = OrderedDict()
 
     def add(self, ids: list[Identity], items: str, resend_until: float) -> Entry:
         """Gives a call its position, which it keeps across resends until `remove`."""
@@ -103,7 +117,7 @@ class Schedule:
 
     def submit(self, entry: Entry, token: str | None, alone: bool) -> None:
         if alone:
-            entry.channel = Channel(token)
+            entry.channel = Channel(token, (entry.ids[0][0], True))
         else:
             if len(self._shared) > MAX_TOKENS:
                 self._shared.clear()
@@ -112,9 +126,10 @@ class Schedule:
 
     def remove(self, entry: Entry) -> None:
         """Withdraws a call. One that is in flight holds its partitions until the request ends."""
-        if entry.channel:
-            entry.channel.ready.pop(entry, None)
+        if channel := entry.channel:
+            channel.ready.pop(entry, None)
             entry.channel = None
+            self._release_if_idle(channel)
         if not entry.is_sent:
             for partition in self._unlink(entry):
                 self._advance(partition)
@@ -142,7 +157,28 @@ class Schedule:
             channel.ready[entry] = None
         self._wake(channel)
 
+    def _release_if_idle(self, channel: Channel) -> None:
+        """Takes a channel without calls out of its line, or passes its turn on."""
+        if not channel.line or channel.ready or channel.requests:
+            return
+        if channel in (waiting := self._lines.get(channel.line, OrderedDict())):
+            del waiting[channel]
+            if not waiting:
+                del self._lines[channel.line]
+        self._turns.discard(channel)
+        while self._lines and len(self._turns) < MAX_TURNS:
+            line, waiting = self._lines.popitem(last=False)
+            following, _ = waiting.popitem(last=False)
+            if waiting:
+                self._lines[line] = waiting
+            self._wake(following)
+
     def _wake(self, channel: Channel) -> None:
+        if channel.line and channel.ready and channel not in self._turns:
+            if len(self._turns) >= MAX_TURNS:
+                self._lines.setdefault(channel.line, OrderedDict())[channel] = None
+                return
+            self._turns.add(channel)
         if channel.ready and (now := time.monotonic()) >= channel.busy_until and channel.requests < MAX_REQUESTS:
             channel.busy_until = now + SLOW_SECONDS
             self._start(next(iter(channel.ready)), channel)
@@ -191,10 +227,13 @@ class Schedule:
             partition.sent = 0
             self._advance(partition)
         self._wake(request.channel)
+        self._release_if_idle(request.channel)
 
     def _split(self, request: Request, error: Exception) -> None:
-        """Sends each half again, so that a call fails only for its own reasons."""
-        count, halves = len(request.entries), (Channel(request.channel.token), Channel(request.channel.token))
+        """Sends each half again, so that a call fails only for its own reasons. Queues are separated first."""
+        count, queues = len(request.entries), sorted({entry.ids[0][0] for entry in request.entries})
+        line = (queues[0] if len(queues) == 1 else "", False)
+        halves = Channel(request.channel.token, line), Channel(request.channel.token, line)
         for index, entry in enumerate(request.entries):
             entry.is_sent = False
             if not entry.channel:
@@ -202,5 +241,7 @@ class Schedule:
             elif count == 1 or (_concerns_all(error) and time.monotonic() >= entry.resend_until):
                 entry.channel = None
                 self._notify(entry, copy.copy(error) if count > 1 and isinstance(error, CombError) else error)
+            elif len(queues) > 1:
+                entry.channel = halves[entry.ids[0][0] >= queues[len(queues) // 2]]
             else:
                 entry.channel = halves[2 * index // count]

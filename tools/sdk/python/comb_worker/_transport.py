@@ -28,6 +28,17 @@ Token = str | Callable[[], str | Awaitable[str]]
 RESPONSE_SECONDS = 30
 CONNECT_SECONDS = 3
 
+# A field that every successful response of these routes has.
+EXPECTED_FIELDS = {
+    "/api/v1/ack-and-pop/": "acks",
+    "/api/v1/operations/batch": "results",
+    "/api/v1/operations?": "operations",
+    "/api/v1/lease/": "success",
+    "/api/v1/transaction": "success",
+}
+# A proxy that responds with one of these rejects the request's size, which a resend cannot change.
+TOO_LARGE = (413, 414, 431)
+
 encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
 
 
@@ -54,9 +65,20 @@ def _rejection(status: int, body: bytes) -> Rejected:
             message += "; pass a valid token to Client, or set COMB_TOKEN"
         rejection = Rejected(status, error.get("code", "error"), message)
         rejection._never_fits = rejection.code in ("backlog_full", "quota_exceeded") and bool(error.get("oversized"))
+        rejection._quota = error.get("quota", "")
         return rejection
     except (ValueError, KeyError, TypeError):
         return Rejected(status, "error", f"unexpected response {body[:100]!r}; check that the URL leads to Comb")
+
+
+def _is_from_comb(path: str, status: int, document: object) -> bool:
+    """Tells the daemon's JSON from that of a proxy or of another service."""
+    fields = document if isinstance(document, dict) else {}
+    if status >= 300:
+        return "error" in fields and (isinstance(fields.get("code"), str) or "success" in fields or "reason" in fields)
+    if path == "/api/v1/push":
+        return status == 201
+    return all(name in fields for start, name in EXPECTED_FIELDS.items() if path.startswith(start))
 
 
 def is_transient(status: int) -> bool:
@@ -76,6 +98,7 @@ class Transport(ABC):
         """A test's daemon, for this transport."""
         self._token = token
         self._next_warning = 0.0
+        self._has_reached_comb = False
 
     @property
     def nodes(self) -> Nodes:
@@ -158,12 +181,18 @@ class Transport(ABC):
     async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float, token: str | None) -> Any:
         headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
         status, body = await self._exchange(method, base, path, data, headers, wait + RESPONSE_SECONDS)
-        if status >= 300:
-            raise _rejection(status, body)
         try:
-            return None if status == 204 else _parse(body)
+            document = None if status == 204 else _parse(body)
+            is_comb = _is_from_comb(path, status, document)
         except ValueError:
-            raise _rejection(status, body) from None
+            is_comb = False
+        if is_comb:
+            self._has_reached_comb = True
+            if status < 300:
+                return document
+        elif self._has_reached_comb and not (is_transient(status) or status in TOO_LARGE):
+            raise Unavailable(f"the response from {base} is not Comb's: HTTP {status} {body[:100]!r}")
+        raise _rejection(status, body)
 
     def _failure(self, base: str, error: Exception) -> CombError:
         if isinstance(error, ssl.SSLCertVerificationError) and len(self.nodes.urls) == 1:

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::Error as _;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::message::{Push, PushResult};
@@ -18,6 +18,8 @@ use crate::transport::{Transport, back_off, unexpected};
 
 /// Keeps a deadline from overflowing.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+/// A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests.
+const REST: Duration = Duration::from_millis(50);
 
 fn encode<T: Serialize>(messages: &[Push<T>]) -> Result<Vec<u8>, Error> {
     let mut items = Vec::with_capacity(512);
@@ -42,13 +44,20 @@ impl Producer {
     }
 
     fn update<R>(self: &Arc<Self>, change: impl FnOnce(&mut Schedule) -> R) -> R {
-        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
-        let (result, starts) = (change(&mut schedule), std::mem::take(&mut schedule.starts));
-        // A runtime that has stopped drops the task at once, which takes the lock.
-        drop(schedule);
-        for (runtime, channel) in starts {
-            runtime
-                .spawn(Exchange { producer: Arc::clone(self), channel, request: None, outcome: None }.run());
+        let lock = || self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = lock();
+        let result = change(&mut schedule);
+        // A runtime that has stopped drops a new task at once, which calls this function again and passes the task's turn on.
+        // Only one call starts tasks, so that thousands of waiting channels cannot overflow the stack.
+        if !std::mem::replace(&mut schedule.is_starting, true) {
+            while let Some((runtime, channel)) = schedule.starts.pop_front() {
+                drop(schedule);
+                runtime.spawn(
+                    Exchange { producer: Arc::clone(self), channel, request: None, outcome: None }.run(),
+                );
+                schedule = lock();
+            }
+            schedule.is_starting = false;
         }
         result
     }
@@ -62,6 +71,7 @@ impl Producer {
         partitions.sort_unstable();
         partitions.dedup();
         Entry {
+            queue: self.hasher.hash_one(messages.first().map(|first| &first.queue)),
             partitions,
             ids,
             items,
@@ -166,6 +176,12 @@ impl Exchange {
                 Err(unexpected(201, &serde_json::Error::invalid_length(length, &"a result per message")))
             }
         }));
+        if let (Some(Err(Error::Rejected { status: 429, .. })), Some(request)) =
+            (&self.outcome, &self.request)
+            && self.producer.update(|schedule| schedule.is_early_resend(&self.channel, request))
+        {
+            sleep(REST).await;
+        }
     }
 }
 

@@ -1,8 +1,11 @@
 //! Decides which pushes share a request. It does no I/O; see `docs/adr/0080-libraries-combine-requests.md`.
 //!
 //! A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+//!
+//! The calls of a failed request continue in channels of their own. Only `MAX_TURNS` of those send at a time, which bounds
+//! the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ use crate::message::PushResult;
 const MAX_MESSAGES: usize = 1000;
 const MAX_BYTES: usize = 512 << 10;
 const MAX_REQUESTS: usize = 4;
+const MAX_TURNS: usize = 16;
 /// After this time, a request no longer delays the calls for other partitions.
 pub(crate) const SLOW: Duration = Duration::from_secs(1);
 
@@ -23,6 +27,8 @@ pub(crate) type Outcome = Result<Vec<PushResult>, Error>;
 
 /// One call of `push` or `push_many`. Names are hashed; a collision only makes a call wait for another.
 pub(crate) struct Entry {
+    /// The queue of its first message.
+    pub(crate) queue: u64,
     /// Without repeats.
     pub(crate) partitions: Vec<u64>,
     /// The partition and transaction id of each message.
@@ -44,11 +50,20 @@ struct Partition {
     sent: usize,
 }
 
+/// Where a channel waits for a turn.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Line {
+    /// 0 for several queues.
+    queue: u64,
+    resends: bool,
+}
+
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ChannelId {
     pub(crate) token: Option<Arc<str>>,
-    /// 0 for the channel in which calls start.
+    /// 0 for the channel in which calls start, which needs no turn.
     number: u64,
+    line: Line,
 }
 
 /// Calls that may share a request.
@@ -73,8 +88,15 @@ pub(crate) struct Schedule {
     partitions: HashMap<u64, Partition>,
     channels: HashMap<ChannelId, Channel>,
     last_number: u64,
+    /// The numbers of the channels that may send.
+    turns: HashSet<u64>,
+    waiting: BTreeMap<(Line, u64), ChannelId>,
+    /// The line that got the last turn.
+    last_line: Line,
     /// The requests to start. Each needs a `take` and a `finish`.
-    pub(crate) starts: Vec<(Handle, ChannelId)>,
+    pub(crate) starts: VecDeque<(Handle, ChannelId)>,
+    /// A caller is working through `starts`.
+    pub(crate) is_starting: bool,
 }
 
 impl Schedule {
@@ -104,20 +126,24 @@ impl Schedule {
         alone: bool,
         sender: oneshot::Sender<Outcome>,
     ) {
-        let channel = ChannelId { token, number: if alone { call } else { 0 } };
-        self.entries.entry(call).and_modify(|entry| entry.waiter = Some((channel, sender)));
+        let number = if alone { self.next_number() } else { 0 };
+        let Some(entry) = self.entries.get_mut(&call) else { return };
+        let line = if alone { Line { queue: entry.queue, resends: true } } else { Line::default() };
+        entry.waiter = Some((ChannelId { token, number, line }, sender));
         self.offer(call);
     }
 
     /// Withdraws a call. One that is in flight holds its partitions until the request ends.
     pub(crate) fn remove(&mut self, call: u64) {
         let Some(entry) = self.entries.get_mut(&call) else { return };
-        if let Some(channel) = entry.waiter.take().and_then(|(id, _)| self.channels.get_mut(&id)) {
-            channel.ready.remove(&call);
-        }
-        if !entry.is_sent
-            && let Some(entry) = self.unlink(call)
+        let is_sent = entry.is_sent;
+        if let Some((id, _)) = entry.waiter.take()
+            && let Some(channel) = self.channels.get_mut(&id)
         {
+            channel.ready.remove(&call);
+            self.wake(&id);
+        }
+        if !is_sent && let Some(entry) = self.unlink(call) {
             entry.partitions.into_iter().for_each(|key| self.advance(key));
         }
     }
@@ -160,17 +186,40 @@ impl Schedule {
         }
     }
 
+    /// Takes a channel without calls out of its line, or passes its turn to the next line.
+    fn release(&mut self, id: &ChannelId) {
+        self.waiting.remove(&(id.line, id.number));
+        if self.turns.remove(&id.number)
+            && let Some((&key, _)) =
+                self.waiting.range((self.last_line, u64::MAX)..).chain(&self.waiting).next()
+            && let Some(next) = self.waiting.remove(&key)
+        {
+            self.last_line = next.line;
+            self.wake(&next);
+        }
+    }
+
+    /// Whether a request resends a call that has time for another attempt.
+    pub(crate) fn is_early_resend(&self, id: &ChannelId, request: &Request) -> bool {
+        let first = request.entries.first().and_then(|call| self.entries.get(call));
+        id.line.resends && first.is_some_and(|entry| Instant::now() < entry.resend_until)
+    }
+
     fn wake(&mut self, id: &ChannelId) {
         let (Some(channel), now) = (self.channels.get_mut(id), Instant::now()) else { return };
         if channel.requests == 0 && channel.ready.is_empty() {
             self.channels.remove(id);
+            self.release(id);
+        } else if id.number != 0 && self.turns.len() >= MAX_TURNS && !self.turns.contains(&id.number) {
+            self.waiting.insert((id.line, id.number), id.clone());
         } else if channel.requests < MAX_REQUESTS
             && channel.busy_until.is_none_or(|time| now >= time)
             && let Some(first) = channel.ready.first().and_then(|call| self.entries.get(call))
         {
             channel.busy_until = Some(now + SLOW);
             channel.requests += 1;
-            self.starts.push((first.runtime.clone(), id.clone()));
+            self.turns.extend((id.number != 0).then_some(id.number));
+            self.starts.push_back((first.runtime.clone(), id.clone()));
         }
     }
 
@@ -248,9 +297,12 @@ impl Schedule {
         ended
     }
 
-    /// Sends each half again, so that a call fails only for its own reasons.
+    /// Sends each half again, so that a call fails only for its own reasons. Queues are separated first.
     fn split(&mut self, calls: &[u64], error: &Error) -> Vec<(oneshot::Sender<Outcome>, Outcome)> {
         let (first, second, mut failed) = (self.next_number(), self.next_number(), Vec::new());
+        let queues: BTreeSet<u64> =
+            calls.iter().filter_map(|call| Some(self.entries.get(call)?.queue)).collect();
+        let middle = queues.iter().nth(queues.len() / 2).filter(|_| queues.len() > 1);
         for (index, call) in calls.iter().enumerate() {
             let entry = self.entries.get_mut(call).expect("a call in flight is kept");
             entry.is_sent = false;
@@ -259,8 +311,13 @@ impl Schedule {
                 None => drop(self.unlink(*call)),
                 Some((_, sender)) if is_final => failed.push((sender, Err(error.duplicate()))),
                 Some((channel, sender)) => {
-                    let number = if 2 * index < calls.len() { first } else { second };
-                    entry.waiter = Some((ChannelId { number, ..channel }, sender));
+                    let (is_first, queue) = match middle {
+                        Some(middle) => (entry.queue < *middle, 0),
+                        None => (2 * index < calls.len(), entry.queue),
+                    };
+                    let (number, line) =
+                        (if is_first { first } else { second }, Line { queue, resends: false });
+                    entry.waiter = Some((ChannelId { number, line, ..channel }, sender));
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! HTTP requests with tokens, failover and resends.
 
 use std::error::Error as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, RequestBuilder, Url};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::error::{BoxError, Error, NEVER_FITS};
@@ -19,6 +21,16 @@ use crate::nodes::Nodes;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// A field that every successful response of these routes has.
+const EXPECTED_FIELDS: [(&str, &str); 5] = [
+    ("/api/v1/ack-and-pop/", "acks"),
+    ("/api/v1/operations/batch", "results"),
+    ("/api/v1/operations?", "operations"),
+    ("/api/v1/lease/", "success"),
+    ("/api/v1/transaction", "success"),
+];
+/// A proxy that responds with one of these rejects the request's size, which a resend cannot change.
+const TOO_LARGE: [u16; 3] = [413, 414, 431];
 
 pub(crate) enum Token {
     Fixed(String),
@@ -57,6 +69,20 @@ pub(crate) fn unexpected(status: u16, error: &serde_json::Error) -> Error {
     Error::Rejected { status, code: "error".to_owned(), message }
 }
 
+/// Tells the daemon's responses from those of a proxy or of another service.
+fn is_from_comb(path: &str, status: u16, body: &[u8]) -> bool {
+    let Ok(document) = serde_json::from_slice::<Value>(body) else { return false };
+    let has = |name: &str| document.get(name).is_some();
+    match status {
+        300.. => {
+            has("error")
+                && (document.get("code").is_some_and(Value::is_string) || has("success") || has("reason"))
+        }
+        _ if path == "/api/v1/push" => status == 201,
+        _ => EXPECTED_FIELDS.iter().all(|(start, name)| !path.starts_with(start) || has(name)),
+    }
+}
+
 /// The body of an error response.
 #[derive(Deserialize)]
 pub(crate) struct Rejection {
@@ -93,6 +119,7 @@ pub(crate) struct Transport {
     nodes: Arc<Nodes>,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
+    has_reached_comb: AtomicBool,
 }
 
 impl Transport {
@@ -106,7 +133,13 @@ impl Transport {
         let http =
             http.map_err(|error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error))))?;
         let nodes = Nodes::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
-        Ok(Transport { http, nodes, token, next_warning: Mutex::new(Instant::now()) })
+        Ok(Transport {
+            http,
+            nodes,
+            token,
+            next_warning: Mutex::new(Instant::now()),
+            has_reached_comb: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -211,7 +244,7 @@ impl Transport {
         }
         let result = tokio::select! {
             biased;
-            result = self.exchange(base, request.body(body)) => result,
+            result = self.exchange(base, path, request.body(body)) => result,
             () = self.nodes.replaced(node, token) => {
                 Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
             }
@@ -222,7 +255,12 @@ impl Transport {
         result
     }
 
-    async fn exchange<T: DeserializeOwned>(&self, base: &str, request: RequestBuilder) -> Result<T, Error> {
+    async fn exchange<T: DeserializeOwned>(
+        &self,
+        base: &str,
+        path: &str,
+        request: RequestBuilder,
+    ) -> Result<T, Error> {
         let failed = |error| match root_cause(&error) {
             cause if self.nodes.count() == 1 && cause.contains("invalid peer certificate") => {
                 Error::Configuration(format!(
@@ -234,11 +272,22 @@ impl Transport {
         let response = request.send().await.map_err(failed)?;
         let status = response.status().as_u16();
         let body = response.bytes().await.map_err(failed)?;
+        let body: &[u8] = if status == 204 { b"null" } else { &body };
         let parsed = match status {
-            204 => serde_json::from_str("null").map(Ok),
-            ..300 => serde_json::from_slice(&body).map(Ok),
-            _ => serde_json::from_slice(&body).map(|rejection| Err(Rejection { status, ..rejection }.into())),
+            ..300 => serde_json::from_slice(body).map(Ok),
+            _ => serde_json::from_slice(body).map(|rejection| Err(Rejection { status, ..rejection }.into())),
         };
-        parsed.unwrap_or_else(|error| Err(unexpected(status, &error)))
+        let result = parsed.unwrap_or_else(|error| Err(unexpected(status, &error)));
+        if result.is_ok() || is_from_comb(path, status, body) {
+            self.has_reached_comb.store(true, Ordering::Relaxed);
+        } else if self.has_reached_comb.load(Ordering::Relaxed)
+            && !(result.as_ref().is_err_and(Error::is_transient) || TOO_LARGE.contains(&status))
+        {
+            let start = String::from_utf8_lossy(body.get(..100).unwrap_or(body));
+            return Err(Error::Unavailable(format!(
+                "the response from {base} is not Comb's: HTTP {status} {start:?}"
+            )));
+        }
+        result
     }
 }

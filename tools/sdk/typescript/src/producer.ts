@@ -5,9 +5,12 @@ import { CONNECT_SECONDS } from "./connections.js";
 import { Rejected, Unavailable } from "./errors.js";
 import type { MessageHeaders, Push, PushResult } from "./messages.js";
 import { type Channel, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
-import { now, onAbort } from "./time.js";
+import { now, onAbort, sleep } from "./time.js";
 import { hasContext } from "./tracing.js";
 import { backOff, RESPONSE_SECONDS, type Transport } from "./transport.js";
+
+/** A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests. */
+const REST_SECONDS = 0.05;
 
 type Stored = { message_id: string; transaction_id: string; offset: number; status: string; payloadDiffers?: true };
 
@@ -128,6 +131,8 @@ export class Producer {
       }));
     } catch (error) {
       outcome = error as Error;
+      const isEarlyResend = channel.resends && request.entries.some(({ resendUntil }) => now() < resendUntil);
+      if (error instanceof Rejected && error.status === 429 && isEarlyResend) await sleep(REST_SECONDS);
     }
     this.#schedule.finish(request, outcome);
   }

@@ -2,6 +2,9 @@
  * Decides which pushes share a request. It does no I/O; see docs/adr/0080-libraries-combine-requests.md.
  *
  * A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
+ *
+ * The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send at a time, which bounds
+ * the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
  */
 
 import { Rejected } from "./errors.js";
@@ -12,6 +15,7 @@ const MAX_MESSAGES = 1000;
 const MAX_BYTES = 512 * 1024;
 const MAX_REQUESTS = 4;
 const MAX_TOKENS = 1024;
+const MAX_TURNS = 16;
 /** After this time, a request no longer delays the calls for other partitions. */
 export const SLOW_SECONDS = 1;
 
@@ -19,6 +23,8 @@ export type Outcome = PushResult[] | Error;
 
 /** One call of `push` or `pushMany`. */
 export interface Entry {
+  /** The queue of its first message. */
+  readonly queue: string;
   /** The queue, partition and transaction id of each message. */
   readonly ids: string[];
   /** Its messages as JSON, separated by commas. */
@@ -45,7 +51,16 @@ export class Channel {
   requests = 0;
   busyUntil = 0;
 
-  constructor(readonly token: string | undefined) {}
+  /** Where it waits for a turn. The channel in which calls start needs none. */
+  readonly line: string | undefined;
+
+  constructor(
+    readonly token: string | undefined,
+    queue?: string,
+    readonly resends = false,
+  ) {
+    this.line = queue === undefined ? undefined : `${resends} ${queue}`;
+  }
 }
 
 interface Request {
@@ -63,6 +78,8 @@ function concernsAll(error: Error): boolean {
 export class Schedule {
   readonly #partitions = new Map<string, Partition>();
   readonly #shared = new Map<string | undefined, Channel>();
+  readonly #turns = new Set<Channel>();
+  readonly #lines = new Map<string, Set<Channel>>();
 
   /** `start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller. */
   constructor(
@@ -72,7 +89,8 @@ export class Schedule {
 
   /** Gives a call its position, which it keeps across resends until `remove`. */
   add(pushes: Push[], items: string, resendUntil: number): Entry {
-    const entry: Entry = { ids: [], items, resendUntil, partitions: [], channel: undefined, isSent: false };
+    const { queue } = pushes[0]!;
+    const entry: Entry = { queue, ids: [], items, resendUntil, partitions: [], channel: undefined, isSent: false };
     for (const push of pushes) {
       const key = `${push.queue}\0${push.partition}`;
       entry.ids.push(`${key}\0${push.transactionId}`);
@@ -88,13 +106,14 @@ export class Schedule {
   submit(entry: Entry, token: string | undefined, alone: boolean): void {
     if (this.#shared.size > MAX_TOKENS) this.#shared.clear();
     if (!this.#shared.has(token)) this.#shared.set(token, new Channel(token));
-    entry.channel = alone ? new Channel(token) : this.#shared.get(token);
+    entry.channel = alone ? new Channel(token, entry.queue, true) : this.#shared.get(token);
     this.offer(entry);
   }
 
   /** Withdraws a call. One that is in flight holds its partitions until the request ends. */
   remove(entry: Entry): void {
     entry.channel?.ready.delete(entry);
+    if (entry.channel) this.#releaseIfIdle(entry.channel);
     entry.channel = undefined;
     if (!entry.isSent) for (const partition of this.#unlink(entry)) this.#advance(partition);
   }
@@ -118,7 +137,30 @@ export class Schedule {
     this.#wake(channel);
   }
 
+  /** Takes a channel without calls out of its line, or passes its turn on. */
+  #releaseIfIdle(channel: Channel): void {
+    if (!channel.line || channel.ready.size || channel.requests) return;
+    this.#lines.get(channel.line)?.delete(channel);
+    this.#turns.delete(channel);
+    for (const [line, waiting] of this.#lines) {
+      if (this.#turns.size >= MAX_TURNS) return;
+      this.#lines.delete(line);
+      const [next] = waiting;
+      if (!next) continue;
+      waiting.delete(next);
+      this.#lines.set(line, waiting);
+      this.#wake(next);
+    }
+  }
+
   #wake(channel: Channel): void {
+    if (channel.line && channel.ready.size && !this.#turns.has(channel)) {
+      if (this.#turns.size >= MAX_TURNS) {
+        this.#lines.set(channel.line, (this.#lines.get(channel.line) ?? new Set<Channel>()).add(channel));
+        return;
+      }
+      this.#turns.add(channel);
+    }
     if (!channel.ready.size || now() < channel.busyUntil || channel.requests >= MAX_REQUESTS) return;
     const [first] = channel.ready;
     channel.busyUntil = now() + SLOW_SECONDS;
@@ -182,11 +224,14 @@ export class Schedule {
       this.#advance(partition);
     }
     this.#wake(channel);
+    this.#releaseIfIdle(channel);
   }
 
-  /** Sends each half again, so that a call fails only for its own reasons. */
+  /** Sends each half again, so that a call fails only for its own reasons. Queues are separated first. */
   #split({ channel, entries }: Request, error: Error): void {
-    const [first, second] = [new Channel(channel.token), new Channel(channel.token)];
+    const queues = [...new Set(entries.map(({ queue }) => queue))].sort();
+    const common = queues.length === 1 ? queues[0] : "";
+    const [first, second] = [new Channel(channel.token, common), new Channel(channel.token, common)];
     entries.forEach((entry, index) => {
       entry.isSent = false;
       if (!entry.channel) {
@@ -194,6 +239,8 @@ export class Schedule {
       } else if (entries.length === 1 || (concernsAll(error) && now() >= entry.resendUntil)) {
         entry.channel = undefined;
         this.notify(entry, error);
+      } else if (queues.length > 1) {
+        entry.channel = entry.queue < queues[queues.length >> 1]! ? first : second;
       } else {
         entry.channel = 2 * index < entries.length ? first : second;
       }

@@ -12,6 +12,19 @@ import { Job, now, sleep } from "./time.js";
 // The daemon responds within 25 seconds, even if its storage stalls.
 export const RESPONSE_SECONDS = 30;
 
+/** A field that every successful response of these routes has. */
+const EXPECTED_FIELDS = Object.entries({
+  "/api/v1/ack-and-pop/": "acks",
+  "/api/v1/operations/batch": "results",
+  "/api/v1/operations?": "operations",
+  "/api/v1/lease/": "success",
+  "/api/v1/transaction": "success",
+});
+/** A proxy that responds with one of these rejects the request's size, which a resend cannot change. */
+const TOO_LARGE = [413, 414, 431];
+
+type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean } | null;
+
 interface Limits {
   retryFor: number;
   wait?: number;
@@ -34,16 +47,17 @@ function tokenFromEnvironment(): ClientOptions["token"] {
   return () => readFileSync(path, "utf8");
 }
 
-function decode(status: number, text: string): unknown {
-  let body: { error?: unknown; detail?: string; code?: string; oversized?: boolean } | null = null;
-  try {
-    body = status === 204 ? null : (parse(text) as object);
-    if (status < 300) return body;
-  } catch {
-    // Reported below, like JSON that is not one of the daemon's errors.
-  }
+/** Tells the daemon's JSON from that of a proxy or of another service. */
+function isFromComb(path: string, status: number, body: Body): boolean {
+  const has = (name: string) => Object.hasOwn(body ?? {}, name);
+  if (status >= 300) return has("error") && (typeof body?.code === "string" || has("success") || has("reason"));
+  if (path === "/api/v1/push") return status === 201;
+  return EXPECTED_FIELDS.every(([start, name]) => !path.startsWith(start) || has(name));
+}
+
+function rejection(status: number, text: string, body: Body): Rejected {
   if (typeof body?.error !== "string") {
-    throw new Rejected(
+    return new Rejected(
       status,
       "error",
       `unexpected response ${show(text.slice(0, 100))}; check that the URL leads to Comb`,
@@ -56,7 +70,7 @@ function decode(status: number, text: string): unknown {
     [body.error, body.detail].filter(Boolean).join(": ") + remedy,
   );
   if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
-  throw error;
+  return error;
 }
 
 export class Transport {
@@ -70,6 +84,7 @@ export class Transport {
   readonly #hasUrl: boolean;
   readonly #token: ClientOptions["token"];
   #nextWarning = 0;
+  #hasReachedComb = false;
 
   constructor(options: ClientOptions) {
     const { env } = process;
@@ -124,7 +139,7 @@ export class Transport {
           const { status, text } = await nodes.watch(url, signal, (signal) =>
             this.connections.exchange(url, { ...exchange, signal }),
           );
-          return decode(status, text) as T;
+          return this.#decode(url, path, status, text) as T;
         } catch (error) {
           signal?.throwIfAborted();
           if (error instanceof UntrustedCertificate && nodes.urls.length === 1)
@@ -137,6 +152,24 @@ export class Transport {
       }
       await backOff(round, signal);
     }
+  }
+
+  #decode(url: string, path: string, status: number, text: string): unknown {
+    let body: Body = null;
+    let isComb = false;
+    try {
+      if (status !== 204) body = parse(text) as Body;
+      isComb = isFromComb(path, status, body);
+    } catch {
+      // The daemon responds with JSON.
+    }
+    if (isComb) {
+      this.#hasReachedComb = true;
+      if (status < 300) return body;
+    } else if (this.#hasReachedComb && !isTransient(status) && !TOO_LARGE.includes(status)) {
+      throw new Unavailable(`the response from ${url} is not Comb's: HTTP ${status} ${show(text.slice(0, 100))}`);
+    }
+    throw rejection(status, text, body);
   }
 
   warn(error: unknown): void {
