@@ -7,6 +7,7 @@ import random
 import sqlite3
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -21,11 +22,12 @@ import pytest
 import sqlalchemy
 from aiohttp import web
 from cluster import Cluster
-from comb_worker import Client, ConfigurationError, Unavailable, outbox
+from comb_worker import Client, ConfigurationError, Push, Unavailable, outbox
 from comb_worker.outbox._sql import Statements
+from comb_worker.outbox._urls import for_libpq
 from comb_worker.testing import Daemon
 from databases import Postgres, running_postgres
-from doubles import disconnect, serve
+from doubles import disconnect, proxy_to, serve
 from opentelemetry.sdk.trace import TracerProvider
 from shop import Shop, exit_status, kill, until
 from sqlalchemy import orm
@@ -199,6 +201,56 @@ async def test_asynchronous_sqlalchemy(db: Database, comb: Daemon) -> None:
     await outbox.Relay(engine).drain()
     assert take(comb) == ["connection", "commit"]
     await engine.dispose()
+
+
+@only_postgres
+async def test_sqlalchemy_urls_keep_their_search_path(db: Database, comb: Daemon) -> None:
+    db.sql("DROP SCHEMA IF EXISTS shop CASCADE; CREATE SCHEMA shop")
+    url = f"{db.url}&options=-c%20search_path%3Dshop"
+    shop = Database(url, partial(psycopg.connect, url))
+    engine = create_async_engine(url.replace("postgresql:", "postgresql+psycopg:"))
+    asyncpg = url.replace("postgresql:", "postgresql+asyncpg:") + "&ssl=prefer&prepared_statement_cache_size=0"
+    for database in (url, engine, engine.url, str(engine.url), str(sqlalchemy.make_url(url)), asyncpg):
+        shop.add(1)
+        await outbox.Relay(database).drain()
+        assert take(comb) == [1]
+
+
+def test_urls_are_translated_for_libpq() -> None:
+    for url, expected in {
+        "postgresql+asyncpg:///d?ssl=require&timeout=5": {"sslmode": "require", "connect_timeout": "5"},
+        "postgresql+asyncpg://u:a b/?#+%40%@/d": {"user": "u", "password": "a b/?#+@%"},
+        "postgresql+psycopg2:///d?host=a:1&host=b:2": {"host": "a,b", "port": "1,2"},
+        "postgresql+pg8000:///d?unix_sock=/run/pg/.s.PGSQL.7": {"host": "/run/pg", "port": "7"},
+        "postgresql+psycopg:///d?application_name=a+b%2B": {"application_name": "a b+"},
+        "postgres://u:a?b@[::1]:7/d": {"user": "u", "password": "a?b", "host": "::1", "port": "7"},
+        "postgresql:///d?password=a+b&ssl=true": {"password": "a+b", "sslmode": "require"},
+    }.items():
+        assert psycopg.conninfo.conninfo_to_dict(for_libpq(url)) == {"dbname": "d"} | expected
+    with pytest.raises(ConfigurationError, match="no parameter 'typo'"):
+        outbox.Relay("postgresql+asyncpg:///d?typo=1")
+
+
+DJANGO_LOCKS = """
+import contextlib, sqlite3, sys
+from django.conf import settings
+from django.db import transaction
+import comb_worker.outbox
+
+default = {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}
+explicit, unrelated = default | {"OPTIONS": {"transaction_mode": "DEFERRED"}}, default | {"NAME": sys.argv[1] + "2"}
+settings.configure(DATABASES={"default": default, "explicit": explicit, "unrelated": unrelated})
+for alias, database in settings.DATABASES.items():
+    with transaction.atomic(alias), contextlib.closing(sqlite3.connect(database["NAME"], timeout=0)) as relay:
+        with contextlib.suppress(sqlite3.OperationalError):
+            relay.execute("BEGIN IMMEDIATE")
+        assert relay.in_transaction == (alias != "default"), alias
+"""
+
+
+@only_sqlite
+def test_a_relay_cannot_take_the_write_lock_during_a_default_django_transaction(db: Database) -> None:
+    subprocess.run([sys.executable, "-c", DJANGO_LOCKS, db.url.removeprefix("sqlite:///")], check=True, timeout=120)
 
 
 DJANGO = """
@@ -389,6 +441,71 @@ async def test_repeated_transaction_ids_are_deduplicated(db: Database, comb: Dae
         db.add(name, transaction_id=name)
     await outbox.Relay(db.url).drain()
     assert (take(comb), db.counts()) == (["pushed", *"abde"], (0, 0))
+
+
+@only_sqlite
+async def test_duplicates_take_few_requests(db: Database, comb: Daemon) -> None:
+    configure(comb, dedupWindowSeconds=3600, autoPartitions=8)
+    comb.client.push_many(Push("q", "first", transaction_id=str(number)) for number in range(0, 200, 2))
+    with db.transaction() as connection:
+        for number in range(400):
+            outbox.add(connection, "q", number, transaction_id=str(number // 2))
+    async with proxy_to(comb.url) as proxy:
+        await outbox.Relay(db.url, proxy.url).drain()
+    stored = Counter(each for number in range(8) for each in take(comb, f"Default-{number}"))
+    assert stored == Counter(["first"] * 100 + list(range(2, 400, 4)))
+    assert proxy.writes <= 6 and db.counts() == (0, 0)
+
+
+@only_sqlite
+async def test_equal_ids_stay_separate_without_deduplication(db: Database, comb: Daemon) -> None:
+    db.add(1, 1, 2, transaction_id="same")
+    db.add(3)
+    await outbox.Relay(db.url).drain()
+    assert take(comb) == [1, 1, 2, 3]
+
+
+async def test_a_reused_id_with_other_data_is_kept_and_blocks_nothing(
+    db: Database, comb: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.request("PUT", "/api/v1/contracts/q/billing", {})
+    comb.client.push("q", 10, transaction_id="stored")
+    db.add(10, 11, transaction_id="stored")
+    db.add(20, 21, 20, transaction_id="new")
+    await outbox.Relay(db.url).drain()
+    db.add(30)
+    await outbox.Relay(db.url).drain()
+    assert (take(comb), db.counts(), caplog.text.count("payload_differs")) == ([10, 20, 30], (2, 2), 2)
+    assert len(db.sql("SELECT 1 FROM comb_outbox WHERE error LIKE '%payload_differs%' AND retry_at > '2070-01-01'")) == 2
+    db.sql("UPDATE comb_outbox SET transaction_id = token, retry_at = NULL")
+    await outbox.Relay(db.url).drain()
+    assert (take(comb), db.counts()) == ([11, 21], (0, 0))
+
+
+async def test_a_rejected_row_for_automatic_partitions_blocks_nothing(db: Database, comb: Daemon) -> None:
+    # The queue does not exist yet.
+    options = {"autoPartitions": 2, "maxBacklog": {"bytes": 100_000}}
+    comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["auto"], "options": options})
+    db.add("x" * 300_000, "x" * 200_000, json.loads("[" * 200 + "]" * 200), *range(300), queue="auto")
+    db.add("x" * 300_000, "waits", queue="auto", partition="named")
+    db.add("x" * 300_000, "waits")
+    await outbox.Relay(db.url).drain()
+    assert sorted(take(comb, "Default-0", "auto") + take(comb, "Default-1", "auto")) == list(range(300))
+    assert db.counts() == (7, 5)
+    db.sql("UPDATE comb_outbox SET payload = '0', retry_at = NULL WHERE error IS NOT NULL")
+    await outbox.Relay(db.url).drain()
+    assert (take(comb, "named", "auto"), take(comb), db.counts()) == ([0, "waits"], [0, "waits"], (0, 0))
+
+
+@only_sqlite
+async def test_a_partition_quota_does_not_delay_existing_partitions(db: Database, comb: Daemon) -> None:
+    comb.client.push("q", 1)
+    comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["q"], "quotas": {"partitions": 1}})
+    for partition in ("a", "b", "c", "Default"):
+        db.add(2, partition=partition)
+    await outbox.Relay(db.url).drain()
+    assert (take(comb), db.counts()) == ([1, 2], (3, 3))
 
 
 async def test_a_rejected_row_blocks_only_its_partition(

@@ -32,7 +32,7 @@ class Status:
     pending: int
     """All rows that wait to be published."""
     rejected: int
-    """Rows that the daemon has rejected. Each blocks its partition."""
+    """Rows that the daemon has rejected, or that reuse a transaction id with different data."""
     oldest_seconds: float
     """The age of the oldest row, or 0."""
 

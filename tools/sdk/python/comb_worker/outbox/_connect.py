@@ -7,9 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from .._errors import ConfigurationError
+from ._django import protect
 from ._drivers import Driver, check_dialect, driver, is_a, is_django
+from ._urls import for_libpq
 
 Opener = Callable[[contextlib.ExitStack], Any]
 
@@ -24,7 +27,11 @@ def _postgres(address: str) -> Callable[[], object]:
         raise ConfigurationError("a relay for PostgreSQL needs psycopg; run `pip install 'psycopg[binary]'`") from error
     try:
         options: dict[str, Any] = {**_TIMEOUTS, **psycopg.conninfo.conninfo_to_dict(address), "client_encoding": "utf8"}
-    except psycopg.Error:
+    except psycopg.Error as error:
+        if unknown := re.search(r'invalid URI query parameter: "(\w+)"', str(error)):
+            raise ConfigurationError(
+                f"the relay connects with libpq, which has no parameter {unknown[1]!r}; pass a URL without it"
+            ) from None
         # Not chained: libpq's message can contain the password.
         raise ConfigurationError("invalid database URL; use postgresql://USER:PASSWORD@HOST:PORT/NAME") from None
     options.setdefault("fallback_application_name", "comb-outbox")
@@ -40,11 +47,15 @@ def _sqlite(path: Path) -> object:
 
 
 def _from_address(address: str) -> Callable[[], object]:
-    address = re.sub(r"^(\w+)\+\w+://", r"\1://", address)  # SQLAlchemy's URLs also name a driver
-    if re.match(r"postgres(ql)?://|\s*\w+\s*=", address):
+    if re.match(r"postgres(ql)?(\+\w+)?://", address):
+        return _postgres(for_libpq(address))
+    if re.match(r"\s*\w+\s*=", address):
         return _postgres(address)
-    if address.startswith("sqlite:///"):
-        address = address.removeprefix("sqlite:///").partition("?")[0]
+    if found := re.match(r"sqlite(?:\+\w+)?:///([^?]*)(.*)", address):
+        # SQLAlchemy escapes the path only since version 2.1.
+        address = found[1] if os.path.exists(found[1]) else unquote(found[1])
+        if address.startswith("file:") and "uri=" in found[2]:
+            address = urlsplit(address).path
     if "://" in address or address in ("", ":memory:"):
         raise ConfigurationError("the relay cannot open this database; pass a postgresql:// URL or an SQLite file")
     return partial(_sqlite, Path(address).absolute())
@@ -81,7 +92,10 @@ def _from_django(connection: Any, resources: contextlib.ExitStack) -> Any:
 def opener(database: Any) -> Opener:
     """Checks the relay's `database` argument without connecting."""
     if is_a(database, "sqlalchemy.ext.asyncio", "AsyncEngine"):
-        database = database.url.render_as_string(hide_password=False)
+        database = database.url
+    if is_a(database, "sqlalchemy.engine", "URL"):
+        named = database.set(drivername=f"{database.get_backend_name()}+default")
+        database = named.render_as_string(hide_password=False)
     if isinstance(database, str):
         return partial(_from_function, _from_address(database))
     if isinstance(database, os.PathLike):
@@ -89,6 +103,7 @@ def opener(database: Any) -> Opener:
     if is_a(database, "sqlalchemy.engine", "Engine"):
         return partial(_from_engine, database)
     if is_django(database):
+        protect(database)
         return partial(_from_django, database)
     if callable(database) and not hasattr(database, "commit"):
         return partial(_from_function, database)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from .._errors import ConfigurationError
+from ._django import protect
 
 Dialect = Literal["postgresql", "sqlite"]
 Rows = list[tuple[Any, ...]]
@@ -93,6 +94,7 @@ class _Django(Driver):
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self.dialect = check_dialect(connection.vendor)
+        protect(connection)
 
     def autocommits(self) -> bool:
         return bool(self.connection.get_autocommit())

@@ -5,16 +5,20 @@ the version of the previous receipt, whose rows were deleted before the batch wa
 the table are those of the current receipt, and a batch that another relay has overtaken rolls back.
 """
 
+import contextlib
 import time
 from collections.abc import Sequence
 
 from .._errors import Rejected, Unavailable
+from .._messages import Json
 from .._producer import may_concern_headers
 from .._transport import Transport, log, segment
+from ._sql import SET_ASIDE
 from ._table import Row, Table
 
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
+NEVER_SECONDS = 50 * 365 * 24 * 3600
 # What decoding and encoding raise for a row that was edited by hand.
 _INVALID_ROW = (ValueError, TypeError, RecursionError)
 
@@ -38,7 +42,26 @@ class _Pauses:
 
 
 def _concerns_only_the_row(error: Exception) -> bool:
-    return error.status in (200, 400, 413) if isinstance(error, Rejected) else isinstance(error, _INVALID_ROW)
+    """Whether the daemon may accept other rows for the same queue."""
+    if not isinstance(error, Rejected):
+        return isinstance(error, _INVALID_ROW)
+    return error.status in (200, 400, 409, 413) or error._never_fits or error._quota == "partitions"
+
+
+def _without_repeats(checked: list[tuple[Row, Json]]) -> list[Row]:
+    """Leaves the rows for a later batch that the daemon would wrongly merge with an earlier row of this one.
+
+    In a queue that deduplicates, such a row is compared with the stored message later. It is not published, so other
+    rows may pass it. In any other queue it is published, so the batch ends before it.
+    """
+    rows, firsts = [], dict[object, Row]()
+    for row, verdict in checked:
+        first = firsts.setdefault(row.identity, row)
+        if first is not row and not verdict.get("deduplicates"):
+            break
+        if first.payload == row.payload:
+            rows.append(row)
+    return rows
 
 
 class Publisher:
@@ -86,7 +109,14 @@ class Publisher:
 
     async def _publish(self, rows: list[Row], pauses: _Pauses) -> bool:
         try:
-            await self._push(rows)
+            if len({row.identity for row in rows}) < len(rows):
+                rows = await self._settle_duplicates(rows)
+            try:
+                await self._push(rows)
+            except Rejected as error:
+                if error.code != "duplicate":
+                    raise
+                await self._push(await self._settle_duplicates(rows))
         except (Rejected, Unavailable, *_INVALID_ROW) as error:
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
             if (await self._receipt())[0] != self._version:
@@ -97,6 +127,8 @@ class Publisher:
         return True
 
     async def _push(self, rows: list[Row]) -> None:
+        if not rows:
+            return
         try:
             await self._commit(rows, rows)
         except Rejected as error:
@@ -106,11 +138,49 @@ class Publisher:
             # Tracing must not block a message that is valid without it.
             await self._commit([row._replace(trace_context=None) for row in rows], rows)
 
+    async def _post(self, route: str, items: list[Json]) -> list[Json]:
+        return list(await self._transport.request("POST", f"/api/v1/{route}", {"items": items}, retry_for=0))
+
+    async def _check(self, rows: list[Row]) -> list[Json]:
+        """Asks the daemon which rows it already has. A single row is checked only after it failed as a duplicate."""
+        items = [row._replace(trace_context=None).item() for row in rows]
+        try:
+            return await self._post("push/check", items)
+        except Rejected as error:
+            if error.code != "no_such_route":
+                raise
+        # With a daemon older than 0.4.0, halving finds each duplicate, and only a push compares its payload.
+        if len(rows) > 1:
+            return [{} for _ in rows]
+        await self._commit([], [])
+        return [result | {"duplicate": True} for result in await self._post("push", items)]
+
+    async def _settle_duplicates(self, rows: list[Row]) -> list[Row]:
+        """Deletes the duplicates, sets those with different data aside, and returns the rows to publish now."""
+        checked = list(zip(rows, await self._check(rows), strict=True))
+        differs = {row: verdict.get("payloadDiffers") for row, verdict in checked if verdict.get("duplicate")}
+        if differs:
+            await self._commit([], [row for row in differs if not differs[row]])
+        for row in filter(differs.get, differs):
+            # A retry would publish the row as soon as the deduplication window has ended.
+            reason = f"{row.queue!r} already has the transaction id {row.transaction_id!r} with different data"
+            await self._table.reject(row, f"{SET_ASIDE}: payload_differs: {reason}", NEVER_SECONDS)
+            log.error(
+                "row %d of %s is not published (payload_differs): %s; delete the row, or give it another "
+                "transaction_id and set retry_at to NULL",
+                *(row.id, self._table.name, reason),
+            )
+        return _without_repeats([(row, verdict) for row, verdict in checked if row not in differs])
+
+    async def _keeps_order(self, row: Row) -> bool:
+        """Whether later rows of its partition must wait for it. In doubt they do, until its next retry."""
+        if row.partition == "Default":
+            with contextlib.suppress(Rejected):
+                return bool((await self._post("push/check", [{"queue": row.queue, "payload": 0}]))[0]["keepsOrder"])
+        return True
+
     async def _settle(self, row: Row, error: Exception, pauses: _Pauses) -> None:
         """Handles a row that failed on its own."""
-        if isinstance(error, Rejected) and error.code == "duplicate":
-            await self._commit([], [row])
-            return
         # This raises if the cause is not the row. Otherwise it fences a request that is still in flight.
         await self._commit([], [])
         reason = f"invalid JSON in the row: {error}" if isinstance(error, _INVALID_ROW) else str(error)
@@ -118,11 +188,13 @@ class Publisher:
         if not _concerns_only_the_row(error):
             pauses.add(row.queue)
             seconds = PAUSE_SECONDS
-        await self._table.reject(row, reason, seconds)
+        blocks = await self._keeps_order(row)
+        await self._table.reject(row, reason if blocks else f"{SET_ASIDE}: {reason}", seconds)
+        blocked = f"the partition {row.partition!r}" if blocks else "no other row"
         log.error(
-            "row %d of %s was rejected, and blocks the partition %r of %r: %r; it is retried until you remove the "
-            "cause, or correct or delete the row",
-            *(row.id, self._table.name, row.partition, row.queue, reason),
+            "row %d of %s was rejected, and blocks %s of %r: %r; it is retried until you remove the cause, or correct "
+            "or delete the row",
+            *(row.id, self._table.name, blocked, row.queue, reason),
         )
 
     async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:

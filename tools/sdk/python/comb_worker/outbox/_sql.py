@@ -7,6 +7,8 @@ from ._drivers import Dialect
 
 DEFAULT_TABLE = "comb_outbox"
 BATCH_BYTES = 1 << 20
+# The start of the `error` of a rejected row that later rows need not wait for.
+SET_ASIDE = "set aside"
 _ROW = "id, token, queue, partition_key, transaction_id, payload, headers, trace_context, rejections"
 
 
@@ -99,16 +101,24 @@ class Statements:
         return f"queue NOT IN ({_parameters('queue', queues)})" if queues else "true"
 
     def ready(self, limit: int, paused_queues: int) -> str:
-        """The oldest rows of the partitions without a rejected row, up to the one that reaches BATCH_BYTES."""
+        """The oldest rows that are neither rejected nor blocked, up to the one that reaches BATCH_BYTES."""
         size = "octet_length(payload)" if self._postgres else "length(payload)"
-        # PostgreSQL plans NOT EXISTS as a join, which can read and sort the whole backlog for each batch.
+        blockers = f"FROM {self._table} WHERE error IS NOT NULL AND substr(error, 1, {len(SET_ASIDE)}) <> '{SET_ASIDE}'"
+        if self._postgres:
+            # PostgreSQL plans NOT EXISTS as a join, which can read and sort the whole backlog for each batch.
+            same = "queue = candidate.queue AND partition_key = candidate.partition_key"
+            unblocked = f"EXISTS (SELECT 1 {blockers} AND {same}) IS NOT TRUE"
+        else:
+            # With EXISTS, SQLite would read the rows that are set aside once for each candidate.
+            place = "length(queue) || ' ' || queue || partition_key"
+            unblocked = f"{place} NOT IN (SELECT {place} {blockers})"
+        # Statistics from a time when most rows were rejected must not make PostgreSQL expect few candidates.
         return f"""
             SELECT {_ROW} FROM (
                 SELECT *, sum({size}) OVER (ORDER BY id) - {size} AS bytes_before FROM (
-                    SELECT {_ROW} FROM {self._table} AS candidate WHERE {self._unpaused(paused_queues)} AND EXISTS (
-                        SELECT 1 FROM {self._table}
-                        WHERE error IS NOT NULL AND queue = candidate.queue AND partition_key = candidate.partition_key
-                    ) IS NOT TRUE ORDER BY id LIMIT {limit}
+                    SELECT {_ROW} FROM {self._table} AS candidate
+                    WHERE coalesce(error IS NULL, true) AND {self._unpaused(paused_queues)} AND {unblocked}
+                    ORDER BY id LIMIT {limit}
                 ) AS oldest
             ) AS measured WHERE bytes_before < {BATCH_BYTES} ORDER BY id"""
 

@@ -31,6 +31,10 @@ class Row(NamedTuple):
     trace_context: str | None
     rejections: int
 
+    @property
+    def identity(self) -> tuple[str, str, str]:
+        return self.queue, self.partition, self.transaction_id
+
     def item(self) -> Json:
         headers = {**json.loads(self.headers or "{}"), **json.loads(self.trace_context or "{}")}
         names = {"queue": self.queue, "partition": self.partition, "transactionId": self.transaction_id}
