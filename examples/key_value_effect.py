@@ -24,7 +24,7 @@ async def deposit(client: Client, message: Message, limit: int) -> Any:
             {
                 "type": "ack",
                 "consumerGroup": message.group,
-                "transactionId": message.transaction_id,
+                "transactionId": message.ack_id,
                 "partitionId": message.partition_id,
                 "leaseId": message.lease_id,
                 "evidence": {"source": "wallets", "resultId": receipt, **owner},

@@ -85,6 +85,7 @@ class Settings:
         if self._context:
             call = Call.current()
             fields = {name: getattr(call.message, name, None) for name in ("queue", "partition", "data")}
+            fields["transaction_id"] = call.message and call.message.transaction_id
             fields |= {name: getattr(call, name) for name in ("headers", "attempt", "remaining")}
             report("context", stage=stage, **fields)
         if stage == "handler":

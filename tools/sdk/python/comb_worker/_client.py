@@ -4,6 +4,7 @@ import asyncio
 import os
 import ssl
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
@@ -149,7 +150,8 @@ class Client:
         """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
         path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, wait, lease, reserve)}"
         response = await self._transport.request("GET", path, None, retry_for=self._retry_for, wait=wait)
-        return Message.parse_all(response, queue)
+        # Callers build their own acks from `transaction_id`.
+        return [replace(each, transaction_id=each.ack_id) for each in Message.parse_all(response, queue)]
 
     async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
         """Acknowledges a message from `pop`. Check the result's `success`."""

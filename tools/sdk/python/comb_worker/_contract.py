@@ -164,7 +164,8 @@ class Requirements:
                     remedy = f"; start {UPGRADE}"
                 raise ConfigurationError(f"cannot store {label}: {error}{remedy}") from error
         for warning in response.get("warnings", []):
-            log.warning("WARNING about %s: %s", label, warning)
+            if not (self.start and "begins with the history" in warning):
+                log.warning("WARNING about %s: %s", label, warning)
         return self._check(merged(OMITTED, response["contract"]), response["version"], options, ledger, label)
 
     def _check(self, stored: Json, version: int, options: Options, ledger: Ledger, label: str) -> Terms:

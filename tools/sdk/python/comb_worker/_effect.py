@@ -107,8 +107,8 @@ class EffectRunner(Subscription):
 
     def for_test(self, call_timeout: float) -> "EffectRunner":
         timeout = min(self._requirements.timeout, call_timeout)
-        start = self._requirements.start or "all"
-        requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, start=start)
+        fields = {name: value for name, value in self._requirements.fields.items() if name != "attemptMaxSeconds"}
+        requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, start="all", fields=fields)
         return EffectRunner(self.options.for_test(), self._effect, requirements, self._decode, 0)
 
     def can_resolve(self, operation: Json) -> bool:

@@ -69,6 +69,10 @@ class Message:
     operation: Json = field(repr=False)
     queue: str = field(default="", kw_only=True)
     headers: Mapping[str, str] = field(default_factory=dict, repr=False, kw_only=True)
+    original_transaction_id: str = field(default="", repr=False, kw_only=True)
+    """The id that it was pushed with, even after a replay. In a worker, `transaction_id` is the same."""
+    ack_id: str = field(default="", repr=False, kw_only=True)
+    """The `transactionId` of its ack, which is `dlq:…` after a replay. From `pop`, `transaction_id` is the same."""
 
     @classmethod
     def parse_all(cls, pop: Json | None, queue: str = "") -> list[Self]:
@@ -77,7 +81,9 @@ class Message:
             cls(
                 data=item["data"],
                 id=item["id"],
-                transaction_id=item["transactionId"],
+                transaction_id=(original := item.get("originalTransactionId", item["transactionId"])),
+                original_transaction_id=original,
+                ack_id=item["transactionId"],
                 partition=item["partition"],
                 partition_id=item["partitionId"],
                 offset=item["offset"],
@@ -104,7 +110,7 @@ def attempt_id(operation: Json) -> str:
 
 def ack_item(message: Message, status: AckStatus, error: str | None = None, delay: float | None = None) -> Json:
     item: Json = {
-        "transactionId": message.transaction_id,
+        "transactionId": message.ack_id or message.transaction_id,
         "partitionId": message.partition_id,
         "leaseId": message.lease_id,
         "status": status,

@@ -102,7 +102,7 @@ class Options:
             check_seconds("backoff", self.backoff, 0)
 
     def for_test(self) -> "Options":
-        return replace(self, backoff=0)
+        return replace(self, backoff=0, start="all")
 
 
 @dataclass(eq=False)

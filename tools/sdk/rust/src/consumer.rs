@@ -98,7 +98,7 @@ impl Handler for Consumer {
         };
         tracing::warn!(
             queue,
-            transaction_id = message.transaction_id,
+            transaction_id = message.original_id(),
             reason = failure.reason,
             "a handler failed"
         );

@@ -177,7 +177,9 @@ impl Requirements {
 
     fn check(&self, stored: Stored, lease: Duration, ledger: &Ledger, label: &str) -> Result<Terms, Error> {
         for warning in &stored.warnings {
-            tracing::warn!("WARNING about {label}: {warning}");
+            if self.start.is_none() || !warning.contains("begins with the history") {
+                tracing::warn!("WARNING about {label}: {warning}");
+            }
         }
         let mut contract = Value::from_iter(omitted());
         merge(&mut contract, stored.contract);

@@ -107,7 +107,7 @@ pub struct Message<T> {
     pub data: T,
     /// The id that the daemon assigned.
     pub id: String,
-    /// The id that the producer assigned.
+    /// The id that the producer assigned, even after a replay.
     pub transaction_id: String,
     /// The name of its partition.
     pub partition: String,
@@ -132,7 +132,9 @@ pub(crate) struct Delivery {
     #[serde(skip)]
     pub(crate) queue: String,
     pub(crate) id: String,
+    /// The id for acks, which is `dlq:…` after a replay.
     pub(crate) transaction_id: String,
+    original_transaction_id: Option<String>,
     pub(crate) partition: String,
     pub(crate) partition_id: String,
     offset: u64,
@@ -142,10 +144,15 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
+    /// The transaction id that the producer assigned.
+    pub(crate) fn original_id(&self) -> &str {
+        self.original_transaction_id.as_deref().unwrap_or(&self.transaction_id)
+    }
+
     /// The message, or the ack that dead-letters it.
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<Message<T>, Ack> {
         let data = serde_json::from_str(self.data.get()).map_err(|error| {
-            tracing::error!(transaction_id = ?self.transaction_id, ?error, "cannot decode a payload");
+            tracing::error!(transaction_id = ?self.original_id(), ?error, "cannot decode a payload");
             // The error quotes payload values, which must stay out of the ledger.
             let reason = format!("invalid payload (line {}, column {})", error.line(), error.column());
             self.ack(Status::Dlq).reason(&reason)
@@ -161,7 +168,7 @@ impl Delivery {
         Message {
             data,
             id: self.id.clone(),
-            transaction_id: self.transaction_id.clone(),
+            transaction_id: self.original_id().to_owned(),
             partition: self.partition.clone(),
             offset: self.offset,
             delivery_attempt: self.delivery_attempt,

@@ -306,7 +306,7 @@ impl EffectRunner {
         };
         tracing::warn!(
             operation = operation.id,
-            transaction_id = message.transaction_id,
+            transaction_id = message.original_id(),
             ?error,
             "the outcome is unknown"
         );

@@ -146,7 +146,9 @@ export class Client {
     });
     const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}`;
     const limits = { retryFor: this.#retryFor, wait: options.waitSeconds, signal: options.signal };
-    return parseMessages(await this.transport.request<Pop>("GET", path, null, limits), queue) as Message<T>[];
+    const messages = parseMessages(await this.transport.request<Pop>("GET", path, null, limits), queue);
+    // Callers build their own acks from `transactionId`.
+    return messages.map((each) => ({ ...each, transactionId: each.ackId })) as Message<T>[];
   }
 
   /** Acknowledges a message from `pop`. Check the result's `success`. */

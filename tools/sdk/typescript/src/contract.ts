@@ -146,6 +146,9 @@ export async function establish(session: Session, ledger: Ledger, options: Effec
       throw new ConfigurationError(`cannot store ${label}: ${cause.message}${remedy}`, { cause });
     });
   }
-  for (const warning of stored.warnings ?? []) session.log.warn(`WARNING about ${label}: ${warning}`);
+  for (const warning of stored.warnings ?? []) {
+    if (!(options.start && warning.includes("begins with the history")))
+      session.log.warn(`WARNING about ${label}: ${warning}`);
+  }
   return agree(options, stored, label, session.log);
 }

@@ -63,7 +63,12 @@ export interface Message<T = unknown> {
   readonly data: T;
   readonly headers: MessageHeaders;
   readonly id: string;
+  /** In a worker it equals `originalTransactionId`, and from `pop` it equals `ackId`. */
   readonly transactionId: string;
+  /** The id that the message was pushed with, even after a replay. */
+  readonly originalTransactionId?: string;
+  /** The `transactionId` of its ack, which is `dlq:…` after a replay. */
+  readonly ackId?: string;
   readonly queue: string;
   readonly partition: string;
   readonly partitionId: string;
@@ -86,6 +91,9 @@ export type StepResult =
 export function parseMessages(pop: Pop | undefined, queue: string): Message[] {
   return (pop?.messages ?? []).map(({ consumerGroup, headers, ...rest }) => ({
     ...rest,
+    transactionId: rest.originalTransactionId ?? rest.transactionId,
+    originalTransactionId: rest.originalTransactionId ?? rest.transactionId,
+    ackId: rest.transactionId,
     queue,
     group: consumerGroup,
     headers: headers ?? {},
@@ -99,9 +107,9 @@ export function query(parameters: Record<string, string | number | boolean | und
 }
 
 export function ackItem(message: Message, status: AckStatus, error?: string, delay?: number): Json {
-  const { transactionId, partitionId, leaseId } = message;
+  const { ackId, transactionId, partitionId, leaseId } = message;
   return {
-    transactionId,
+    transactionId: ackId ?? transactionId,
     partitionId,
     leaseId,
     status,

@@ -48,9 +48,9 @@ function report(kind: string, fields: object): void {
 }
 
 function enter(stage: string, { message, headers, attempt, remainingSeconds }: Call<Message | undefined>): void {
-  const { queue, partition, data } = message ?? {};
+  const { queue, partition, data, transactionId: transaction_id } = message ?? {};
   if (settings.context)
-    report("context", { stage, queue, partition, data, headers, attempt, remaining: remainingSeconds });
+    report("context", { stage, transaction_id, queue, partition, data, headers, attempt, remaining: remainingSeconds });
 }
 
 // Not `fetch`, whose first use would double the processor time of each of these many short processes.

@@ -135,7 +135,7 @@ class Daemon:
         """Runs the worker against this daemon until only work for an operator is left, or raises TimeoutError.
 
         Each fault applies to one call of a handler, in order. Retries have no backoff. Effects have no grace, never
-        pause, and time out after at most `call_timeout` seconds.
+        pause, and time out after at most `call_timeout` seconds. A new group starts at the first message.
         """
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()

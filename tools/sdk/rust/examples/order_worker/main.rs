@@ -249,6 +249,8 @@ async fn main() -> Result<(), BoxError> {
     let worker = Worker::new(client).shutdown_timeout(Duration::from_secs_f64(settings.shutdown_timeout));
     let worker = if settings.consume {
         let consumer = Consumer::new(settings.queue, settings.group, |message| provider.consume(message));
+        let consumer =
+            if settings.start.as_deref() == Some("new") { consumer.start_at_new() } else { consumer };
         worker.consume(consumer.timeout(timeout).options(options))
     } else {
         worker.effect(effect(settings, provider).timeout(timeout).options(options))

@@ -18,6 +18,7 @@ pub(crate) fn report_context(stage: &str) {
     report(&json!({
         "kind": "context",
         "stage": stage,
+        "transaction_id": call.message().map(|message| &message.transaction_id),
         "queue": call.message().map(|message| &message.queue),
         "partition": call.message().map(|message| &message.partition),
         "data": call.message().map(|message| &message.data),

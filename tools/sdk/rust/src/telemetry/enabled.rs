@@ -44,7 +44,7 @@ fn delivery_attributes(message: &Delivery, group: &str, attempt: u32) -> Vec<Key
     let mut attributes = vec![
         text("messaging.destination.partition.id", &message.partition),
         text("messaging.message.id", &message.id),
-        text("messaging.comb.transaction_id", &message.transaction_id),
+        text("messaging.comb.transaction_id", message.original_id()),
         KeyValue::new("messaging.comb.attempt", i64::from(attempt)),
     ];
     attributes.extend((!group.is_empty()).then(|| text("messaging.consumer.group.name", group)));

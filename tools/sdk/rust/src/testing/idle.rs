@@ -24,11 +24,13 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
     for consumer in &mut worker.consumers {
+        consumer.subscription.new_only = false;
         consumer.subscription.options.backoff = Some(Duration::ZERO);
     }
     for effect in &mut worker.effects {
         effect.subscription.options.backoff = Some(Duration::ZERO);
         effect.pause_after = 0;
+        effect.requirements.start = Some("all");
         effect.requirements.grace = Some(Duration::ZERO);
         effect.requirements.timeout = effect.requirements.timeout.min(call_timeout);
         if let Some(fields) = effect.requirements.fields.as_object_mut() {

@@ -31,10 +31,12 @@ export async function listOperations(
 }
 
 function withoutDelays({ kind, queue, options }: Registration, callTimeout: number): Registration {
-  if (kind === "consumer") return { kind, queue, options: { ...options, backoffSeconds: 0 } };
+  if (kind === "consumer") return { kind, queue, options: { ...options, backoffSeconds: 0, start: "all" } };
   const timeoutSeconds = Math.min(options.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS, callTimeout);
-  const changes = { timeoutSeconds, graceSeconds: 0, backoffSeconds: 0, pauseAfter: 0, start: options.start ?? "all" };
-  return { kind, queue, options: { ...options, ...changes } };
+  const changes = { timeoutSeconds, graceSeconds: 0, backoffSeconds: 0, pauseAfter: 0, start: "all" as const };
+  const contract = { ...options.contract };
+  delete contract.attemptMaxSeconds;
+  return { kind, queue, options: { ...options, ...changes, contract } };
 }
 
 async function workLeft(session: Session, subscription: Subscription): Promise<string[]> {
