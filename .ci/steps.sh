@@ -166,6 +166,9 @@ step_clients() {
 step workers main build "the worker libraries"
 step_workers() { tools/sdk/test.sh -n 8; }
 
+step workers-released main build "a sample of the released worker libraries' tests"
+step_workers-released() { tools/compat/workers.sh -n 4; }
+
 step workers-install main build "installation of the worker libraries, and their examples"
 step_workers-install() { tools/sdk/install-test.sh; }
 
