@@ -76,6 +76,14 @@ fn a_response_that_differs_from_the_document_is_rejected() {
     }
 }
 
+/// A partition whose second message is the replay of its first.
+async fn with_replay() -> Lane {
+    let lane = Lane::with("schema-replay", &["a"]).await;
+    lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await;
+    lane.api.ask(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &json!({})).await;
+    lane
+}
+
 #[tokio::test]
 async fn pops_and_acks_render_every_documented_field() {
     let lane = Lane::with("schema-pop", &["a", "b"]).await;
@@ -93,7 +101,7 @@ async fn pops_and_acks_render_every_documented_field() {
     api.push_items(json!([item, item])).await;
     let reserved = pop(&desk.lane, "reserve=true").await;
     let second = &reserved["messages"][1];
-    assert_covers("DeliveredMessage", [second]);
+    assert_covers("DeliveredMessage", [second, &pop(&with_replay().await, "").await["messages"][0]]);
     let (mut ack, operation) = (ack_of(second, "completed"), &second["operation"]);
     ack["evidence"] =
         json!({"resultId": "r", "ownerToken": operation["ownerToken"], "fence": operation["fence"]});
@@ -140,6 +148,11 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     assert_covers("TransactionResponse", [&committed, &failed, &api.ask("/api/v1/transaction", &body).await]);
     assert_covers("TransactionResult", committed["results"].as_array().unwrap());
 
-    assert_covers("FetchedRecord", [&api.fetch(queue, partition, 1).await["records"][0]]);
+    let other = with_replay().await;
+    let replayed = other.api.fetch(&other.queue, &other.partition, 1).await;
+    assert_covers(
+        "FetchedRecord",
+        [&api.fetch(queue, partition, 1).await["records"][0], &replayed["records"][0]],
+    );
     assert_covers("FetchedPartition", [&api.fetch(queue, partition, 99).await]);
 }
