@@ -28,14 +28,15 @@ Token = str | Callable[[], str | Awaitable[str]]
 RESPONSE_SECONDS = 30
 CONNECT_SECONDS = 3
 
-# A field that every successful response of these routes has.
-EXPECTED_FIELDS = {
-    "/api/v1/ack-and-pop/": "acks",
-    "/api/v1/operations/batch": "results",
-    "/api/v1/operations?": "operations",
-    "/api/v1/lease/": "success",
-    "/api/v1/transaction": "success",
-}
+# The start and the end of a path, and a field that each of its successful responses has.
+EXPECTED_FIELDS = [
+    ("/api/v1/ack-and-pop/", "", "acks"),
+    ("/api/v1/operations/batch", "", "results"),
+    ("/api/v1/operations?", "", "operations"),
+    ("/api/v1/lease/", "/extend", "success"),
+    ("/api/v1/lease/", "/permit", "granted"),
+    ("/api/v1/transaction", "", "success"),
+]
 # A proxy that responds with one of these rejects the request's size, which a resend cannot change.
 TOO_LARGE = (413, 414, 431)
 
@@ -78,7 +79,7 @@ def _is_from_comb(path: str, status: int, document: object) -> bool:
         return "error" in fields and (isinstance(fields.get("code"), str) or "success" in fields or "reason" in fields)
     if path == "/api/v1/push":
         return status == 201
-    return all(name in fields for start, name in EXPECTED_FIELDS.items() if path.startswith(start))
+    return all(name in fields for start, end, name in EXPECTED_FIELDS if path.startswith(start) and path.endswith(end))
 
 
 def is_transient(status: int) -> bool:

@@ -385,7 +385,7 @@ pub(crate) async fn handle_all<H: Handler>(
     };
     tracing::warn!(
         queue = first.queue,
-        transaction_id = first.transaction_id,
+        transaction_id = first.original_id(),
         "running a message alone, because its leases keep expiring"
     );
     Box::pin(session.intake.alone(session, handle_each(handler, session, lease, batch, messages))).await

@@ -21,13 +21,14 @@ use crate::nodes::Nodes;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
-/// A field that every successful response of these routes has.
-const EXPECTED_FIELDS: [(&str, &str); 5] = [
-    ("/api/v1/ack-and-pop/", "acks"),
-    ("/api/v1/operations/batch", "results"),
-    ("/api/v1/operations?", "operations"),
-    ("/api/v1/lease/", "success"),
-    ("/api/v1/transaction", "success"),
+/// The start and the end of a path, and a field that each of its successful responses has.
+const EXPECTED_FIELDS: [(&str, &str, &str); 6] = [
+    ("/api/v1/ack-and-pop/", "", "acks"),
+    ("/api/v1/operations/batch", "", "results"),
+    ("/api/v1/operations?", "", "operations"),
+    ("/api/v1/lease/", "/extend", "success"),
+    ("/api/v1/lease/", "/permit", "granted"),
+    ("/api/v1/transaction", "", "success"),
 ];
 /// A proxy that responds with one of these rejects the request's size, which a resend cannot change.
 const TOO_LARGE: [u16; 3] = [413, 414, 431];
@@ -79,7 +80,9 @@ fn is_from_comb(path: &str, status: u16, body: &[u8]) -> bool {
                 && (document.get("code").is_some_and(Value::is_string) || has("success") || has("reason"))
         }
         _ if path == "/api/v1/push" => status == 201,
-        _ => EXPECTED_FIELDS.iter().all(|(start, name)| !path.starts_with(start) || has(name)),
+        _ => EXPECTED_FIELDS
+            .iter()
+            .all(|(start, end, name)| !(path.starts_with(start) && path.ends_with(end)) || has(name)),
     }
 }
 

@@ -12,14 +12,15 @@ import { Job, now, sleep } from "./time.js";
 // The daemon responds within 25 seconds, even if its storage stalls.
 export const RESPONSE_SECONDS = 30;
 
-/** A field that every successful response of these routes has. */
-const EXPECTED_FIELDS = Object.entries({
-  "/api/v1/ack-and-pop/": "acks",
-  "/api/v1/operations/batch": "results",
-  "/api/v1/operations?": "operations",
-  "/api/v1/lease/": "success",
-  "/api/v1/transaction": "success",
-});
+/** The start and the end of a path, and a field that each of its successful responses has. */
+const EXPECTED_FIELDS = [
+  ["/api/v1/ack-and-pop/", "", "acks"],
+  ["/api/v1/operations/batch", "", "results"],
+  ["/api/v1/operations?", "", "operations"],
+  ["/api/v1/lease/", "/extend", "success"],
+  ["/api/v1/lease/", "/permit", "granted"],
+  ["/api/v1/transaction", "", "success"],
+] as const;
 /** A proxy that responds with one of these rejects the request's size, which a resend cannot change. */
 const TOO_LARGE = [413, 414, 431];
 
@@ -52,7 +53,7 @@ function isFromComb(path: string, status: number, body: Body): boolean {
   const has = (name: string) => Object.hasOwn(body ?? {}, name);
   if (status >= 300) return has("error") && (typeof body?.code === "string" || has("success") || has("reason"));
   if (path === "/api/v1/push") return status === 201;
-  return EXPECTED_FIELDS.every(([start, name]) => !path.startsWith(start) || has(name));
+  return EXPECTED_FIELDS.every(([start, end, name]) => !(path.startsWith(start) && path.endsWith(end)) || has(name));
 }
 
 function rejection(status: number, text: string, body: Body): Rejected {
