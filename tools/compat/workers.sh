@@ -14,8 +14,9 @@ if [ "${1:-}" = --full ]; then
 fi
 sample_size=16
 slow='test_kills|test_tutorial|failover|ten_thousand'
-# The upgrade notes of 0.3.0 announce that the libraries no longer report progress on behalf of a handler.
-export PYTEST_ADDOPTS="--deselect test_effects.py::test_a_slow_call_keeps_its_lease_with_heartbeats"
+# Since 0.3.0, the libraries accept synchronous handlers, and no longer report progress on behalf of a handler.
+declare -A outdated=([0.2.0]="--deselect test_python.py::test_mistakes_are_reported_before_any_message_is_taken
+    --deselect test_effects.py::test_a_slow_call_keeps_its_lease_with_heartbeats")
 sdk="$root/tools/sdk"
 
 with_python --no-compile "$sdk/python" --requirement "$sdk/tests/requirements.txt"
@@ -50,6 +51,7 @@ while read -r -u 3 version commit; do
     fi
 
     cd tests
+    export PYTEST_ADDOPTS="${outdated[$version]:-}"
     selection=(.)
     if [ -z "$full" ]; then
         "$python" -m pytest --quiet --collect-only | grep :: | grep -Ev "$slow" >"$scratch/quick"
