@@ -121,17 +121,17 @@ fn may_expire(planned: &Planned) -> bool {
 /// Applies the changes up to and including a phase.
 fn send(client: &Client, planned: &Planned, last: Phase) -> Result<(), Failure> {
     let of = |phase| planned.changes.iter().filter(move |change| change.phase == phase && phase <= last);
-    // A contract may fit only the new quotas or retention. It can wait for them if they expire nothing.
-    let mut postponed = Vec::new();
-    for contract in of(Phase::Hold) {
-        match contract.apply(client) {
-            Err(failure) if may_expire(planned) => {
+    // New holds are sent before retention changes, and again afterwards, when the daemon checks them against the new
+    // retention. A contract may fit only the new retention or quotas, and can wait for them if nothing expires.
+    if planned.changes.iter().any(|change| change.affects_discarding) {
+        for contract in of(Phase::Hold) {
+            if let Err(failure) = contract.apply(client)
+                && may_expire(planned)
+            {
                 return Err(failure.note(
                     "the contract must be accepted first, because the file expires messages that it may hold",
                 ));
             }
-            Err(_) if last >= Phase::Group => postponed.push(contract),
-            _ => {}
         }
     }
     let mut options = of(Phase::Policy).chain(of(Phase::ExistingQueue));
@@ -142,7 +142,8 @@ fn send(client: &Client, planned: &Planned, last: Phase) -> Result<(), Failure> 
     } else {
         options.try_for_each(|change| change.apply(client))?;
     }
-    let mut rest = of(Phase::NewQueue).chain(postponed).chain(of(Phase::Group)).chain(of(Phase::Release));
+    let holds = of(Phase::Hold).filter(|_| last >= Phase::Group);
+    let mut rest = of(Phase::NewQueue).chain(holds).chain(of(Phase::Group)).chain(of(Phase::Release));
     rest.try_for_each(|change| change.apply(client))
 }
 
