@@ -363,7 +363,7 @@ impl Body {
 
     /// Whether it carries no data and must reach a node of any release.
     fn is_for_any_release(&self) -> bool {
-        matches!(self, Body::Probe { .. } | Body::Hello { .. } | Body::Removed)
+        matches!(self, Body::Probe { .. } | Body::Hello { probe: 1.., .. } | Body::Removed)
     }
 }
 

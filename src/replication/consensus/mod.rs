@@ -44,6 +44,9 @@ use crate::io::{Clock, Fs};
 
 const TICKS_PER_HEARTBEAT: u64 = 5;
 
+/// The format version of release 0.3.0, whose empty nodes offer to replace a member without announcing their version.
+const UNANNOUNCED_FORMAT: u16 = 4;
+
 /// Election timeouts between warnings about the same kind of packet.
 const WARNING_TIMEOUTS: u64 = 30;
 
@@ -420,7 +423,21 @@ impl<F: Fs> Consensus<F> {
             }
             // The leader takes this address for a node that no longer exists.
             Body::Raft(message) if to != raft.id() && cluster == 0 && message.is_heartbeat() => {
-                self.send(from.id, &from.address, Body::Hello { probe: 0, expected: to });
+                // Responding in the cluster's format version shows that this node reads it.
+                let mut sender = self.sender();
+                if (UNANNOUNCED_FORMAT + 1..=self.formats.newest).contains(&from.format) {
+                    sender.format = from.format;
+                }
+                let hello = Body::Hello { probe: 0, expected: to };
+                self.outlets.send(&sender, from.id, &from.address, Channel::Control, hello);
+            }
+            Body::Hello { probe: 0, .. } if self.format() > from.format.max(UNANNOUNCED_FORMAT) => {
+                self.warn(format!(
+                    "the empty node at {:?} cannot replace a member, because it does not read format version {}; \
+                     upgrade that node",
+                    from.address,
+                    self.format()
+                ));
             }
             Body::Hello { probe: PING, .. } => self.peers.note_report(from, None),
             Body::Hello { probe, expected } if to == raft.id() => self.changes.hello(raft, &self.peers, &from, probe, expected),

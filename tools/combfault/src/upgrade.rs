@@ -126,7 +126,7 @@ impl Upgrade<'_> {
 
         self.cluster.wipe(2);
         self.start(2, self.released);
-        eventually(async || (self.logged("upgrade this node") > 0).then_some(())).await;
+        eventually(async || (self.logged("upgrade that node") > 0).then_some(())).await;
         let api = self.cluster.nodes[0].clone();
         let member = format!("/api/v1/raft/members/{}", peer(2));
         eventually(async || Some(api.delete(&member).await).filter(|response| response.status == 200)).await;
