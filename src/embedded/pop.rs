@@ -232,7 +232,7 @@ impl Comb {
 }
 
 fn decode(group: &str, claimed: Claimed<'_>) -> Result<Vec<Message>, Error> {
-    let Claimed { keys, reply, loaded, mut operations, delivered } = claimed;
+    let Claimed { keys, reply, loaded, mut operations, delivered, .. } = claimed;
     let lease = reply.lease.ok_or_else(|| Error::internal("the broker did not return a lease"))?;
     let (mut messages, mut loaded) = (Vec::new(), loaded.iter());
     for claim in &reply.claims {

@@ -3,11 +3,30 @@
 //! It is stored among the message's headers, so that it is copied, encrypted and exported with them. Responses show it as
 //! a field of its own.
 
+use hashbrown::HashSet;
 use serde::Deserialize as _;
 use serde_json::value::RawValue;
 
+use crate::broker::delivery::deliveries::Delivered;
+use crate::format::id_hash;
+use crate::types::{LogId, Offset, PartitionId};
+
 /// The name of the stored header.
 pub(super) const HEADER: &str = "comb-original-id";
+
+/// A delivered replay, with its original id.
+pub(crate) type Replayed = (PartitionId, String, Offset);
+
+/// Lets an ack under this lease name a replay by its original id, which is the one that a handler sees. An id that the
+/// lease already has keeps its meaning, so an ack never reaches further than it would without the alias.
+pub(super) fn add_aliases(log: LogId, replays: &[Replayed], delivered: &mut Vec<Delivered>) {
+    if replays.is_empty() {
+        return;
+    }
+    let mut taken: HashSet<_> = delivered.iter().map(|&(partition, hash, _)| (partition, hash)).collect();
+    let aliases = replays.iter().map(|(partition, id, offset)| (*partition, id_hash(log, id), *offset));
+    delivered.extend(aliases.filter(|&(partition, hash, _)| taken.insert((partition, hash))));
+}
 
 /// Divides compact headers into the original id, as a JSON string, and the other headers.
 pub(super) fn split(headers: &[u8]) -> Option<(&[u8], Vec<u8>)> {

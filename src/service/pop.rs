@@ -13,6 +13,8 @@ use super::corruption::{Depth, leave_out, messages};
 use super::evidence::admission::{Operations, admit};
 use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
+pub(crate) use super::original_id::Replayed;
+use super::original_id::add_aliases;
 use super::{Error, Service, read};
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::deliveries::Holder;
@@ -204,6 +206,8 @@ pub(crate) struct Claimed<'a> {
     pub(crate) operations: Operations,
     /// The renderer adds each message that it decodes, so that acks need no index lookup.
     pub(crate) delivered: &'a mut Vec<Delivered>,
+    /// It also adds each replayed message whose original id it shows.
+    pub(crate) replays: &'a mut Vec<Replayed>,
 }
 
 /// The result of a pop.
@@ -296,10 +300,17 @@ impl Service {
         else {
             return Ok(None);
         };
-        let mut delivered = Vec::new();
-        let rendered =
-            render(Claimed { keys: self.keys(), reply, loaded, operations, delivered: &mut delivered })?;
+        let (mut delivered, mut replays) = (Vec::new(), Vec::new());
+        let rendered = render(Claimed {
+            keys: self.keys(),
+            reply,
+            loaded,
+            operations,
+            delivered: &mut delivered,
+            replays: &mut replays,
+        })?;
         if let Some(lease) = reply.lease {
+            add_aliases(self.handle()?.log(), &replays, &mut delivered);
             let holder = Holder { identity: self.caller.clone(), address: request.peer, poll: request.poll };
             self.handle()?.deliveries().remember_for(holder, lease, &delivered);
         }

@@ -175,9 +175,12 @@ async fn the_original_id_follows_a_message_through_replays_and_changes_no_header
         let Lane { api, queue, partition, .. } = &lane;
         let mut item = json!({"queue": queue, "partition": partition, "transactionId": original, "payload": 7, "headers": headers});
         assert_eq!(api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201);
-        for _ in 0..3 {
+        for round in 0..3 {
             let popped = lane.pop(1).await;
-            lane.settle(&popped, &[(popped.messages[0].transaction_id.as_str(), "dlq")]).await;
+            // An ack may use either id.
+            let id = if round == 1 { popped.messages[0].transaction_id.as_str() } else { original };
+            let ack = json!({"transactionId": id, "partitionId": popped.partition_id, "leaseId": popped.lease_id, "status": "dlq"});
+            assert!(lane.ack_raw(json!([ack])).await[0].dlq);
             let replay = api.post(&format!("/api/v1/dlq/replay?queue={queue}"), &json!({})).await;
             assert_eq!(replay.json()["replayed"], 1);
         }

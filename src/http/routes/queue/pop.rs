@@ -28,7 +28,7 @@ use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
 };
 use crate::service::pop::{
-    Autopilot, Claimed, Delivered, Piece, PopParams, PopReply, PopRequest, PopTarget, Popped,
+    Autopilot, Claimed, Delivered, Piece, PopParams, PopReply, PopRequest, PopTarget, Popped, Replayed,
     before_client_gives_up, clamp, response_bytes,
 };
 use crate::service::{Error, read};
@@ -175,7 +175,7 @@ impl Asked {
 
     /// The response body and its content type.
     pub(super) fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
-        let Claimed { keys, reply, loaded, operations, delivered } = claimed;
+        let Claimed { keys, reply, loaded, operations, delivered, replays } = claimed;
         let (queue, group) = (self.pop.queue(), &self.pop.group);
         // Frames have no fields for conflation or operations.
         let is_plain =
@@ -192,7 +192,7 @@ impl Asked {
             )?;
             return Ok((body, binary::POP_CONTENT_TYPE));
         }
-        Ok((answer(keys, queue, group, reply, loaded, operations, delivered)?, "application/json"))
+        Ok((answer(keys, queue, group, reply, loaded, operations, (delivered, replays))?, "application/json"))
     }
 }
 
@@ -264,7 +264,7 @@ fn answer(
     reply: &PopReply,
     loaded: &[(Piece, Bytes)],
     mut operations: Operations,
-    delivered: &mut Vec<Delivered>,
+    (delivered, replays): (&mut Vec<Delivered>, &mut Vec<Replayed>),
 ) -> Result<Vec<u8>, Error> {
     let lease = reply.lease.map(|lease| lease.text()).unwrap_or_default();
     let mut out = Vec::with_capacity(response_bytes(group, reply) as usize);
@@ -302,6 +302,12 @@ fn answer(
             let created = wire_time(piece.run.created);
             read::entries(keys, piece, bytes, |offset, entry| {
                 delivered.push((claim.partition, entry.hash, Offset(offset)));
+                if !entry.original_id.is_empty() {
+                    replays.extend(
+                        serde_json::from_slice(entry.original_id)
+                            .map(|id| (claim.partition, id, Offset(offset))),
+                    );
+                }
                 let operation = match &claim.contract {
                     None => None,
                     Some(_) => match operations.next() {
@@ -364,7 +370,15 @@ pub fn render(reply: &PopReply) -> Vec<u8> {
         read::load_now(pieces).into_iter().map(|(piece, bytes)| Ok((piece, bytes?))).collect();
     loaded
         .and_then(|loaded| {
-            answer(&Keyring::default(), "q", "", reply, &loaded, Operations::default(), &mut Vec::new())
+            answer(
+                &Keyring::default(),
+                "q",
+                "",
+                reply,
+                &loaded,
+                Operations::default(),
+                (&mut Vec::new(), &mut Vec::new()),
+            )
         })
         .unwrap_or_default()
 }
