@@ -40,8 +40,7 @@ impl Stores {
     ) -> io::Result<T> {
         let key = (url.to_owned(), writes);
         let known = self.open.borrow_mut().remove(&key);
-        let result =
-            known.map_or_else(|| self.connect(url, writes), Ok).and_then(|store| Ok((work(&store), store)));
+        let result = known.map_or_else(|| self.connect(url, writes), Ok).map(|store| (work(&store), store));
         // An unmounted directory is an outage, whatever the request seemed to find.
         let present = if url.starts_with('/') { check_present(url.as_ref()) } else { Ok(()) };
         let result = present.and(result).and_then(|(result, store)| {

@@ -167,7 +167,7 @@ impl Asked {
                 reply,
                 &[],
                 Operations::default(),
-                &mut Vec::new(),
+                (&mut Vec::new(), &mut Vec::new()),
             )
         };
         reply.conflation.is_said().then(render).transpose()
