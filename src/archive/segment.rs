@@ -218,6 +218,7 @@ mod tests {
             retention: hour,
             snapshot_bytes,
             backlog_bytes,
+            check_us: 3_600_000_000,
         };
         let options =
             Options { location, data, limits, access: Access::default(), offloads: false, compresses: false };
