@@ -86,6 +86,14 @@ impl Row {
         self.cells.iter().map(str::trim).filter(|cell| !cell.is_empty())
     }
 
+    /// Whether each of its lines has the width of a row. Two stray quotes make valid CSV that looks like this.
+    fn resembles_several(&self, delimiter: char) -> bool {
+        let joined = || Vec::from_iter(&self.cells).join(&delimiter.to_string());
+        self.cells.len() > 1
+            && self.cells.as_slice().contains('\n')
+            && joined().split('\n').all(|line| line.split(delimiter).count() == self.cells.len())
+    }
+
     fn is_units(&self) -> bool {
         self.filled().all(|cell| {
             cell.trim_matches('-').is_empty()
@@ -105,7 +113,46 @@ fn is_numeric(cell: &str) -> bool {
     cell.contains(|c: char| c.is_ascii_digit()) && !cell.contains(char::is_alphabetic)
 }
 
-/// The rows that are not blank. Lines must end with `\n`.
+/// Ends every row with `\n`, and leaves the line breaks in quoted cells as they are.
+///
+/// It also checks the quotes, because the `csv` crate accepts any: a quote that is left open would take the following rows
+/// into its cell, up to the next quote in the file.
+fn normalize(text: &str, delimiter: char) -> Result<String, String> {
+    let (mut out, mut rest) = (String::with_capacity(text.len()), text);
+    let line_at = |rest: &str| {
+        let before = text.split_at(text.len() - rest.len()).0;
+        before.replace("\r\r\n", "\n").replace("\r\n", "\n").split(['\r', '\n']).count()
+    };
+    while !rest.is_empty() {
+        // A doubled quote reads as two quoted parts in a row.
+        let mut unquoted = rest;
+        while let Some(inside) = unquoted.strip_prefix('"') {
+            let unclosed =
+                || format!("line {} has a quote that is never closed; close or remove it", line_at(rest));
+            unquoted = inside.split_once('"').ok_or_else(unclosed)?.1;
+        }
+        let (tail, after) =
+            unquoted.split_at(unquoted.find([delimiter, '\r', '\n']).unwrap_or(unquoted.len()));
+        if rest.starts_with('"') && !tail.trim().is_empty() {
+            return Err(format!(
+                "line {} opens a quote, but text follows the quote that would close it, in line {}; close the first \
+                 quote, and double any quotes inside the value",
+                line_at(rest),
+                line_at(unquoted)
+            ));
+        }
+        out.push_str(rest.split_at(rest.len() - after.len()).0);
+        out.push(if after.starts_with(delimiter) { delimiter } else { '\n' });
+        rest = after
+            .strip_prefix("\r\r\n")
+            .or(after.strip_prefix("\r\n"))
+            .or(after.get(1..))
+            .unwrap_or_default();
+    }
+    Ok(out)
+}
+
+/// The rows that are not blank. Their line numbers count `\n`.
 fn rows(text: &str, delimiter: u8) -> impl Iterator<Item = Row> {
     let reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
@@ -257,22 +304,20 @@ impl Csv {
     }
 
     fn split(&self, text: &str) -> Result<Vec<Row>, String> {
-        let mut text =
-            text.trim_end_matches('\x1a').replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
-        let first = text.lines().next().unwrap_or_default();
+        let text = text.trim_end_matches('\x1a');
+        let (first, rest) = text.split_at(text.find(['\r', '\n']).unwrap_or(text.len()));
         let declared =
             first.trim_matches('"').strip_prefix("sep=").and_then(|rest| delimiter(rest.get(..1)?).ok());
-        if declared.is_some() {
-            text.replace_range(..first.len(), "");
+        let text = if declared.is_some() { rest } else { text };
+        let delimiter = self.delimiter.or(declared).map_or_else(|| detect_delimiter(text), Ok)?;
+        let rows: Vec<Row> = rows(&normalize(text, delimiter.into())?, delimiter).collect();
+        if let Some(row) = rows.iter().find(|row| row.resembles_several(delimiter.into())) {
+            warn(&format!(
+                "line {} starts a quoted value whose lines look like rows; it is read as one value, so check its quotes",
+                row.line
+            ));
         }
-        let delimiter = self.delimiter.or(declared).map_or_else(|| detect_delimiter(&text), Ok)?;
-        // The reader accepts a quote that is never closed. Such a field swallows this marker.
-        text.push_str("\n\0");
-        let mut rows: Vec<Row> = rows(&text, delimiter).collect();
-        match rows.pop().filter(|last| last.cells.as_slice() != "\0") {
-            Some(last) => Err(format!("the row in line {} has a quote that is never closed", last.line)),
-            None => Ok(rows),
-        }
+        Ok(rows)
     }
 
     /// The index of the first row that has the named columns, or else of the first that fills most columns.

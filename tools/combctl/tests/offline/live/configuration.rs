@@ -223,3 +223,20 @@ fn csv_is_read_as_spreadsheets_save_it() {
     cli.feed("push Q --partition-field /to/id", r#"{"to":{"id":42}}"#, 0);
     assert_eq!(cli.json("peek Q -p 42")["payload"]["to"]["id"], 42);
 }
+
+#[tokio::test]
+async fn a_stray_csv_quote_joins_no_rows_and_quoted_line_breaks_stay() {
+    let (cli, push) = (Cli::of(&Lane::new("quotes")), "push Q --csv --dry-run");
+    for end in ["\n", "\r\n", "\r"] {
+        for rows in ["1,\"urgent\n2,plain\n3,\"call first\"\n4,last", "1,\"Big\" Joe", "1,\"a\n2,\"\"\n"] {
+            let said = cli.feed(push, format!("id,note\n{rows}").replace('\n', end), 2);
+            assert!(said.out.is_empty() && said.error.contains("line 2 "), "{said:?}");
+        }
+        let said = cli.feed(push, format!("id,note{end}1,\"a\r\nb\rc\n\"\"\"{end}2,5\" pipe{end}3,"), 0);
+        let notes: Value = said.lines().iter().map(|line| line["payload"]["note"].clone()).collect();
+        assert_eq!(notes, json!(["a\r\nb\rc\n\"", "5\" pipe", ""]));
+    }
+    assert!(
+        cli.feed(push, "id,note\n1,\"urgent\n2,pipe 5\"\n", 0).error.contains("line 2 starts a quoted value")
+    );
+}
