@@ -130,12 +130,7 @@ fn stub_repair(settings: &Settings) -> Repair {
 
 /// The lower of `memory.limit` and what the cgroup or the machine allows.
 fn memory_limit(settings: &Settings) -> Option<Limit> {
-    let available = crate::io::memory_limit().map(|bytes| Limit {
-        bytes,
-        source: if crate::io::machine_memory() == Some(bytes) { "machine" } else { "cgroup" },
-    });
-    let set = settings.memory_limit().map(|bytes| Limit { bytes, source: "setting" });
-    set.into_iter().chain(available).min_by_key(|limit| limit.bytes)
+    Limit::lowest(settings.memory_limit(), crate::io::machine_memory(), crate::io::memory_limit())
 }
 
 /// Derives the defaults of the individual limits from `memory.limit`.

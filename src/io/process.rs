@@ -74,7 +74,14 @@ fn memory_limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         // A limit further up counts as well. A container may see its own group as the root, whatever the path says.
         let within = Path::new(path.trim_start_matches('/')).ancestors();
         let paths = within.flat_map(|dir| files.iter().map(move |file| Path::new(root).join(dir).join(file)));
-        paths.filter_map(|path| read(&path)?.trim().parse().ok()).min()
+        // Version 1 also reports the limits of the parents that a container cannot see, such as that of an ECS task.
+        let mut version_1 = within.filter(|_| !controllers.is_empty());
+        let stat = version_1
+            .find_map(|dir| read(&Path::new(root).join(dir).join("memory.stat")))
+            .unwrap_or_default();
+        let inherited =
+            stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok());
+        paths.filter_map(|path| read(&path)?.trim().parse().ok()).chain(inherited).min()
     });
     limits.chain(machine).min()
 }
@@ -124,6 +131,18 @@ mod tests {
             };
             assert_eq!(memory_limit_from(read), Some(limit));
         }
+    }
+
+    #[test]
+    fn the_limit_of_a_hidden_version_1_parent_applies() {
+        let read = |path: &Path| match path.to_str()? {
+            "/proc/meminfo" => Some("MemTotal: 4 kB\n".to_owned()),
+            "/proc/self/cgroup" => Some("4:memory:/ecs/task/container\n".to_owned()),
+            "/sys/fs/cgroup/memory/memory.limit_in_bytes" => Some("9223372036854771712\n".to_owned()),
+            "/sys/fs/cgroup/memory/memory.stat" => Some("rss 1\nhierarchical_memory_limit 300\n".to_owned()),
+            _ => None,
+        };
+        assert_eq!(memory_limit_from(read), Some(300));
     }
 
     #[test]

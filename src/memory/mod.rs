@@ -7,8 +7,10 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-use std::sync::OnceLock;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use arc_swap::ArcSwapOption;
 
 pub(crate) use self::shares::{Priority, Reserve, Shares};
 
@@ -140,9 +142,19 @@ pub(crate) struct Limit {
     pub(crate) bytes: u64,
     /// `setting`, `cgroup` or `machine`.
     pub(crate) source: &'static str,
+    /// `memory.limit`, even if a lower limit applies.
+    pub(crate) setting: Option<u64>,
 }
 
 impl Limit {
+    /// The lowest of `memory.limit`, the machine's memory and what the cgroup allows.
+    pub(crate) fn lowest(setting: Option<u64>, machine: Option<u64>, cgroup: Option<u64>) -> Option<Limit> {
+        [(setting, "setting"), (machine, "machine"), (cgroup, "cgroup")]
+            .into_iter()
+            .filter_map(|(bytes, source)| Some(Limit { bytes: bytes?, source, setting }))
+            .min_by_key(|limit| limit.bytes)
+    }
+
     /// What an operator changes to raise it.
     pub(crate) fn origin(self) -> &'static str {
         match self.source {
@@ -170,7 +182,7 @@ impl Gauge {
 /// The budget. Without a limit nothing is measured or rejected.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    limit: OnceLock<Limit>,
+    limit: ArcSwapOption<Limit>,
     parts: [Gauge; Part::ALL.len()],
     reserve: [Gauge; 5],
     /// The anonymous memory of the process; 0 if it also belongs to a program that embeds Comb.
@@ -184,13 +196,12 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Only the first call has an effect.
     pub(crate) fn set_limit(&self, limit: Limit) {
-        self.limit.get_or_init(|| limit);
+        self.limit.store(Some(Arc::new(limit)));
     }
 
     pub(crate) fn limit(&self) -> Option<Limit> {
-        self.limit.get().copied()
+        self.limit.load().as_deref().copied()
     }
 
     pub(crate) fn set(&self, part: Part, bytes: u64) {

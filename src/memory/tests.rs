@@ -8,7 +8,7 @@ const PRIORITIES: [Priority; 3] = [Priority::Produce, Priority::Consume, Priorit
 fn shares(parts: &[(Part, u64)], reserve: Reserve) -> Shares {
     let budget = Budget::default();
     assert!(budget.shares().is_none());
-    budget.set_limit(Limit { bytes: 256 * MIB, source: "cgroup" });
+    budget.set_limit(Limit { bytes: 256 * MIB, source: "cgroup", setting: None });
     budget.set_storage(&Sizes::default(), reserve);
     parts.iter().for_each(|(part, size)| budget.set(*part, size * MIB));
     budget.shares().expect("there is a limit")

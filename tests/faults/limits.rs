@@ -162,3 +162,31 @@ async fn a_boot_clock_that_begins_anew_or_leaps_ends_no_lease_and_keeps_none() {
     assert!(all_succeed(&long.complete(&held).await));
     assert_eq!((long.ids().await, short.ids().await), (vec!["m2".to_owned()], vec!["m1".to_owned()]));
 }
+
+#[tokio::test]
+#[ignore = "needs root to mount"]
+async fn the_memory_limit_follows_a_cgroup_that_changes_in_place() {
+    let files = tempfile::tempdir().unwrap();
+    std::fs::create_dir(files.path().join("memory")).unwrap();
+    let mount = format!("mount --bind {} /sys/fs/cgroup && exec \"$0\" \"$@\"", files.path().display());
+    let daemon =
+        Daemon::start_through(&["unshare", "--mount", "sh", "-c", &mount], None, &["--memory-limit=512MiB"]);
+    let api = Api::of(Arc::new(daemon));
+    // An idle daemon leaves nothing of 8 MiB to producers.
+    for (cgroup_mib, limit_mib, status) in [(8_u64, 8_u64, 429), (256, 256, 201), (1024, 512, 201)] {
+        let bytes = cgroup_mib << 20;
+        std::fs::write(files.path().join("memory.max"), format!("{bytes}\n")).unwrap();
+        std::fs::write(
+            files.path().join("memory/memory.stat"),
+            format!("hierarchical_memory_limit {bytes}\n"),
+        )
+        .unwrap();
+        testkit::cluster::eventually(async || {
+            let limit = api.get("/api/v1/status/memory").await.json()["limitBytes"].take();
+            let items = json!({"items": [{"queue": testkit::unique("q"), "payload": 1}]});
+            (limit == limit_mib << 20 && api.post("/api/v1/push", &items).await.status == status)
+                .then_some(())
+        })
+        .await;
+    }
+}

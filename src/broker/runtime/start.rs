@@ -88,7 +88,7 @@ impl fmt::Debug for Repair {
 impl BrokerOptions {
     /// Sets `memory.limit` for a simulation.
     pub fn limit_memory(&mut self, bytes: u64) {
-        self.memory_limit = Some(Limit { bytes, source: "setting" });
+        self.memory_limit = Limit::lowest(Some(bytes), None, None);
     }
 }
 

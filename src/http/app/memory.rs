@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::http::App;
-use crate::io::{Usage, release_thread_memory, trim_heap};
-use crate::memory::{Part, Priority, Shares};
+use crate::io::{Usage, machine_memory, memory_limit, release_thread_memory, trim_heap};
+use crate::memory::{Limit, Part, Priority, Shares, scale_buffers_to};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The interval while at least `AMPLE_BYTES` are free.
 const AMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const AMPLE_BYTES: u64 = 2 << 30;
+
+/// How often the limit of the cgroup is read.
+const LIMIT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Unexplained memory counts once it has lasted for this many samples. Most of it is free memory after a burst.
 const SAMPLES: usize = 10;
@@ -104,6 +107,33 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             }
         }
         tokio::time::sleep(interval).await;
+    }
+}
+
+/// Follows a limit that changes while the daemon runs, as when Kubernetes resizes a pod. Runs until it is dropped.
+pub(in crate::http) async fn follow_limit(app: &App) {
+    let (budget, mut previous) = (&app.status.memory, None);
+    loop {
+        if let Some(old) = budget.limit()
+            && let Some(new) = Limit::lowest(old.setting, machine_memory(), memory_limit())
+        {
+            // A file that could not be read looks like a higher limit, so a rise must be seen twice.
+            let is_confirmed = previous.replace(new) == Some(new);
+            if new.bytes < old.bytes || (new != old && is_confirmed) {
+                tracing::info!(
+                    from = old.bytes,
+                    bytes = new.bytes,
+                    source = new.source,
+                    "the memory limit has changed"
+                );
+                budget.set_limit(new);
+                scale_buffers_to(new);
+                budget.shares().inspect(|shares| apply(app, shares, &mut true));
+                // This wakes the storage thread, which resizes its caches.
+                app.handle().into_iter().for_each(|handle| handle.release_memory());
+            }
+        }
+        tokio::time::sleep(LIMIT_INTERVAL).await;
     }
 }
 

@@ -74,7 +74,13 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
 pub(crate) async fn sample(app: Arc<App>) {
     let metrics = metrics::sample(Arc::clone(&app), Clock::system());
     let problems = super::routes::observe::problems::watch(&app);
-    tokio::join!(metrics, problems, memory::watch(Arc::clone(&app)), app.consumed_warning.log(&app.service));
+    tokio::join!(
+        metrics,
+        problems,
+        memory::watch(Arc::clone(&app)),
+        memory::follow_limit(&app),
+        app.consumed_warning.log(&app.service)
+    );
 }
 
 /// Produces the responses of a connection.
