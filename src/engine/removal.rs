@@ -227,6 +227,7 @@ impl<F: Fs> Maintenance<F> {
     fn discard(&mut self, file: Obsolete<F::File>) -> io::Result<()> {
         let FileId { kind, number, .. } = file.id();
         if let Obsolete::Table(number) = file {
+            self.removal.tables.assert_unused(number);
             return self
                 .layout
                 .table(number)
@@ -250,6 +251,11 @@ impl<F: Fs> Maintenance<F> {
 
     /// Removes a segment and its index; whether its file was kept to be written over.
     fn remove(&mut self, dropped: &Dropped<F::File>) -> io::Result<bool> {
+        assert!(
+            self.checkpoints.iter().all(|(seq, _)| dropped.seq <= *seq),
+            "invariant violated: a kept checkpoint needs segment {}",
+            dropped.segment
+        );
         let path = self.layout.path(FileKind::Segment, dropped.segment);
         self.removal.history.discard(&self.fs, &self.layout.index(dropped.segment))?;
         // The engine gives nobody this reader any more, so the count only falls.

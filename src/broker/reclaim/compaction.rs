@@ -43,6 +43,8 @@ struct Source {
     bare_runs: RoaringBitmap,
     moved_bytes: u64,
     bare_bytes: u64,
+    /// Runs that were selected, and are neither staged nor found to have expired since.
+    pending_runs: u64,
 }
 
 /// How far the current segment has been read.
@@ -258,6 +260,7 @@ impl Compaction {
                 Some(kept) => self.appended.1 += source.stage(cx, &item, kept, &mut ids)?,
                 None => skipped += 1,
             }
+            source.pending_runs -= 1;
             let bytes = RUN_HEADER_BYTES + item.entries.len();
             let active = cx.journal.active_segment();
             if self.pass == Kept::Ids && std::mem::replace(&mut self.reserved, active) != active {
@@ -289,6 +292,7 @@ impl Source {
                 Some(Kept::Ids) => self.bare_runs.insert(row.position),
                 None => continue,
             };
+            self.pending_runs += 1;
         }
         Ok(())
     }
@@ -342,7 +346,7 @@ impl Source {
     }
 
     fn finish(&self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
-        if !drop_segment(cx, self.segment) {
+        if !drop_segment(cx, self.segment, self.pending_runs) {
             return Err(Stuck::Later);
         }
         cx.journal.meters.rewrites.compacted_segments.add(1);
@@ -353,7 +357,22 @@ impl Source {
 }
 
 /// Drops a segment that holds nothing live. Returns `false` if the open commit has no capacity for the record.
-pub(super) fn drop_segment(cx: &mut Staging<'_, Engine<impl Ring>>, segment: FileNumber) -> bool {
+///
+/// `needed` counts its live messages or runs independently of the decision to drop it.
+pub(super) fn drop_segment(
+    cx: &mut Staging<'_, Engine<impl Ring>>,
+    segment: FileNumber,
+    needed: u64,
+) -> bool {
+    assert!(
+        needed == 0,
+        "invariant violated: segment {segment} would be dropped with data that is still needed"
+    );
+    assert!(
+        segment < cx.journal.active_segment()
+            && cx.state.index.segment(segment).is_some_and(|it| it.is_indexed()),
+        "invariant violated: segment {segment} would be dropped twice, or before it is sealed"
+    );
     if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
         return false;
     }

@@ -427,7 +427,8 @@ impl Space {
         }
         self.due = Some(cx.now); // there may be more to do right away
         let is_to_go = weighing.known == 0 && weighing.live == 0;
-        if stretches.len() > 0 || (is_to_go && !drop_segment(cx, segment)) {
+        let counted = cx.state.index.live(segment);
+        if stretches.len() > 0 || (is_to_go && !drop_segment(cx, segment, counted)) {
             self.task = Task::Checking(weighing, stretches);
         } else if !is_to_go {
             let index = &mut cx.state.index;

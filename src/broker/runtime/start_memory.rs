@@ -35,12 +35,13 @@ pub(super) fn recover<F: Fs>(
     let mut guard = Guard::new(fs, layout, budget, new_log, cluster.0)?;
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
     if recovered.is_err() {
+        let kept: Vec<u64> = guard.copies.iter().map(|(number, _)| *number).collect();
         // Those that this attempt has written.
         let written = tables::copies(fs, layout)
             .unwrap_or_default()
             .into_iter()
-            .filter(|copy| !guard.copies.contains(copy));
-        written.for_each(|(number, _)| guard.directory.remove(number));
+            .filter(|(number, _)| !kept.contains(number));
+        written.for_each(|(number, _)| guard.directory.remove(number, &kept));
     }
     let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else {
         let mut recovered = recovered?;

@@ -135,6 +135,10 @@ impl<F: Fs> Compressor<F> {
     pub fn step(&mut self, storage: &Waker) -> bool {
         let now_us = self.clock.boot_us();
         if let Some((id, staged)) = self.staged.take() {
+            assert!(
+                self.version.get() >= compressed::VERSION,
+                "invariant violated: the directory's format has no compressed files"
+            );
             let installed = install(&self.fs, &self.pins, id.segment, staged).and_then(|()| self.inspect(id));
             self.conclude(id, installed);
         } else if let Some((id, live)) = self.approved.pop_front() {

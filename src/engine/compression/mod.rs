@@ -42,6 +42,12 @@ fn is_original(fs: &impl Fs, path: &Path) -> io::Result<bool> {
 
 /// Puts a compressed file in place, unless its original was removed or replaced meanwhile.
 fn install<F: Fs>(fs: &F, pins: &Pins, segment: FileNumber, staged: Staged<F>) -> io::Result<()> {
+    let number = staged.path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+    assert!(
+        number == Some(segment.0),
+        "invariant violated: {:?} is not a file of segment {segment}",
+        staged.path
+    );
     // Freeing the old file is slow. This descriptor delays that until the locks are released.
     let _old = fs.open(&staged.path, OpenMode::Read);
     let installed =

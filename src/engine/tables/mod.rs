@@ -57,8 +57,12 @@ impl Directory {
         self.fs.open_file(path, OpenMode::Read)
     }
 
-    /// Removes a table that no checkpoint has ever listed. After an error, the next start removes it.
-    pub(crate) fn remove(&self, number: u64) {
+    /// Removes a table during a start. Checkpoints may need the `kept` ones. After an error, the next start removes it.
+    pub(crate) fn remove(&self, number: u64, kept: &[u64]) {
+        assert!(
+            !kept.contains(&number),
+            "invariant violated: a checkpoint may need partition table {number}"
+        );
         self.layout.table(number).iter().for_each(|path| drop(self.fs.remove_file(path)));
     }
 
@@ -105,15 +109,16 @@ pub(crate) fn manifest_of(
 
 /// Removes the tables that neither kept checkpoint needs. Call it only before any new table is written.
 pub(crate) fn remove_unlisted(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
-    let mut unlisted = copies(fs, layout)?;
+    let (mut unlisted, mut kept) = (copies(fs, layout)?, Vec::new());
     let Ok(Some((superblock, _))) = superblock::read(fs, layout) else { return Ok(()) };
     for seq in [superblock.checkpoint, superblock.previous_checkpoint] {
         if seq != Seq(0) && !unlisted.is_empty() {
             let listed = listed_in(fs, layout, superblock.log, seq)?;
             unlisted.retain(|(number, _)| listed.iter().all(|file| file.number != *number));
+            kept.extend(listed.iter().map(|file| file.number));
         }
     }
     let directory = Directory::new(fs, layout);
-    unlisted.into_iter().for_each(|(number, _)| directory.remove(number));
+    unlisted.into_iter().for_each(|(number, _)| directory.remove(number, &kept));
     Ok(())
 }

@@ -55,6 +55,20 @@ pub(in crate::engine) struct TableWork {
     listed: BTreeMap<Seq, Vec<TableFile>>,
 }
 
+impl TableWork {
+    /// The precondition for deleting a table. A pin can delay that until long after the table was retired.
+    pub(in crate::engine) fn assert_unused(&self, number: u64) {
+        assert!(
+            self.listed.values().flatten().all(|file| file.number != number),
+            "invariant violated: a checkpoint needs partition table {number}"
+        );
+        assert!(
+            self.writers.iter().all(|writer| writer.file.number != number && !writer.reads(number)),
+            "invariant violated: partition table {number} is being written or merged"
+        );
+    }
+}
+
 impl<F: Fs> Maintenance<F> {
     pub(crate) fn table_queues(&self) -> TableQueues {
         self.removal.tables.queues.clone()

@@ -102,12 +102,18 @@ impl Writer {
         matches!(self.source, Source::Tables(..))
     }
 
+    pub(super) fn reads(&self, table: u64) -> bool {
+        matches!(&self.source, Source::Tables(_, inputs) if inputs.iter().any(|it| it.table.file.number == table))
+    }
+
     pub(super) fn has_begun(&self) -> bool {
         !self.copies.is_empty()
     }
 
     /// Writes the next part. Rows from memory take one step.
     pub(crate) fn step(&mut self) -> io::Result<Option<Written>> {
+        // Dropping an unfinished writer deletes the files that it has created.
+        assert!(!self.reads(self.file.number), "invariant violated: a merge would replace its own input");
         for path in self.directory.layout.table(self.file.number).iter().skip(self.copies.len()) {
             self.copies.push(self.directory.fs.open_file(path, OpenMode::Create)?);
         }

@@ -68,6 +68,7 @@ pub(crate) struct Staged<F: Fs> {
     fs: F,
     file: F::File,
     temporary: PathBuf,
+    is_durable: bool,
     pub(crate) path: PathBuf,
 }
 
@@ -88,12 +89,20 @@ impl<F: Fs> Staged<F> {
             fs: fs.clone(),
             file: fs.open(&temporary, OpenMode::Create)?,
             temporary,
+            is_durable: false,
             path: path.to_owned(),
         })
     }
 
+    fn sync(mut self) -> io::Result<Staged<F>> {
+        self.file.sync_data()?;
+        self.is_durable = true;
+        Ok(self)
+    }
+
     /// Replaces the original, which must not be removed meanwhile.
     pub(crate) fn install(self) -> io::Result<()> {
+        assert!(self.is_durable, "invariant violated: the replacement of {:?} is not durable", self.path);
         self.fs.replace(&self.temporary, &self.path)?;
         self.path.parent().map_or(Ok(()), |directory| self.fs.sync_dir(directory))
     }
@@ -260,9 +269,13 @@ impl<F: Fs> Writer<F> {
             return Ok(None);
         }
         writer.write()?;
+        assert!(
+            writer.position == header.stored_bytes(),
+            "invariant violated: the replacement of {:?} is incomplete",
+            writer.staged.path
+        );
         writer.staged.file.write_at(0, &AlignedBuf::from(header.encode().as_slice()))?;
-        writer.staged.file.sync_data()?;
-        Ok(Some(writer.staged))
+        writer.staged.sync().map(Some)
     }
 }
 
@@ -295,6 +308,5 @@ pub(crate) fn expand<F: Fs>(fs: &F, layout: &Layout, path: &Path, is_repair: boo
         };
         staged.file.write_at(position, &AlignedBuf::from(data.as_ref()))?;
     }
-    staged.file.sync_data()?;
-    staged.install().map(|()| true)
+    staged.sync()?.install().map(|()| true)
 }

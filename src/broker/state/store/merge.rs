@@ -67,7 +67,7 @@ impl Store {
         for open in
             self.tables.extract_if(.., |open| open.live.is_empty() && !listed.contains(&open.number()))
         {
-            self.directory.iter().for_each(|directory| directory.remove(open.number()));
+            self.directory.iter().for_each(|directory| directory.remove(open.number(), listed));
         }
     }
 
