@@ -121,7 +121,8 @@ fn plan_one(
     let group = queue.groups.get(position.group.as_str()).and_then(|id| state.groups.get(id));
     let partition =
         queue.partitions.get(&state.partitions, &position.partition).and_then(|id| state.partitions.get(&id));
-    let end = partition.map_or(Offset(0), |partition| partition.next);
+    let end = partition
+        .map_or_else(|| state.first_offset(queue.id, &position.partition), |partition| partition.next);
     let planned = Move { queue: queue.id, group: group.map(|group| group.id), target: None };
     let (partition, next) = match (partition, position.next, group) {
         (_, Some(next), _) if next > end => return Ok(Err(PositionError::AfterEnd(end))),

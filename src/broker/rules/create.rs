@@ -6,7 +6,7 @@ use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{AllOptions, OwnOptions};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
-use crate::types::{LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+use crate::types::{LogTime, PartitionId, QueueId, QueueOptions, WallTime};
 
 /// Namespace and task of a queue that nobody configured: the first two parts of its dotted name.
 #[must_use]
@@ -58,14 +58,15 @@ pub(in crate::broker) fn partition_on_use(
         "invariant violated: partition {name:?} may exist on disk"
     );
     let (partition, created) = (cx.state.next_partition, cx.stamp());
+    let first = cx.state.first_offset(queue, name);
     cx.stage(&Delta::Partition(PartitionDef {
         partition,
         queue,
         name,
         dead_letters_of: None,
         lane_of: None,
-        next: Offset(0),
-        start: Offset(0),
+        next: first,
+        start: first,
         last_created: WallTime(0),
         last_logged: LogTime(0),
         created,

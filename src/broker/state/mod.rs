@@ -14,6 +14,7 @@ pub(super) mod audiences;
 pub(super) mod consumers;
 pub(crate) mod cursors;
 pub(crate) mod expiry;
+mod first_offsets;
 mod former_names;
 mod graveyard;
 mod groups;

@@ -68,6 +68,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
+    Kind::of::<partitions::FirstOffset>(partitions::FirstOffset::SINCE_FORMAT),
     Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
     Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
     Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),

@@ -3,12 +3,12 @@
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::Attribute;
+use super::{Attribute, Key, Owner};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint};
-use crate::types::{IdHash, LeaseId, LogId, LogTime, MessageId, PartitionId, QueueId};
+use crate::types::{IdHash, LeaseId, LogId, LogTime, MessageId, Offset, PartitionId, QueueId};
 
-/// The format version that introduced everything in this file.
+/// The format version that introduced everything in this file except [`FirstOffset`].
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
 /// The queue option `partitionIdleSeconds`.
@@ -78,6 +78,36 @@ impl Attribute for Predecessors {
     }
 }
 
+/// The offset at which a queue's new partitions start, for the names in one hash bucket (`docs/adr/0088`).
+///
+/// The entry with the id 0 belongs to no bucket. It records that a client reads the queue by offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FirstOffset(pub(crate) Offset);
+
+impl FirstOffset {
+    pub(crate) const SINCE_FORMAT: u16 = 5;
+    const BUCKETS: u64 = 4096;
+
+    pub(crate) fn key(queue: QueueId, partition: &str) -> Key {
+        Key::new(Owner::Queue(queue), (1 + xxh3_64(partition.as_bytes()) % Self::BUCKETS).into())
+    }
+}
+
+impl Attribute for FirstOffset {
+    const KIND: u8 = 93;
+    const NAME: &'static str = "firstOffset";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.0);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<FirstOffset, DecodeError> {
+        let mut reader = Reader::new(Self::NAME, bytes);
+        let first = Offset(reader.varint()?);
+        reader.end().map(|()| FirstOffset(first))
+    }
+}
+
 /// An entry of a bare run of [`Tombstone::PARTITION`]. It has a key in place of the hash of a transaction id, and two
 /// numbers in place of a message id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +158,7 @@ mod tests {
     #[test]
     fn attributes_and_tombstones_have_a_stable_encoding() {
         check(PartitionIdle(5), &[5]);
+        check(FirstOffset(Offset(7)), &[7]);
         check(TombstonesUntil(LogTime(6)), &[6]);
         check(Predecessors([(PartitionId(3), LogTime(4))].into()), &[3, 4]);
         let log = LogId(9);

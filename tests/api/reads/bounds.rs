@@ -104,3 +104,36 @@ async fn what_makes_no_sense_is_refused_and_named() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_stored_offset_skips_nothing_after_its_idle_partition_was_removed() {
+    let api = fresh(&["--log-retention-sweep-ms=50"]);
+    let push = async |queue: &str, ids: &str| {
+        api.push_items(ids.split(' ').map(|id| item(queue, "p", id, &json!(1))).collect()).await
+    };
+    push("q", "a b c").await;
+    push("unfetched", "a b c").await;
+    assert_eq!(api.read_all("q", "p", 0).await.len(), 3);
+    api.daemon.kill();
+    api.daemon.restart();
+    for queue in ["q", "unfetched"] {
+        api.configure(queue, json!({"maxWaitTimeSeconds": 1, "partitionIdleSeconds": 1})).await;
+        let list = json!({"entries": [{"queue": queue}]});
+        until("the removal", async || api.ask(CHANGED, &list).await["entries"][0]["partitions"] == json!([]))
+            .await;
+        api.configure(queue, json!({"maxWaitTimeSeconds": 0})).await;
+    }
+    api.daemon.kill();
+    api.daemon.restart();
+    assert_eq!(json!(push("unfetched", "d").await[0].offset), 0);
+    assert_eq!(json!(push("q", "d e f g h").await[0].offset), 3);
+    for _ in 0..2 {
+        assert_eq!(api.read_all("q", "p", 3).await.len(), 5);
+        assert_eq!(api.fetch("q", "p", 0).await, api.fetch("q", "p", 3).await);
+        assert_eq!(api.fetch("q", "p", 2).await["error"], "OFFSET_OUT_OF_RANGE");
+        api.daemon.kill();
+        api.daemon.restart();
+    }
+    assert!(push("q", "a d").await.iter().all(|pushed| pushed.status == "duplicate"));
+    assert_eq!(api.pop("/queue/q", &[("batch", "9")]).await.ids(), ["d", "e", "f", "g", "h"]);
+}

@@ -18,9 +18,11 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::FirstOffset;
 use crate::index::Lookup;
-use crate::types::{LogTime, Offset, PartitionId};
+use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
 /// Entries and runs that are looked at in one step: 100 ns each, or less.
 const UNITS_PER_STEP: usize = 4096;
@@ -156,9 +158,7 @@ impl Waiting {
                 && let Some((_, Some(partition))) = find_partition(cx.state, &entry.queue, &entry.partition)
             {
                 let (queue, partition) = (partition.queue, partition.id);
-                if let Some(queue) = cx.state.queues.get_mut(&queue) {
-                    queue.is_read_by_offset = true;
-                }
+                mark_fetched(cx, queue);
                 work.open = None;
                 retention.expire_before_read(cx, keeper, partition, entry.offset)?;
             }
@@ -194,6 +194,19 @@ impl Waiting {
     }
 }
 
+/// Records that a queue has a reader by offset. A read must not wait for disk space, so a later fetch may have to store it.
+fn mark_fetched(cx: &mut Staging<'_, impl Journal>, id: QueueId) {
+    if let Some(queue) = cx.state.queues.get_mut(&id) {
+        queue.is_read_by_offset = true;
+    }
+    if cx.state.attributes.get::<FirstOffset>(Owner::Queue(id)).is_none()
+        && cx.allows_format(FirstOffset::SINCE_FORMAT)
+        && cx.room(DELTA_BYTES).is_ok()
+    {
+        cx.set_attribute(Owner::Queue(id), FirstOffset(Offset(0)));
+    }
+}
+
 /// Reads an entry, from where `open` stands if it was begun. `taken`: what the entries before it took.
 fn fetch_entry(
     cx: &Staging<'_, impl Journal>,
@@ -209,11 +222,14 @@ fn fetch_entry(
     let bounds = Bounds::of(partition);
     let Some(partition) = partition else { return Ok(Fetched { bounds, ..Fetched::default() }) };
     if open.as_ref().is_none_or(|open| open.partition != partition.id) {
-        if entry.offset < bounds.start || entry.offset > bounds.next {
+        // A new reader starts at 0, and cannot know that the partition was created at a later offset.
+        let is_new = entry.offset == Offset(0)
+            && bounds.start <= cx.state.first_offset(partition.queue, &partition.name);
+        let next = if is_new { bounds.start } else { entry.offset };
+        if next < bounds.start || next > bounds.next {
             return fault(ReadFault::OffsetOutOfRange, bounds);
         }
-        let (partition, next) = (partition.id, entry.offset);
-        *open = Some(Open { partition, next, pieces: Vec::new(), taken: Taken::default() });
+        *open = Some(Open { partition: partition.id, next, pieces: Vec::new(), taken: Taken::default() });
     }
     let Some(open) = open else { unreachable!("it was put there") };
     let bytes = entry.bytes.min(fetch.bytes.saturating_sub(taken.bytes));

@@ -3,7 +3,7 @@
 //! Purpose: say what is in the log without taking part in its consumption.
 //!
 //! Invariants:
-//! - Reading changes nothing: no lease, no cursor, no group, no queue, no record.
+//! - Reading changes no lease, cursor or group. Only the first fetch of a queue is recorded.
 //! - What is answered is durable, as every answer is: it waits for what was staged when it was decided.
 //! - Steps are bounded, whatever is asked. What is not in memory is looked up while the command waits.
 //!

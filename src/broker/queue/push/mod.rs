@@ -332,7 +332,8 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         .and_then(|id| cx.state.partitions.get(&id));
     let window = queue.map_or(0, |queue| u64::from(queue.options.dedup_window_seconds));
     let since = cx.now.minus_seconds(window);
-    let base = partition.map_or(Offset(0), |partition| partition.next);
+    let first = || queue.map_or(Offset(0), |queue| cx.state.first_offset(queue.id, &group.partition));
+    let base = partition.map_or_else(first, |partition| partition.next);
     let ledger = &cx.state.ledger;
     let is_contracted = || {
         !ledger.contracts.is_empty()

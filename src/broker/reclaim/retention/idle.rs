@@ -10,7 +10,7 @@ use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::{Predecessors, SINCE_FORMAT};
+use crate::format::attribute::partitions::{FirstOffset, Predecessors, SINCE_FORMAT};
 use crate::format::attribute::position::PositionMetadata;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::meters::Event;
@@ -25,8 +25,8 @@ const PRESSURE_IDLE_SECONDS: u64 = 1;
 /// Maximum time until an empty partition that is still in use is checked again.
 const HELD_SECONDS: u64 = 86_400;
 
-/// Maximum size of the record that removes a partition.
-const REMOVAL_BYTES: u64 = 16;
+/// Maximum size of the records that remove a partition and keep its last offset.
+const REMOVAL_BYTES: u64 = 80;
 
 /// When an empty partition is due, without and with memory pressure. It is removed after that time.
 fn deadlines(state: &State, queue: &Queue, partition: &Partition) -> (LogTime, LogTime) {
@@ -38,7 +38,7 @@ pub(super) fn empty_deadlines(state: &State, queue: &Queue, pushed: LogTime) -> 
     let (idle, hurried) = match state.policy(queue.id).partition_idle_seconds {
         // An evidence archive is searched through its partition, however old the ids are.
         _ if queue.name.is_empty() => (DEFAULT_IDLE_SECONDS, DEFAULT_IDLE_SECONDS),
-        // A removal restarts the offsets, which a reader by offset has stored.
+        // After a removal the offsets can jump, which a reader by offset sees as an error.
         None if queue.is_read_by_offset => (DEFAULT_IDLE_SECONDS, DEFAULT_IDLE_SECONDS),
         None => (DEFAULT_IDLE_SECONDS, PRESSURE_IDLE_SECONDS),
         Some(0) => (u32::MAX.into(), u32::MAX.into()),
@@ -78,6 +78,7 @@ fn is_held(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition,
     let predecessors = state.attributes.get::<Predecessors>(Owner::Partition(id));
     (has_ids && (queue.name.is_empty() || !cx.allows_format(SINCE_FORMAT)))
         || predecessors.is_some_and(|known| known.since(window).count() >= PREDECESSORS_MAX)
+        || (state.is_fetched(queue) && !cx.allows_format(FirstOffset::SINCE_FORMAT))
         || state.letters_in_partition(id) > 0
         || state.traces.mentions(id)
         || queue.groups.values().any(holds)
@@ -161,7 +162,12 @@ impl Retention {
     ) {
         cx.stage_tombstones(tombstones);
         for id in ids {
-            let Some(queue) = empty(cx.state, *id).map(|(queue, _)| queue.id) else { continue };
+            let Some((queue, partition)) = empty(cx.state, *id) else { continue };
+            let (is_fetched, queue) = (cx.state.is_fetched(queue), queue.id);
+            if is_fetched && partition.next > cx.state.first_offset(queue, &partition.name) {
+                let (key, first) = (FirstOffset::key(queue, &partition.name), FirstOffset(partition.next));
+                cx.set_attribute(key, first);
+            }
             cx.stage(&Delta::PartitionDeleted(*id));
             cx.meters.count(cx.state, queue, &[(Event::PartitionsDeleted, 1)]);
             cx.meters.follow_queue(cx.state, queue);
