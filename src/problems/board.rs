@@ -9,6 +9,9 @@ use super::{Affected, Code, Problem};
 /// How long an event stays listed.
 const EVENT_SECONDS: u64 = 300;
 
+/// How long a loss stays listed.
+const LOSS_SECONDS: u64 = 3600;
+
 /// Each problem with its remaining seconds.
 type Posts = BTreeMap<Code, BTreeMap<Affected, (Problem, u64)>>;
 
@@ -31,6 +34,13 @@ impl Board {
     /// Lists an event for five minutes after its last occurrence.
     pub(crate) fn note(&self, problem: Problem) {
         self.post(problem, EVENT_SECONDS);
+    }
+
+    /// Lists a loss for an hour after its last occurrence. `cause` describes the total since it was first listed.
+    pub(crate) fn note_loss(&self, problem: Problem, count: u64, cause: impl FnOnce(u64) -> String) {
+        let earlier = self.posts().get(&problem.code).and_then(|alike| alike.get(&problem.affected)?.0.count);
+        let total = earlier.unwrap_or(0) + count;
+        self.post(Problem { cause: cause(total), ..problem.count(total) }, LOSS_SECONDS);
     }
 
     /// Lists a problem until it is cleared.

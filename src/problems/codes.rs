@@ -176,6 +176,12 @@ codes! {
     ConsumerBehind "consumer_behind" Warning "a-consumer-group-is-behind"
         "a consumer group is behind"
         "`combctl groups lag` shows the reason for each partition";
+    BacklogFull "backlog_full" Warning "a-backlog-is-full-or-expires"
+        "a queue rejected pushes in the last five minutes because its backlog was full"
+        "resume or add workers, delete an abandoned consumer group, or raise the queue's limit";
+    ExpiredUnread "expired_unread" Warning "a-backlog-is-full-or-expires"
+        "messages expired in the last hour before they were consumed"
+        "resume or add workers, or raise retentionSeconds and maxWaitTimeSeconds";
     DeadLetters "dead_letters" Warning "dead-letters"
         "a queue has dead letters"
         "read their errors with `combctl dlq list`, then replay or purge them";
@@ -185,6 +191,9 @@ codes! {
     GroupPaused "group_paused" Info "a-provider-is-down"
         "a consumer group is paused"
         "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";
+    ControlsUnused "controls_unused" Info "a-provider-is-down"
+        "a pause or a limit names a consumer group that does not exist"
+        "compare the name with `combctl groups list`; the setting applies once a group of this name pops the queue";
     SinglePartition "single_partition" Info "a-consumer-group-is-behind"
         "workers are idle because the backlog is in one partition"
         "if order does not matter, set the queue option autoPartitions=1024; otherwise push with partition keys";

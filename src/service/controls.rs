@@ -68,6 +68,29 @@ pub(crate) struct GroupStatus {
     waiting_workers: usize,
     /// Null if there was no pop since the last restart or change of leader.
     last_pop_at: Option<Timestamp>,
+    #[serde(skip)]
+    expires_unread: bool,
+}
+
+impl GroupStatus {
+    /// Warnings about controls that have no effect, or that can lose messages.
+    pub(crate) fn warnings(&self, queue: &str, group: &str) -> Vec<String> {
+        let is_limited = self.limits.rate_per_second.is_some() || self.limits.concurrency.is_some();
+        let mut warnings = Vec::new();
+        if (self.paused || is_limited) && !self.registered {
+            warnings.push(format!(
+                "group {group:?} does not exist in queue {queue:?}, so this has no effect until a worker pops with that \
+                 name; compare it with `combctl groups list`"
+            ));
+        }
+        if self.paused && self.expires_unread {
+            warnings.push(format!(
+                "the messages of queue {queue:?} keep expiring during the pause; raise retentionSeconds and \
+                 maxWaitTimeSeconds if they do not outlast it"
+            ));
+        }
+        warnings
+    }
 }
 
 fn unless_empty(text: &str) -> Option<String> {
@@ -83,6 +106,7 @@ impl From<status::GroupStatus> for GroupStatus {
         });
         GroupStatus {
             registered: status.is_registered,
+            expires_unread: status.expires_unread,
             paused: pause.is_some(),
             paused_until: pause.and_then(|pause| pause.until).map(Timestamp),
             paused_by: pause.and_then(|pause| unless_empty(&pause.by)),

@@ -15,6 +15,7 @@ use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::BacklogLimit;
+use crate::problems::Code;
 use crate::types::{Offset, QueueId};
 
 /// Cursors and runs that one step examines.
@@ -112,6 +113,13 @@ fn admit(
                 expire_backlog(cx, keeper, retention, queue)?;
             }
             cx.meters.all.policies.backlog_rejections.add(1);
+            let holder =
+                full.group.as_ref().map(|group| format!(", held by group {group:?}")).unwrap_or_default();
+            let cause = format!(
+                "queue {name:?} rejected a push in the last five minutes: maxBacklog is {} {}, and the backlog was {}{holder}",
+                full.limit, full.unit, full.backlog
+            );
+            cx.meters.all.problems.note(Code::BacklogFull.because(cause).queue(name));
             return Err(RequestError::BacklogFull(Box::new(full)).into());
         }
         admitted.insert(name.to_owned(), incoming);

@@ -1,6 +1,7 @@
 //! Sets, lists and deletes policies, and writes their forced options into existing queues (ADR 73).
 
 pub(crate) mod change;
+pub(crate) mod partition_quotas;
 pub(super) mod upkeep;
 
 use crate::broker::protocol::step::{Block, NoRoom};

@@ -14,6 +14,7 @@ use super::{ConfigureRequest, read};
 use crate::broker::protocol::Configure;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::teams::change::{ChangePolicies, POLICIES_MAX};
+use crate::broker::teams::partition_quotas::CheckPartitionQuotas;
 use crate::format::attribute::team::TeamPolicy;
 use crate::service::error::clip;
 use crate::service::inflight::account::{charge, temporarily};
@@ -125,7 +126,11 @@ impl Service {
         let mut done = self.run(ChangePolicies::new(policies.clone(), queues, is_dry_run)).await?;
         let forecast =
             if is_dry_run { Some(self.forecast(std::mem::take(&mut done.limited)).await) } else { None };
-        let effect = Effect::new(&done, forecast.as_ref());
+        let mut effect = Effect::new(&done, forecast.as_ref());
+        let counts =
+            done.queues.iter().map(|(name, change)| (name.clone(), change.after.1.dispatch.auto_partitions));
+        let check = CheckPartitionQuotas::new(policies.clone(), counts.collect());
+        effect.warnings.extend(self.run(check).await?);
         let mut queues = Vec::with_capacity(done.queues.len());
         for ((queue, change), was_encrypted) in done.queues.into_iter().zip(were_encrypted) {
             let configured = self.with_warnings(queue, change, was_encrypted, false).await?;

@@ -33,6 +33,7 @@ use crate::broker::queue::queues::QueueChange;
 use crate::broker::queue::tasks::{ChangeQueue, PreviewChange};
 use crate::broker::staging::task::Task;
 use crate::broker::streams::queries::{GATE_WARNING, LimitsStream};
+use crate::broker::teams::partition_quotas::CheckPartitionQuotas;
 use crate::config::Limits;
 use crate::config::parse::duration_in;
 use crate::encryption::Keyring;
@@ -106,7 +107,12 @@ impl Service {
         let was_encrypted = self.encrypts(&queue);
         let sent_false = configure.options.encryption_enabled == Patch::Set(false);
         let change = self.run(task(configure, policy)).await?;
-        self.with_warnings(queue, change, was_encrypted, sent_false).await
+        let mut configured = self.with_warnings(queue, change, was_encrypted, sent_false).await?;
+        if let count @ 1.. = configured.change.after.1.dispatch.auto_partitions {
+            let check = CheckPartitionQuotas::new([].into(), [(configured.queue.clone(), count)].into());
+            configured.warnings.extend(self.run(check).await?);
+        }
+        Ok(configured)
     }
 
     async fn with_warnings(

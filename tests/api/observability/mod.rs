@@ -5,6 +5,7 @@ mod exposition;
 mod groups;
 mod mistakes;
 mod scrub;
+mod silent_harm;
 mod state;
 
 use std::sync::Arc;

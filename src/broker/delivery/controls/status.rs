@@ -24,6 +24,8 @@ pub(crate) type GroupName = (Arc<str>, Arc<str>);
 #[derive(Debug, Default)]
 pub(crate) struct GroupStatus {
     pub(crate) is_registered: bool,
+    /// An age limit removes messages even if the group has not read them.
+    pub(crate) expires_unread: bool,
     pub(crate) controls: GroupControls,
     /// Long polls.
     pub(crate) waiting: usize,
@@ -55,8 +57,13 @@ impl Dispatcher {
         let wall =
             |time: LogTime| WallTime(cx.wall_of(cx.now).0.saturating_sub(cx.now.0.saturating_sub(time.0)));
         let pinned: usize = self.parked.pinned(queue, name).map(|(_, turn)| turn.len()).sum();
+        let options = &queue.options;
+        let has_age_limit =
+            options.max_wait_seconds > 0 || (options.retention_enabled && options.retention_seconds > 0);
+        let contract = group.and_then(|group| cx.state.ledger.contract(group)?.current());
         GroupStatus {
             is_registered: group.is_some(),
+            expires_unread: has_age_limit && contract.is_none_or(|def| def.contract.retention_overrides),
             controls: stored_controls(cx, queue.id, name),
             waiting: self.parked.others(queue, name) + pinned,
             last_pop: last_pop.map(wall),
@@ -101,6 +108,8 @@ impl Task for ReadStatuses {
 #[derive(Default)]
 pub(crate) struct Holdups {
     pub(crate) is_paused: bool,
+    /// The queue has no group of this name.
+    pub(crate) is_unregistered: bool,
     /// The number of stuck partitions, and the name of one.
     pub(crate) stuck: u64,
     pub(crate) example: Option<String>,
@@ -154,6 +163,11 @@ impl Task for ListControlled {
                 && let Some(holdups) = self.add(cx, queue, controls.group.as_str().into())
             {
                 holdups.is_paused = current.pause.is_some();
+                holdups.is_unregistered = cx
+                    .state
+                    .queues
+                    .get(&queue)
+                    .is_some_and(|queue| !queue.groups.contains_key(controls.group.as_str()));
             }
         }
         let histories = slice_after::<FailureHistory>(cx.state, &mut self.last_history);

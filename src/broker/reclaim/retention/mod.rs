@@ -39,6 +39,7 @@ use crate::format::attribute::Owner;
 use crate::format::delta::Delta;
 use crate::index::Lookup;
 use crate::meters::Event;
+use crate::problems::Code;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use smallvec::SmallVec;
 
@@ -498,13 +499,9 @@ impl Retention {
             record_expiry(cx, id, found.start).map_err(|_| NoRoom)?;
             let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
             let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
-            let skipped_by = |consumer| {
-                let cursor = cx.state.position(partition, consumer).ok()?;
-                Some(found.start.0.saturating_sub(cursor.next.0))
-            };
             let expired = Expired {
                 messages: found.start.0 - partition.start.0,
-                skipped: cx.state.consumers(queue).filter_map(skipped_by).sum(),
+                skipped: report_unread(cx, queue, partition, found.start),
             };
             *units = units.saturating_sub(UNITS_PER_RECORD + queue.groups.len());
             let is_ours = queue.name.is_empty(); // nobody counts the broker's own messages
@@ -548,6 +545,34 @@ impl Retention {
         }
         Ok(())
     }
+}
+
+/// Lists a problem for each group that has not consumed the messages before `start`. Returns their sum over the groups.
+fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition, start: Offset) -> u64 {
+    let report = |group: Option<&str>, count: u64| {
+        let (name, mut problem) = (&queue.name, Code::ExpiredUnread.generic().queue(&queue.name));
+        problem.affected.group = group.map(str::to_owned);
+        let reader = group.map_or("any group".to_owned(), |group| format!("group {group:?}"));
+        cx.meters.all.problems.note_loss(problem, count, |total| {
+            format!("{total} of the messages in queue {name:?} expired before {reader} consumed them")
+        });
+    };
+    let (mut sum, mut has_readers) = (0, queue.name.is_empty() || cx.state.is_fetched(queue));
+    for consumer in cx.state.consumers(queue) {
+        has_readers = true;
+        let unread =
+            cx.state.position(partition, consumer).map_or(0, |cursor| start.0.saturating_sub(cursor.next.0));
+        if unread > 0
+            && let Some((group, _)) = cx.state.describe(consumer)
+        {
+            report(Some(&group), unread);
+        }
+        sum += unread;
+    }
+    if !has_readers {
+        report(None, start.0 - partition.start.0);
+    }
+    sum
 }
 
 /// Messages that a contract still needs stay. Those that may not, by the word of their contract, go to the lane first: they are

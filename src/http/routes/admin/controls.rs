@@ -140,6 +140,8 @@ struct GroupControlled {
     consumer_group: String,
     #[serde(flatten)]
     status: GroupStatus,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// The result of an action on a partition.
@@ -182,7 +184,8 @@ fn reason(field: &Option<Option<Text<'_>>>) -> Result<Option<String>, Error> {
 async fn on_group(request: &mut Request, change: Option<Change>) -> Reply {
     let (group, queue) = (request.param("group")?, request.param("queue")?);
     let status = request.app.control_group(&queue, &group, change).await?;
-    Ok(json_value(&GroupControlled { success: true, queue, consumer_group: group, status }))
+    let warnings = status.warnings(&queue, &group);
+    Ok(json_value(&GroupControlled { success: true, queue, consumer_group: group, status, warnings }))
 }
 
 async fn show(request: &mut Request) -> Reply {

@@ -11,6 +11,7 @@ use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::wire::body::Answer;
+use crate::problems::Code;
 use crate::service::Error;
 use crate::service::headers::{self, Headers};
 use crate::service::inflight::ResponseMemory as _;
@@ -112,7 +113,13 @@ async fn push(request: &mut Request) -> Reply {
         });
     }
     let pushed = payloads.len();
-    app.ephemeral.get(app)?.push(queue, partition.unwrap_or(DEFAULT_PARTITION), payloads).await?;
+    let stored = app.ephemeral.get(app)?.push(queue, partition.unwrap_or(DEFAULT_PARTITION), payloads).await;
+    if stored.as_ref().is_err_and(|error| error.code() == "queue_full") {
+        let cause =
+            format!("ephemeral queue {queue:?} was full and rejected a push in the last five minutes");
+        app.meters().problems.note(Code::BacklogFull.because(cause).queue(queue));
+    }
+    stored?;
     Ok(json_status(StatusCode::CREATED, &EphemeralPushResponse { pushed }))
 }
 

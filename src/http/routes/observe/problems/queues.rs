@@ -55,6 +55,10 @@ fn of_holdups(counted: &Counted, add: &mut impl FnMut(&str, Problem)) {
         if holdups.is_paused {
             add(queue, Code::GroupPaused.because(format!("{name} is paused")).group(group));
         }
+        if holdups.is_unregistered {
+            let cause = format!("{name} has a pause or a limit, but does not exist");
+            add(queue, Code::ControlsUnused.because(cause).group(group));
+        }
         if let Some(partition) = &holdups.example {
             let others =
                 if holdups.stuck > 1 { format!(" and {} more", holdups.stuck - 1) } else { String::new() };
