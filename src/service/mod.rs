@@ -38,6 +38,7 @@ pub(crate) mod push;
 pub(crate) mod queues;
 pub(crate) mod read;
 pub(crate) mod replay;
+pub(crate) mod replay_trail;
 mod resend;
 pub(crate) mod scrapes;
 mod starts;

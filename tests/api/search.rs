@@ -115,3 +115,72 @@ async fn a_removed_message_is_found_in_its_dead_letter() {
         );
     }
 }
+
+/// Acknowledges the next message with a status.
+async fn settle_next(lane: &Lane, status: &str) {
+    let popped = lane.pop(1).await;
+    lane.settle(&popped, &[(popped.ids()[0], status)]).await;
+}
+
+async fn replay(lane: &Lane, body: Value) {
+    let response = lane.api.post(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &body).await;
+    assert_eq!(response.status, 200, "{response:?}");
+}
+
+/// The status of the only result, followed by the state in each group.
+async fn states(lane: &Lane, id: &str) -> Vec<Value> {
+    let [row] = &find(lane, &format!("transactionId={id}")).await[..] else {
+        panic!("{id} needs one result")
+    };
+    let groups = row["consumerGroups"].as_array().unwrap().iter().map(|group| &group["state"]);
+    [&row["status"]].into_iter().chain(groups).cloned().collect()
+}
+
+#[tokio::test]
+async fn a_result_follows_its_message_through_replays_and_a_purge() {
+    let lane = Lane::on(Arc::new(Daemon::start(testkit::SMALL_FILES)), "replayed").group("billing");
+    let item =
+        |id| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": 1});
+    lane.api.push_items(json!([item("twin"), item("4711")])).await;
+    let mail = lane.group("mail");
+    mail.complete(&mail.pop(2).await).await;
+    settle_next(&lane, "completed").await;
+    settle_next(&lane, "dlq").await;
+    for _ in 0..2 {
+        replay(&lane, json!({"scope": "group"})).await;
+        assert_eq!(states(&lane, "4711").await, ["pending", "pending", "completed"]);
+        settle_next(&lane, "dlq").await;
+        assert_eq!(states(&lane, "4711").await, ["dead_letter", "dead_letter", "completed"]);
+    }
+    lane.api.daemon.kill();
+    lane.api.daemon.restart();
+    let row = &find(&lane, "transactionId=4711&status=dead_letter").await[0];
+    assert_eq!(row["consumerGroups"][0]["deadLetterId"], lane.dead_letters().await[0].rest["id"]);
+    assert_eq!([&row["replays"][0]["status"], &row["replays"][1]["status"]], ["replayed", "dead_letter"]);
+    assert_eq!(states(&lane, "twin").await, ["completed"; 3]);
+
+    let repair = Lane { queue: "repair".into(), ..lane.group("support") };
+    replay(&lane, json!({"queue": "repair", "scope": "queue"})).await;
+    assert_eq!(states(&lane, "4711").await, ["pending", "pending", "completed"]);
+    settle_next(&repair, "completed").await;
+    assert_eq!(states(&lane, "4711").await, ["completed"; 3]);
+    assert_eq!(states(&repair, "4711").await, ["completed"; 2]);
+
+    repair.push(&["purged"]).await;
+    settle_next(&repair, "dlq").await;
+    lane.api.delete("/api/v1/dlq?queue=repair").await;
+    assert_eq!(states(&repair, "purged").await, ["dead_letter_removed"; 2]);
+}
+
+#[tokio::test]
+async fn a_replay_is_found_after_its_original_has_expired() {
+    let lane = Lane::on(Arc::new(Daemon::start(&["--log-retention-sweep-ms=20"])), "expired");
+    lane.push(&["4711"]).await;
+    settle_next(&lane, "dlq").await;
+    replay(&lane, json!({})).await;
+    settle_next(&lane, "dlq").await;
+    lane.configure(json!({"maxWaitTimeSeconds": 1})).await;
+    let start = async || lane.api.fetch(&lane.queue, &lane.partition, 2).await["logStartOffset"].take();
+    eventually(async || (start().await == 2).then_some(())).await;
+    assert_eq!(states(&lane, "4711").await, ["dead_letter"; 2]);
+}

@@ -50,7 +50,7 @@ pub(crate) struct MessageFields<'a> {
     pub(crate) queue_path: String,
     pub(crate) namespace: &'a str,
     pub(crate) task: &'a str,
-    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter"]))]
+    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"]))]
     pub(crate) status: &'static str,
     pub(crate) created_at: Timestamp,
     pub(crate) lease_expires_at: Option<Timestamp>,
@@ -117,6 +117,24 @@ pub(crate) struct MessageProgress<'a> {
     pub(crate) error_message: Option<String>,
     pub(crate) offset: u64,
     pub(crate) consumer_groups: Vec<MessageReader<'a>>,
+    /// In a search: the replays of its dead letters. The status and the groups' states take them into account.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replays: Vec<MessageReplay<'a>>,
+}
+
+/// A message that the replay of a dead letter has stored.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MessageReplay<'a> {
+    pub(crate) transaction_id: &'a str,
+    pub(crate) queue: &'a str,
+    pub(crate) partition: &'a str,
+    pub(crate) offset: u64,
+    pub(crate) created_at: Timestamp,
+    /// The status of a message, or `replayed` if a later replay continues it.
+    pub(crate) status: &'static str,
+    /// Only its payload and its time link it to the message, because a release before 0.4.0 stored it.
+    pub(crate) inferred: bool,
 }
 
 /// A consumer group's progress with a message.
@@ -127,7 +145,7 @@ pub(crate) struct MessageReader<'a> {
     pub(crate) group: &'a str,
     pub(crate) consumed: bool,
     /// The message detail leaves out `completed`, which `consumed` implies.
-    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter"]))]
+    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"]))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) state: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -179,6 +197,9 @@ pub(crate) struct SearchProgress {
     pub(crate) unreadable: u64,
     /// If false, there may be more matches, even if this page has none.
     pub(crate) complete: bool,
+    /// Present if the search for replays ran out of time or met an unreadable message, so a status may be out of date.
+    #[serde(rename = "replaysIncomplete", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) replays_incomplete: bool,
     /// The `cursor` that continues the search.
     pub(crate) next: Option<String>,
 }

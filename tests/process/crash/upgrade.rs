@@ -74,6 +74,12 @@ async fn check_attributes(api: &Api, queue: &str, options: &Value) {
     let configured = api.post("/api/v1/configure", &json!({"queue": queue, "options": {}})).await.json();
     assert_contains(&configured["options"], options, "options");
     assert_eq!(pop(api, queue, "replayed").await.messages[0].offset, 1);
+    let found = api.get(&format!("/api/v1/messages?queue={queue}&transactionId=replayed")).await.json();
+    assert_contains(
+        &found["messages"],
+        &json!([{"status": "processing", "replays": [{"offset": 1}]}]),
+        "search",
+    );
     let other_group = [("consumerGroup", "others"), ("subscriptionMode", "all"), ("autoAck", "true")];
     for ids in [&["replayed"][..], &[]] {
         assert_eq!(api.pop(&format!("/queue/{queue}/partition/replayed"), &other_group).await.ids(), ids);

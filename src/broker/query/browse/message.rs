@@ -152,6 +152,9 @@ fn find_message(
         }
     };
     let mut standing = standing_of(cx, queue, partition).map_err(index)?;
+    if let Some((_, group)) = cx.state.audience_at(partition.id, offset) {
+        standing.restrict_to(group);
+    }
     let named =
         |letter: &DeadLetter| Some((Arc::clone(&cx.state.group_of_letters(letter.group)?.name), letter.id));
     cx.state.need_letters_of(partition.id, offset)?;

@@ -12,6 +12,7 @@
 
 mod heads;
 pub(crate) mod message;
+pub(crate) mod removed_letters;
 pub(crate) mod search;
 pub(crate) mod standing;
 

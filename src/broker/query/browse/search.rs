@@ -20,6 +20,7 @@ use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 use super::BrowseQuery;
 use super::message::newest_letter;
+use super::removed_letters::has_removed_letters;
 
 /// Partitions and runs per step, and steps per stage.
 const UNITS_PER_STEP: usize = 512;
@@ -50,6 +51,7 @@ pub(crate) struct Stage {
 pub(crate) struct SearchStage {
     query: BrowseQuery,
     hash: Option<IdHash>,
+    only_replays: bool,
     at: Position,
     /// The queues that remain, the next one last.
     queues: Option<Vec<QueueId>>,
@@ -68,7 +70,23 @@ impl SearchStage {
         let letters =
             Walk::new(LetterFilter { transaction: hash, queue, partition, ..LetterFilter::default() });
         let (dead, stage) = Default::default();
-        SearchStage { query, hash, at, queues: None, letters, dead, steps: 0, bytes: 0, stage }
+        SearchStage {
+            query,
+            hash,
+            only_replays: false,
+            at,
+            queues: None,
+            letters,
+            dead,
+            steps: 0,
+            bytes: 0,
+            stage,
+        }
+    }
+
+    /// Selects only the messages that can be replays. A replay is always stored as a run of one message.
+    pub(crate) fn of_replays(query: BrowseQuery, at: Position) -> SearchStage {
+        SearchStage { only_replays: true, ..SearchStage::new(query, None, at) }
     }
 
     fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
@@ -173,7 +191,9 @@ impl SearchStage {
         };
         self.at.offset =
             Offset(offset.0 + piece.as_ref().map_or(0, |piece| piece.last.0 - piece.first.0) + 1);
-        self.stage.candidates.push((Position { offset, ..self.at }, piece));
+        if !self.only_replays || piece.as_ref().is_some_and(|piece| piece.run.count == 1) {
+            self.stage.candidates.push((Position { offset, ..self.at }, piece));
+        }
         Ok(())
     }
 }
@@ -184,6 +204,12 @@ impl Task for SearchStage {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Stage, Interrupt> {
+        if self.only_replays
+            && self.queues.is_none()
+            && !cx.state.groups.values().any(|group| has_removed_letters(cx.state, group))
+        {
+            return Ok(Stage::default());
+        }
         self.queues.get_or_insert_with(|| {
             let BrowseQuery { queue, namespace, task, .. } = &self.query;
             let queues = queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref());

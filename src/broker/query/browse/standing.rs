@@ -94,6 +94,30 @@ impl Standing {
         reader.next > offset && self.unresolved(offset).all(|message| message.group != reader.group)
     }
 
+    /// The status of a single message in one group, if that group reads it.
+    pub(crate) fn status_in(&self, group: &str, offset: Offset) -> Option<Status> {
+        let reader = self.readers.iter().find(|reader| *reader.group == *group)?;
+        Some(
+            match (self.is_consumed_by(reader, offset), reader.leased_until(offset), self.letter_in(group)) {
+                (true, _, Some(_)) => Status::DeadLetter,
+                (true, _, None) => Status::Completed,
+                (false, Some(_), _) => Status::Processing,
+                (false, None, _) => Status::Pending,
+            },
+        )
+    }
+
+    /// The newest dead letter of a single message in one group.
+    pub(crate) fn letter_in(&self, group: &str) -> Option<DeadLetterId> {
+        self.letters.iter().rfind(|(name, _)| **name == *group).map(|(_, id)| *id)
+    }
+
+    /// Leaves out the other groups, for a message that was replayed to one group.
+    pub(super) fn restrict_to(&mut self, group: &str) {
+        self.readers.retain(|reader| *reader.group == *group);
+        self.slowest = self.readers.first().map_or(self.slowest, |reader| reader.next);
+    }
+
     /// How many named groups are readers, and how many of them read a message.
     #[must_use]
     pub fn read_by(&self, offset: Offset) -> (usize, usize) {

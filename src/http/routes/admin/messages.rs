@@ -12,7 +12,7 @@ use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::Reply;
 use crate::http::model::messages::{
     BusStatus, EntryFields, ListedMessageFields, MessageDetailFields, MessageFields, MessagePageInfo,
-    MessagePosition, MessageProgress, MessageReader,
+    MessagePosition, MessageProgress, MessageReader, MessageReplay,
 };
 use crate::http::model::rendered::{MessageDetail, MessagePage};
 use crate::http::routes::evidence::links::message_operations;
@@ -25,6 +25,7 @@ use crate::service::json::schema::Timestamp;
 use crate::service::messages::{BrowseQuery, Message, Mode, Reader, Slice, Standing, Status};
 use crate::service::names::{Reference, partition_reference};
 use crate::service::read;
+use crate::service::replay_trail::{Hop, Trail};
 use crate::types::{Offset, PartitionId};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -246,19 +247,12 @@ async fn progress<'a>(
     let operations = message_operations(app, &found.queue, (partition, offset), loaded).await?;
     let groups = standing.readers.iter().zip(diagnoses).map(|(reader, diagnosis)| {
         let (consumed, lease) = (standing.is_consumed_by(reader, offset), reader.leased_until(offset));
-        let letter = standing.letters.iter().rfind(|(group, _)| *group == reader.group);
-        let state = match (consumed, lease, letter) {
-            (true, _, Some(_)) => Status::DeadLetter,
-            (true, _, None) => Status::Completed,
-            (false, Some(_), _) => Status::Processing,
-            (false, None, _) => Status::Pending,
-        };
         MessageReader {
             name: &reader.group,
             group: &reader.group,
             consumed,
-            state: Some(word(state)),
-            dead_letter_id: letter.map(|(_, id)| id.text()),
+            state: standing.status_in(&reader.group, offset).map(word),
+            dead_letter_id: standing.letter_in(&reader.group).map(|id| id.text()),
             delivery: (!consumed).then_some(diagnosis),
             lease_expires_at: lease.map(Timestamp),
         }
@@ -269,24 +263,69 @@ async fn progress<'a>(
         error_message,
         offset: offset.0,
         consumer_groups: groups.collect(),
+        replays: Vec::new(),
     })
 }
 
-/// Appends a result of a search.
-pub(super) async fn put_found(
+fn trail_word(status: Option<Status>) -> &'static str {
+    status.map_or("dead_letter_removed", word)
+}
+
+/// Replaces each group's progress with that of the replay that it received last.
+async fn add_replays<'a>(
     app: &App,
-    partition: PartitionId,
-    found: &Message,
-    out: &mut Vec<u8>,
-) -> Result<Mode, ApiError> {
+    progress: &mut MessageProgress<'a>,
+    trail: &'a Trail,
+) -> Result<(), ApiError> {
+    for group in progress.consumer_groups.iter_mut().filter(|group| group.consumed) {
+        let Some((Hop { partition, message, .. }, status)) = trail.end_for(group.name) else { continue };
+        let standing = &message.standing;
+        group.state = Some(trail_word(status));
+        group.consumed = !matches!(status, Some(Status::Pending | Status::Processing));
+        if status == Some(Status::DeadLetter) {
+            let letter = standing.letter_in(group.name).or(standing.letters.last().map(|(_, id)| *id));
+            group.dead_letter_id = letter.map(|id| id.text());
+        }
+        if !group.consumed
+            && let Some(reader) = standing.readers.iter().find(|it| *it.group == *group.name)
+        {
+            group.lease_expires_at = reader.leased_until(message.offset).map(Timestamp);
+            group.delivery = app.diagnose(vec![(*partition, reader.group.clone())]).await?.pop();
+        }
+    }
+    for hop @ Hop { message, .. } in trail.hops.iter().skip(1) {
+        if let Some((reason, retries)) = &message.letter {
+            (progress.error_message, progress.retry_count) = (Some(reason.to_string()), *retries);
+        }
+        let is_continued = hop.was_replayed() && message.status == Status::Completed;
+        progress.replays.push(MessageReplay {
+            transaction_id: &hop.transaction_id,
+            queue: &message.queue,
+            partition: &message.partition,
+            offset: message.offset.0,
+            created_at: Timestamp(message.created),
+            status: if is_continued { "replayed" } else { trail_word(hop.status()) },
+            inferred: hop.is_inferred,
+        });
+    }
+    Ok(())
+}
+
+/// Appends a result of a search.
+pub(super) async fn put_found(app: &App, trail: &Trail, out: &mut Vec<u8>) -> Result<Mode, ApiError> {
+    let Some(&Hop { partition, message: ref found, .. }) = trail.hops.first() else {
+        return Ok(Mode::default());
+    };
     let (loaded, _room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
-    let mut progress = Some(progress(app, partition, found, &loaded).await?);
+    let mut progress = progress(app, partition, found, &loaded).await?;
+    add_replays(app, &mut progress, trail).await?;
+    let mut progress = Some(progress);
     // The piece is a copy if the message itself has been removed.
     let base = if found.piece.run.partition == partition { found.piece.run.base } else { found.offset };
     for loaded in &loaded {
         page::rows(app.keys(), loaded, |_, entry, stored| {
             let listed = listed(
-                found_fields(partition, found),
+                MessageFields { status: trail_word(trail.status()), ..found_fields(partition, found) },
                 &found.standing,
                 (base, found.offset),
                 entry.map(|it| it.entry),

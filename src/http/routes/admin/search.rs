@@ -16,6 +16,7 @@ use crate::service::evidence::canonical;
 use crate::service::inflight::account::grow;
 use crate::service::messages::{BrowseQuery, Mode, Position, SearchStage, end_of_minute};
 use crate::service::pop::Piece;
+use crate::service::replay_trail::Tracker;
 use crate::types::{Offset, PartitionId, QueueId};
 
 /// Payloads that one request reads by default, and at most.
@@ -91,6 +92,10 @@ fn has_value(payload: &[u8], (pointer, value): (&str, &str)) -> bool {
             && serde_json::from_str::<String>(json).is_ok_and(|text| text == value))
 }
 
+fn deadline(app: &App) -> Instant {
+    Instant::now() + TIME_MAX.min(app.patience() / 2)
+}
+
 struct Search<'a> {
     app: &'a App,
     query: BrowseQuery,
@@ -100,6 +105,8 @@ struct Search<'a> {
     progress: SearchProgress,
     mode: Mode,
     rows: usize,
+    /// While the matches are replays: those that an earlier row lists.
+    listed: Option<Vec<(PartitionId, Offset)>>,
     out: Vec<u8>,
 }
 
@@ -147,15 +154,23 @@ impl Search<'_> {
             }
             let Some(found) = self.app.message_at(at.partition, at.offset).await? else { continue };
             let BrowseQuery { status, from, to, .. } = self.query;
-            if status.is_none_or(|status| status == found.status)
-                && from.is_none_or(|from| from <= found.created)
-                && to.is_none_or(|to| found.created <= to)
+            if from.is_some_and(|from| found.created < from)
+                || to.is_some_and(|to| to < found.created)
+                || self.listed.as_ref().is_some_and(|listed| listed.contains(&(at.partition, at.offset)))
             {
+                continue;
+            }
+            let trail = Tracker::new(self.app, deadline(self.app)).follow(at.partition, found).await;
+            self.progress.replays_incomplete |= !trail.is_complete;
+            if let Some(listed) = &mut self.listed {
+                listed.extend(trail.hops.iter().map(|hop| (hop.partition, hop.message.offset)));
+            }
+            if status.is_none() || status == trail.status() {
                 if self.rows > 0 {
                     grow(&mut self.out, 1);
                     self.out.push(b',');
                 }
-                let mode = put_found(self.app, at.partition, &found, &mut self.out).await?;
+                let mode = put_found(self.app, &trail, &mut self.out).await?;
                 self.mode = Mode {
                     queue_mode: self.mode.queue_mode || mode.queue_mode,
                     groups: self.mode.groups.max(mode.groups),
@@ -177,10 +192,11 @@ pub(super) async fn search(app: &App, asked: SearchQuery<'_>, mut query: BrowseQ
         query,
         field: asked.field()?,
         scan_limit: asked.scan_limit.unwrap_or(SCAN_DEFAULT).clamp(1, SCAN_MAX),
-        deadline: Instant::now() + TIME_MAX.min(app.patience() / 2),
+        deadline: deadline(app),
         progress: SearchProgress::default(),
         mode: Mode::default(),
         rows: 0,
+        listed: None,
         out: b"{\"messages\":[".to_vec(),
     };
     let hash = asked.transaction_id.map(|id| app.id_hash(id)).transpose()?;
@@ -193,6 +209,13 @@ pub(super) async fn search(app: &App, asked: SearchQuery<'_>, mut query: BrowseQ
         if search.is_full() || (hash.is_none() && search.progress.scanned >= search.scan_limit) {
             break;
         }
+    }
+    // The original may have expired, or be outside the filters, while a replay of it is stored.
+    if let Some(id) = asked.transaction_id.filter(|_| next.is_none() && search.rows == 0) {
+        let (replays, is_complete) = Tracker::new(app, deadline(app)).replays_of(id, &search.query).await;
+        search.listed = Some(Vec::new());
+        let omitted = search.render(replays).await?;
+        search.progress.replays_incomplete |= !is_complete || omitted.is_some();
     }
     let Search { mut out, mut progress, mode, rows, .. } = search;
     progress.complete = next.is_none();

@@ -33,6 +33,15 @@ const GROUPS: &[Column] = &[
     ("LAST ERROR", "/delivery/lastError", short),
 ];
 
+const REPLAYS: &[Column] = &[
+    ("REPLAYED AS", "/transactionId", plain),
+    ("AT", "/createdAt", plain),
+    ("QUEUE", "/queue", plain),
+    ("PARTITION", "/partition", plain),
+    (">OFFSET", "/offset", plain),
+    ("STATUS", "/status", plain),
+];
+
 #[derive(Debug, Args)]
 pub(crate) struct Find {
     /// A transaction id, or with --pointer a value in the payload.
@@ -90,8 +99,15 @@ fn describe(json: &RawValue) -> String {
     } else {
         print::sparse_table(GROUPS, groups)
     };
+    let replays = rows(&message["replays"]);
+    if replays.iter().any(|replay| replay["inferred"] == true) {
+        warn(
+            "a replay from before version 0.4.0 was matched by its payload and time; it may belong to an identical message",
+        );
+    }
+    let replays = if replays.is_empty() { String::new() } else { print::table(REPLAYS, replays) };
     let columns = MESSAGE.split_at(MESSAGE.len() - usize::from(message["headers"].is_null())).0;
-    print::sections(&[print::summary(columns, &message), table, letters.chain(operations).collect()])
+    print::sections(&[print::summary(columns, &message), table, replays, letters.chain(operations).collect()])
 }
 
 impl Find {
@@ -106,11 +122,13 @@ impl Find {
             .optional("to", &self.until);
         let mut listing = Listing::new(*output, "messages", &[], self.paging.limit());
         let (mut cursor, mut found, mut scanned, mut unreadable) = (None::<String>, 0, 0, 0);
+        let mut lacks_replays = false;
         let is_cut_short = 'search: loop {
             let left = self.scan_limit.saturating_sub(scanned).min(u32::MAX.into());
             let page: Page = client.get(&route.optional("cursor", &cursor).with("scanLimit", left))?;
             let search =
                 page.search.ok_or_else(|| Failure::Plain("this daemon cannot search; upgrade it".into()))?;
+            lacks_replays |= search["replaysIncomplete"] == true;
             for message in &page.messages {
                 if !listing.add(Value::Null, message)? {
                     break 'search false;
@@ -136,6 +154,11 @@ impl Find {
                 "{} could not be read or decrypted; see `combctl status`",
                 count(unreadable, "payload")
             ));
+        }
+        if lacks_replays {
+            warn(
+                "not all replays could be searched, so the message may be elsewhere by now; search its payload with --pointer and --since",
+            );
         }
         if is_cut_short {
             warn(&format!(

@@ -1,0 +1,89 @@
+//! Finds out whether a message had dead letters that were replayed or purged (ADR 88).
+
+use std::sync::Arc;
+
+use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::{Group, Partition, State};
+use crate::engine::machine::Machine;
+use crate::index::id_query::IdQuery;
+use crate::types::{IdHash, LogTime, MessageId, Offset, WallTime};
+
+/// Copies with one transaction id that are examined in each group.
+const COPIES_MAX: usize = 256;
+
+pub(crate) struct RemovedLetter {
+    pub(crate) group: Arc<str>,
+    /// `None` if the copies of that period are gone, so that the message may never have failed.
+    pub(crate) failed: Option<WallTime>,
+}
+
+/// Lists the newest removed dead letter of a message in each group.
+pub(crate) struct RemovedLetters {
+    pub(crate) queue: Arc<str>,
+    pub(crate) hash: IdHash,
+    pub(crate) id: MessageId,
+    pub(crate) logged: LogTime,
+}
+
+/// Whether a dead letter of this group may have been replayed or purged.
+pub(super) fn has_removed_letters(state: &State, group: &Group) -> bool {
+    let copies = group.dead_letter_partition.map(|id| state.partitions.get(&id));
+    copies.is_some_and(|copies| copies.is_none_or(|copies| copies.next.0 > group.letters.into()))
+}
+
+/// Whether the index still has every copy that was made since a time.
+fn is_complete_since(state: &State, copies: &Partition, since: LogTime) -> bool {
+    let mut end = copies.next;
+    for span in copies.spans.iter().rev() {
+        if span.end() < end {
+            return false;
+        }
+        if span.last_logged < since {
+            return true;
+        }
+        if state.is_dropped(span.segment()) {
+            return false;
+        }
+        end = span.base;
+    }
+    end == Offset(0)
+}
+
+impl Task for RemovedLetters {
+    type Output = Vec<RemovedLetter>;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        let (state, mut removed, mut asked) = (&*cx.state, Vec::new(), Vec::new());
+        let ids = state.queue_named(&self.queue).into_iter().flat_map(|queue| queue.groups.values());
+        for group in
+            ids.filter_map(|id| state.groups.get(id)).filter(|group| has_removed_letters(state, group))
+        {
+            state.need(group.dead_letter_partition)?;
+            let copies = group.dead_letter_partition.and_then(|id| state.partitions.get(&id));
+            let Some(copies) = copies.filter(|copies| copies.last_logged >= self.logged) else { continue };
+            let query = IdQuery { limit: COPIES_MAX, ..IdQuery::newest(copies.id, self.hash) };
+            let hits = cx.query_ids(&query, |_| false, &mut asked);
+            let is_stored =
+                |offset| copies.spans.holding(offset).is_some_and(|span| !state.is_dropped(span.segment()));
+            let failed = match hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset) {
+                Some(offset) if state.count_copies(copies.id, offset..offset.next()) > 0 => continue,
+                Some(offset) if is_stored(offset) => {
+                    state.runs(copies, offset).next().transpose()?.map(|run| run.created)
+                }
+                None if hits.len() < COPIES_MAX && is_complete_since(state, copies, self.logged) => continue,
+                _ => None,
+            };
+            removed.push(RemovedLetter { group: Arc::clone(&group.name), failed });
+        }
+        if !asked.is_empty() {
+            return Err(Block::Index(asked).into());
+        }
+        removed.sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
+        Ok(removed)
+    }
+}
