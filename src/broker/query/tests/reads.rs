@@ -97,7 +97,10 @@ fn a_fetch_reads_from_an_offset_to_the_end_and_changes_nothing() {
         bench.push("q", "p", 3);
     }
     bench.push("q", "r", 2);
-    let records = bench.records();
+    // Only the first fetch of a queue is recorded, so that its offsets are not reused.
+    let records = bench.records() + 1;
+    bench.fetch(fetch(&[("q", "p", 0)]));
+    assert_eq!(bench.records(), records);
     let found = bench.fetch(fetch(&[("q", "p", 0), ("q", "r", 1), ("q", "p", 19), ("q", "p", 21)]));
     assert_eq!(
         found.iter().map(ends).collect::<Vec<_>>(),
