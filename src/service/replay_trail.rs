@@ -4,6 +4,7 @@
 //! same payload, and its transaction id contains the time of the failure. Each replay that is found is examined in the same
 //! way. A replay is always newer than the message that failed, so the trail has no cycles.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -21,6 +22,13 @@ const REPLAYS_MAX: usize = 256;
 /// The id of a dead letter and the time of its copy come from two readings of the clock within one step.
 const TOLERANCE_US: u64 = 1_000_000;
 
+const HISTORY_GONE: &str = "the record of removed dead letters from that time is gone, so a group shown as \
+    completed may have had a dead letter that was purged or replayed elsewhere";
+const MATCHED_BY_ID: &str = "a replay in another queue or partition was matched only by transaction id and \
+    payload, so it may belong to an identical message";
+const FAILURES_DROPPED: &str = "the queue keeps no dead letters, so a group shown as completed may have \
+    dropped the message after its last retry";
+
 /// A message, or one of its replays.
 pub(crate) struct Hop {
     pub(crate) partition: PartitionId,
@@ -37,6 +45,8 @@ pub(crate) struct Trail {
     pub(crate) hops: Vec<Hop>,
     /// False if a replay may have been missed, because of a limit or an unreadable message.
     pub(crate) is_complete: bool,
+    /// What the stored data cannot establish about the outcome.
+    pub(crate) caveats: BTreeSet<&'static str>,
 }
 
 /// What all replays of a message have in common.
@@ -117,11 +127,18 @@ pub(crate) struct Tracker<'a> {
     service: &'a Service,
     deadline: Instant,
     is_complete: bool,
+    is_thorough: bool,
+    caveats: BTreeSet<&'static str>,
 }
 
 impl Tracker<'_> {
     pub(crate) fn new(service: &Service, deadline: Instant) -> Tracker<'_> {
-        Tracker { service, deadline, is_complete: true }
+        Tracker { service, deadline, is_complete: true, is_thorough: false, caveats: BTreeSet::new() }
+    }
+
+    /// Whether to scan all queues even for a message that may never have failed. That is too slow for many results.
+    pub(crate) fn thorough(self, is_thorough: bool) -> Self {
+        Self { is_thorough, ..self }
     }
 
     /// The replays of the message that was pushed with this transaction id, oldest first, and whether those are all.
@@ -139,13 +156,18 @@ impl Tracker<'_> {
             self.is_complete &= extended.is_ok();
             index += 1;
         }
-        Trail { hops, is_complete: self.is_complete }
+        Trail { hops, is_complete: self.is_complete, caveats: self.caveats }
     }
 
     /// Adds the replays of one hop.
     async fn extend(&mut self, hops: &mut Vec<Hop>, index: usize) -> Result<(), Error> {
         let Some(hop) = hops.get_mut(index) else { return Ok(()) };
         let message = hop.message.clone();
+        if !message.options.dead_letters()
+            && message.standing.readers.iter().any(|it| hop.status_in(&it.group) == Some(Status::Completed))
+        {
+            self.caveats.insert(FAILURES_DROPPED);
+        }
         let (identity, hash, id) = read::one(self.service, message.piece.clone(), |entry| {
             hop.transaction_id = entry.transaction_id.to_string();
             (Identity::of(entry), entry.hash, entry.id)
@@ -161,7 +183,9 @@ impl Tracker<'_> {
                 continue;
             }
             let replay = self.find_replay(hops, (&message, &identity), &letter).await?;
-            if let Some(hop) = hops.get_mut(index).filter(|_| replay.is_some() || letter.failed.is_some()) {
+            if replay.is_none() && letter.failed.is_none() {
+                self.caveats.insert(HISTORY_GONE);
+            } else if let Some(hop) = hops.get_mut(index) {
                 hop.exits.push((letter.group, replay));
             }
         }
@@ -185,17 +209,25 @@ impl Tracker<'_> {
                 && names.is_none_or(|(found, wanted)| found == wanted)
                 && letter.failed.is_none_or(|failed| failed.0.abs_diff(it.failed.0) <= TOLERANCE_US)
         };
-        // Without the time of the failure, a match elsewhere could be another message with the same id.
-        for query in [Some(at_home), letter.failed.map(|_| anywhere)].into_iter().flatten() {
+        let anywhere = (self.is_thorough || letter.failed.is_some()).then_some(anywhere);
+        for query in [Some(at_home), anywhere].into_iter().flatten() {
+            // Without the time of the failure, a match elsewhere could be another message with the same id.
+            let is_guess = query.queue.is_none() && letter.failed.is_none();
             let was_complete = self.is_complete;
             let mut candidates = self.scan(&query, matches).await;
+            candidates
+                .retain(|it| !is_guess || (it.identity.original.is_some() && identity.original.is_some()));
             candidates.sort_by_key(|it| it.failed.0.abs_diff(since.0));
             for Candidate { at, .. } in candidates {
                 let Some(replay) = self.service.message_at(at.partition, at.offset).await? else { continue };
                 let hop = Hop::new(at.partition, replay);
-                let is_for_others = query.queue.is_some() && hop.status_in(&letter.group).is_none();
+                let needs_group = query.queue.is_some() || (is_guess && hop.message.queue == message.queue);
+                let is_for_others = needs_group && hop.status_in(&letter.group).is_none();
                 if is_for_others || hop.message.created <= since {
                     continue;
+                }
+                if is_guess {
+                    self.caveats.insert(MATCHED_BY_ID);
                 }
                 match hops
                     .iter()

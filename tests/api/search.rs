@@ -184,3 +184,33 @@ async fn a_replay_is_found_after_its_original_has_expired() {
     eventually(async || (start().await == 2).then_some(())).await;
     assert_eq!(states(&lane, "4711").await, ["dead_letter"; 2]);
 }
+
+/// Whether the first result has a caveat with these words.
+async fn has_caveat(lane: &Lane, id: &str, words: &str) -> bool {
+    find(lane, &format!("transactionId={id}")).await[0]["caveats"].to_string().contains(words)
+}
+
+#[tokio::test]
+async fn reclaimed_dead_letters_are_followed_to_other_queues_or_reported_as_uncertain() {
+    let flags = [testkit::SMALL_FILES, &["--log-retention-sweep-ms=50"][..]].concat();
+    let lane = Lane::on(Arc::new(Daemon::start(&flags)), "reclaimed");
+    lane.push(&["purged", "moved"]).await;
+    settle_next(&lane, "dlq").await;
+    lane.api.delete(&format!("/api/v1/dlq?queue={}", lane.queue)).await;
+    for body in [json!({"scope": "group"}), json!({"queue": "repair", "scope": "queue"})] {
+        settle_next(&lane, "dlq").await;
+        replay(&lane, body).await;
+    }
+    settle_next(&Lane { queue: "repair".into(), ..lane.group("support") }, "dlq").await;
+    assert_eq!(find(&lane, "transactionId=moved").await[0]["caveats"], Value::Null);
+
+    let mut random = testkit::chance::Chance::new(1);
+    for _ in 0..60 {
+        let padding: Vec<_> = (0..3000).map(|_| random.between(0, 1 << 60)).collect();
+        lane.api.push_items(json!([{"queue": "filler", "payload": padding}])).await;
+    }
+    lane.api.delete("/api/v1/resources/queues/filler").await;
+    eventually(async || has_caveat(&lane, "purged", "was purged").await.then_some(())).await;
+    assert_eq!(states(&lane, "moved").await, ["dead_letter"; 2]);
+    assert!(has_caveat(&lane, "moved", "identical message").await);
+}

@@ -120,6 +120,9 @@ pub(crate) struct MessageProgress<'a> {
     /// In a search: the replays of its dead letters. The status and the groups' states take them into account.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replays: Vec<MessageReplay<'a>>,
+    /// In a search: the reasons why the status or a group's state is not certain.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) caveats: Vec<&'static str>,
 }
 
 /// A message that the replay of a dead letter has stored.

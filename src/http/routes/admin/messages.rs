@@ -264,6 +264,7 @@ async fn progress<'a>(
         offset: offset.0,
         consumer_groups: groups.collect(),
         replays: Vec::new(),
+        caveats: Vec::new(),
     })
 }
 
@@ -319,6 +320,7 @@ pub(super) async fn put_found(app: &App, trail: &Trail, out: &mut Vec<u8>) -> Re
     let (loaded, _room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
     let mut progress = progress(app, partition, found, &loaded).await?;
     add_replays(app, &mut progress, trail).await?;
+    progress.caveats = trail.caveats.iter().copied().collect();
     let mut progress = Some(progress);
     // The piece is a copy if the message itself has been removed.
     let base = if found.piece.run.partition == partition { found.piece.run.base } else { found.offset };

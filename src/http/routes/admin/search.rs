@@ -100,6 +100,7 @@ struct Search<'a> {
     app: &'a App,
     query: BrowseQuery,
     field: (&'a str, &'a str),
+    is_by_id: bool,
     scan_limit: u64,
     deadline: Instant,
     progress: SearchProgress,
@@ -160,7 +161,9 @@ impl Search<'_> {
             {
                 continue;
             }
-            let trail = Tracker::new(self.app, deadline(self.app)).follow(at.partition, found).await;
+            // A payload search lists the replays as results of their own.
+            let tracker = Tracker::new(self.app, deadline(self.app)).thorough(self.is_by_id);
+            let trail = tracker.follow(at.partition, found).await;
             self.progress.replays_incomplete |= !trail.is_complete;
             if let Some(listed) = &mut self.listed {
                 listed.extend(trail.hops.iter().map(|hop| (hop.partition, hop.message.offset)));
@@ -191,6 +194,7 @@ pub(super) async fn search(app: &App, asked: SearchQuery<'_>, mut query: BrowseQ
         app,
         query,
         field: asked.field()?,
+        is_by_id: asked.transaction_id.is_some(),
         scan_limit: asked.scan_limit.unwrap_or(SCAN_DEFAULT).clamp(1, SCAN_MAX),
         deadline: deadline(app),
         progress: SearchProgress::default(),

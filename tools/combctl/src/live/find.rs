@@ -84,7 +84,14 @@ fn describe(json: &RawValue) -> String {
         "payload" | "data" | "headers" => (name, Value::from(print::one_line(json.get()))),
         _ => (name, serde_json::from_str(json.get()).unwrap_or_default()),
     };
-    let message: Value = fields.into_iter().map(parse).collect();
+    let mut message: Value = fields.into_iter().map(parse).collect();
+    let caveats: Vec<String> = rows(&message["caveats"]).iter().map(plain).collect();
+    if !caveats.is_empty()
+        && let Some(Value::String(status)) = message.get_mut("status")
+    {
+        status.push_str(" (uncertain)");
+    }
+    let notes = caveats.iter().map(|caveat| format!("Uncertain: {caveat}.\n"));
     let groups = rows(&message["consumerGroups"]);
     let letters = groups.iter().filter(|group| group["deadLetterId"].is_string()).map(|group| {
         let [name, id] = [&group["name"], &group["deadLetterId"]].map(plain);
@@ -107,7 +114,12 @@ fn describe(json: &RawValue) -> String {
     }
     let replays = if replays.is_empty() { String::new() } else { print::table(REPLAYS, replays) };
     let columns = MESSAGE.split_at(MESSAGE.len() - usize::from(message["headers"].is_null())).0;
-    print::sections(&[print::summary(columns, &message), table, replays, letters.chain(operations).collect()])
+    print::sections(&[
+        print::summary(columns, &message),
+        table,
+        replays,
+        notes.chain(letters).chain(operations).collect(),
+    ])
 }
 
 impl Find {

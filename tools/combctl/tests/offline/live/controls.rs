@@ -44,3 +44,14 @@ async fn pauses_and_limits_are_changed_one_at_a_time() {
     cli.text("groups resume G -q Q");
     assert_eq!(lane.ids().await, ["a"]);
 }
+
+#[tokio::test]
+async fn find_says_that_a_queue_without_dead_letters_may_have_dropped_the_message() {
+    let lane = Lane::with("dropped", &["4711"]).await;
+    lane.configure(json!({"deadLetterQueue": false, "dlqAfterMaxRetries": false, "retryLimit": 0})).await;
+    let (cli, popped) = (Cli::of(&lane), lane.pop(1).await);
+    assert!(!cli.text("find 4711 -q Q").contains("uncertain"));
+    lane.settle(&popped, &[("4711", "failed")]).await;
+    let text = cli.text("find 4711 -q Q");
+    assert!(text.contains("completed (uncertain)") && text.contains("keeps no dead letters"), "{text}");
+}
