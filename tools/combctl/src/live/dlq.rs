@@ -1,6 +1,6 @@
 //! `combctl dlq`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -25,9 +25,14 @@ const LIST: &[Column] = &[
     ("FAILED", "/failedAt", plain),
     ("QUEUE", "/queue", plain),
     ("GROUP", "/consumerGroup", plain),
-    ("TRANSACTION ID", "/transactionId", plain),
+    ("TRANSACTION ID", "", pushed_id),
     ("ERROR", "/errorMessage", short),
 ];
+
+/// The transaction id that the message had before any replay.
+fn pushed_id(letter: &Value) -> String {
+    plain(letter.get("originalTransactionId").unwrap_or(&letter["transactionId"]))
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -157,6 +162,32 @@ impl<'a> Search<'a> {
         Ok(Search { client, queue, filter: filter.clone() })
     }
 
+    /// If nothing matches the transaction id, selects the failed replay of that message instead. The daemon indexes
+    /// only a replay's own id, so this reads the dead letters that match the other filters.
+    fn or_replay(mut self) -> Result<Search<'a>, Failure> {
+        let Some(id) = self.filter.transaction_id.clone() else { return Ok(self) };
+        let page: Page = self.client.get(&self.route(&["dlq"]).with("limit", 1))?;
+        if page.total > 0 {
+            return Ok(self);
+        }
+        let filter = Filter { transaction_id: None, ..self.filter.clone() };
+        let mut replays = BTreeSet::new();
+        Search { filter, ..self }.scan(PAGE_ROWS, |letter| {
+            let fields = letter.fields();
+            if fields["originalTransactionId"] == id {
+                replays.insert(text(&fields["transactionId"]).to_owned());
+            }
+            Ok(replays.len() < PREVIEW_ROWS)
+        })?;
+        if replays.len() > 1 {
+            return Err(Failure::Plain(format!(
+                "several replays of {id:?} have failed; use one of their transaction ids, such as {replays:?}"
+            )));
+        }
+        self.filter.transaction_id = replays.pop_first().or(Some(id));
+        Ok(self)
+    }
+
     fn route(&self, path: &[&str]) -> Route {
         Route::api(path)
             .optional("queue", &self.queue)
@@ -210,19 +241,24 @@ impl<'a> Search<'a> {
 /// Finds one dead letter by its transaction id or its own id.
 fn find(client: &Client, queue: Option<&str>, id: &str) -> Result<Letter, Failure> {
     let by_transaction = Filter { transaction_id: Some(id.to_owned()), ..Filter::default() };
-    let mut page = Search::new(client, queue, &by_transaction)?.page(0, 1)?;
+    let search = || Search::new(client, queue, &by_transaction);
+    let mut page = search()?.page(0, 1)?;
+    if page.total == 0 {
+        if let Ok(id) = uuid::Uuid::try_parse(id.trim()).map(|id| id.to_string())
+            && let Some(letter) = Search::new(client, queue, &Filter::default())?
+                .scan(PAGE_ROWS, |letter| Ok(letter.fields()["id"] != id))?
+        {
+            return Ok(letter);
+        }
+        page = search()?.or_replay()?.page(0, 1)?;
+    }
     if page.total > 1 {
         return Err(Failure::Plain(format!(
             "{} dead letters have the transaction id {id:?}; choose an id from `combctl dlq list --transaction-id`",
             page.total
         )));
     }
-    let letter = match (page.messages.pop(), uuid::Uuid::try_parse(id.trim()).map(|id| id.to_string())) {
-        (None, Ok(id)) => Search::new(client, queue, &Filter::default())?
-            .scan(PAGE_ROWS, |letter| Ok(letter.fields()["id"] != id))?,
-        (letter, _) => letter,
-    };
-    letter.ok_or_else(|| {
+    page.messages.pop().ok_or_else(|| {
         Failure::NotFound(format!("there is no dead letter {id:?}; it may have been replayed or purged"))
     })
 }
@@ -243,6 +279,7 @@ impl Command {
             Command::List { queue, filter, paging } => {
                 let mut listing = Listing::new(*output, "dead letters", LIST, paging.limit());
                 Search::new(client, queue.as_deref(), filter)?
+                    .or_replay()?
                     .scan(paging.page(), |letter| listing.add(letter.fields(), letter.json()))?;
                 listing.finish()
             }
@@ -259,7 +296,7 @@ impl Command {
             }
             Command::Replay(replay) => replay.run(session),
             Command::Purge { queue, filter, confirm } => {
-                let mut search = Search::new(client, Some(queue), filter)?;
+                let mut search = Search::new(client, Some(queue), filter)?.or_replay()?;
                 let Page { messages, total } = search.page(0, PREVIEW_ROWS)?;
                 let action = format!("delete {} of queue {queue:?}", count(total, "dead letter"));
                 confirm.run(session, plan(action, &messages, total), || {
@@ -305,7 +342,7 @@ impl Replay {
                 report(session, is_moved.into(), (!is_moved).into())
             });
         }
-        let mut search = Search::new(client, Some(&self.queue), &self.filter)?;
+        let mut search = Search::new(client, Some(&self.queue), &self.filter)?.or_replay()?;
         let matched = search.page(0, 1)?.total;
         let total = self.limit.map_or(matched, |limit| matched.min(limit.get()));
         let sample = search.page(matched - total, PREVIEW_ROWS)?.messages;

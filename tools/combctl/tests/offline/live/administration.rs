@@ -133,6 +133,23 @@ async fn dead_letters_are_shown_replayed_and_purged_by_filter() {
 }
 
 #[tokio::test]
+async fn a_replay_that_fails_again_is_selected_by_its_original_id() {
+    let lane = Lane::new("replay-again");
+    dead_letter(&lane, "other").await;
+    dead_letter(&lane, "order-1").await;
+    let cli = Cli::of(&lane);
+    for _ in 0..3 {
+        let id = format!("dlq:{}", cli.json("dlq show order-1 -q Q")["id"].as_str().unwrap());
+        assert_eq!(cli.json("dlq replay Q --transaction-id order-1 --yes")["replayed"], 1);
+        lane.settle(&lane.pop(1).await, &[(id.as_str(), "dlq")]).await;
+    }
+    assert!(cli.text("dlq list Q --transaction-id order-1").contains("order-1"));
+    for deleted in [1, 0] {
+        assert_eq!(cli.json("dlq purge Q --transaction-id order-1 --yes")["deleted"], deleted);
+    }
+}
+
+#[tokio::test]
 async fn a_replay_for_one_group_reaches_only_that_group_unless_a_scope_is_given() {
     let billing = Lane::new("replay-group").group("billing");
     let (mail, cli) = (billing.group("mail"), Cli::of(&billing));
