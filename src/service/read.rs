@@ -132,6 +132,24 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
     }
 }
 
+/// Like `load`, but a piece that the archive has lost fails alone, like a corrupt one. An outage still fails all.
+pub(crate) async fn load_despite_loss(service: &Service, pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
+    match load(pieces.clone()).await {
+        Err(error) if error.is_remote() => {}
+        result => return result,
+    }
+    let mut loaded = Vec::with_capacity(pieces.len());
+    for piece in pieces {
+        match load(vec![piece.clone()]).await {
+            Err(error) if service.status.tier.fetcher.is_lost(piece.run.place.segment) => {
+                loaded.push((piece, Err(error)))
+            }
+            result => loaded.extend(result?),
+        }
+    }
+    Ok(loaded)
+}
+
 /// As `load`, on the spot.
 pub(crate) fn load_now(pieces: Vec<Piece>) -> Vec<Loaded> {
     let batch = Batch::read(&pieces);

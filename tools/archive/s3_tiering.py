@@ -69,8 +69,7 @@ def unmounted(site: Site) -> str:
 
 
 def emptied(site: Site) -> str:
-    daemon = tiered(site, "emptied", "--archive-retention-seconds=1")
-    wait_for("the expiry of the first commits", lambda: int(site.objects("emptied/log")[0][-20:]) > 1)
+    daemon = tiered(site, "emptied")
     saved = {name: site.filer("GET", name) for name in site.objects("emptied/segments")}
     site.filer("DELETE", "emptied/segments?recursive=true")
     problem(daemon, "archive_incomplete")

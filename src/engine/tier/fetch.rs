@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::cache::{Block, Cache, Key, Slots};
 use super::check::{REQUESTS_MAX, Spot};
-use super::copies::{Objects, download};
+use super::copies::{Objects, download, is_damage};
 use super::lock;
 use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
 use crate::io::remote::Scratch;
@@ -262,7 +262,13 @@ impl State {
         let ((half, segment, first), capacity) = (keys.start, REQUESTS_MAX - self.suspects.len());
         self.suspects.extend((first..keys.end.2).take(capacity).map(|chunk| (segment.0, half, chunk)));
         self.meters.tiering.fetch_errors.add_shared(1);
-        let (failure, now_us) = (self.report(error.to_string()), self.clock.boot_us());
+        let remedy = match is_damage(error) {
+            true => {
+                " (`combctl --data DIRECTORY verify` names the affected messages, and `export` there saves the others)"
+            }
+            false => "",
+        };
+        let (failure, now_us) = (self.report(format!("{error}{remedy}")), self.clock.boot_us());
         self.failed.retain(|_, (until_us, _)| now_us < *until_us);
         self.wanted.retain(|key, wanted| {
             let fails = keys.contains(key) || (self.is_down && !wanted.is_fetching);
@@ -357,6 +363,12 @@ impl Fetcher {
     pub(crate) fn is_failing(&self, segment: FileNumber) -> bool {
         let state = lock(&self.state);
         state.is_down || state.is_stalled() || state.damaged.contains(&segment)
+    }
+
+    /// Whether the last fetch from this segment reached the store and found an object missing or corrupt.
+    pub(crate) fn is_lost(&self, segment: FileNumber) -> bool {
+        let state = lock(&self.state);
+        !state.is_down && state.damaged.contains(&segment)
     }
 
     /// How many average segments fit in a quarter of the cache, as a power of two so that it rarely changes.

@@ -49,21 +49,21 @@ pub(crate) async fn load(
     pieces: Vec<Piece>,
     copies: u64,
 ) -> Result<(Vec<Loaded>, Charge), ApiError> {
-    load_with_texts(service, pieces, copies, 0).await
+    let room = reserve(service, &pieces, copies, 0).await?;
+    Ok((read::load(pieces).await?, room))
 }
 
-/// Like [`load`], for a page that also shows texts of this total size.
-pub(crate) async fn load_with_texts(
+/// The permit of [`load`], for a page that also shows texts of this total size.
+pub(crate) async fn reserve(
     service: &Service,
-    pieces: Vec<Piece>,
+    pieces: &[Piece],
     copies: u64,
     text_bytes: u64,
-) -> Result<(Vec<Loaded>, Charge), ApiError> {
+) -> Result<Charge, ApiError> {
     let bytes = read::memory_bytes(service.keys(), pieces.iter())
         + page_bytes(pieces.iter(), copies)
         + text_bytes * (1 + copies);
-    let room = service.room(bytes).await?;
-    Ok((read::load(pieces).await?, room))
+    Ok(service.room(bytes).await?)
 }
 
 /// The expected size of a page that shows each payload `copies` times.

@@ -261,8 +261,17 @@ impl Remote<'_> {
     /// Runs `verify`: checks every object, then rebuilds the latest state and checks that too.
     pub(crate) fn verify(&self, output: &Output) -> Result<bool, Failure> {
         let progress = Progress::new("checking objects");
-        let audit = self.archive.audit(&|done, total| progress.set(done, total))?;
+        let mut audit = self.archive.audit(&|done, total| progress.set(done, total))?;
         drop(progress);
+        // A restore may rebuild a segment from the log, but the node that offloaded it needs its copy.
+        for name in crate::remote::segments()?.unlisted_in(&self.archive)? {
+            if audit.damaged.iter().all(|(error, _)| error.damaged_object() != Some(&name)) {
+                audit.damaged.push((
+                    ArchiveError::Missing(name),
+                    "reads of this segment after it was offloaded".to_owned(),
+                ));
+            }
+        }
         let (mut text, mut findings) = (String::new(), Vec::new());
         for (error, cost) in &audit.damaged {
             let _ = writeln!(text, "DAMAGED   {error}\n          lost: {cost}");

@@ -150,9 +150,10 @@ async fn list(request: &mut Request) -> Reply {
         offset,
     };
     let found = app.dead_letters(asked).await?;
-    let pieces = found.rows.iter().map(|row| row.copy.clone()).collect();
+    let pieces: Vec<_> = found.rows.iter().map(|row| row.copy.clone()).collect();
     let reason_bytes = found.rows.iter().map(|row| row.error.len() as u64).sum();
-    let (loaded, room) = page::load_with_texts(app, pieces, 1, reason_bytes).await?;
+    let room = page::reserve(app, &pieces, 1, reason_bytes).await?;
+    let loaded = crate::service::read::load_despite_loss(app, pieces).await?;
     let links = LetterLinks::find(app, &found.rows, &loaded).await?;
     let mut out = b"{\"messages\":[".to_vec();
     for (index, (row, loaded)) in found.rows.iter().zip(&loaded).enumerate() {

@@ -116,3 +116,31 @@ async fn a_bucket_has_lost_an_object_only_if_it_says_so_twice_and_has_others() {
     bucket.state().objects.clear();
     assert_eq!(statuses(), (2, 1));
 }
+
+#[tokio::test]
+async fn a_lost_dead_letter_is_listed_with_the_others_and_can_be_purged() {
+    let archive = Archive::new(TIERED);
+    let (daemon, lane) = archive.start().await;
+    let failing = Lane::on(Arc::clone(&daemon), "failing");
+    let fail = async |id: &str| {
+        failing.push(&[id]).await;
+        assert!(failing.settle(&failing.pop(1).await, &[(id, "dlq")]).await[0].dlq);
+    };
+    fail("old").await;
+    fill(&[lane], MESSAGES).await;
+    eventually(async || is_stub(&daemon.data(), FIRST_SEGMENT).then_some(())).await;
+    fail("new").await;
+    daemon.terminate(PATIENCE);
+    let object = copy_of(&archive, 1).pop().unwrap();
+    fs::remove_file(archive.path().join(&object)).unwrap();
+    let said = archive.ctl(&["verify"]);
+    assert!(said.status == 1 && said.out.contains(&object), "{said:?}");
+    daemon.restart();
+    let page = failing.api.get(&format!("/api/v1/dlq?queue={}", failing.queue)).await.json();
+    assert_eq!(
+        [0, 1].map(|row| page["messages"][row]["payloadAvailable"].as_bool()),
+        [Some(true), Some(false)],
+        "{page}"
+    );
+    assert!(Cli::of(&failing).text("dlq purge Q --yes").contains("Deleted 2"));
+}
