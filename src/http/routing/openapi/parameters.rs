@@ -64,6 +64,7 @@ fn in_path<'a>(parent: &str, name: &'a str) -> Parameter<'a> {
         ("policies", "name") => ("The policy's name.", text, Some("billing")),
         ("by-name", "name") => ("The trace name.", text, Some("customer-42")),
         ("lease", "id") => ("The `leaseId` of a pop.", uuid, None),
+        ("polls", "id") => ("The `pollId` of a pop.", uuid, None),
         ("dlq", "id") => ("The dead letter's id.", uuid, None),
         ("operations", "id") => ("The operation's id.", uuid, None),
         _ => ("", text, None),
