@@ -338,7 +338,7 @@ impl<F: Fs> Maintenance<F> {
     pub(super) fn list(&self, segment: FileNumber) -> Result<Vec<Stretch>, IndexError> {
         let sealed = self.open_index(segment)?;
         let mut stretches: Vec<Stretch> = Vec::new();
-        sealed.each_run(&mut |run| {
+        let listed = sealed.each_run(&mut |run| {
             if run.bare {
                 return;
             }
@@ -354,6 +354,23 @@ impl<F: Fs> Maintenance<F> {
                 }
                 _ => stretches.push(Stretch { partition: run.partition, base: run.base, end, bytes }),
             }
+        });
+        // The stub of a lost index still has its spans. They name the same messages, so the segment can be dropped when
+        // none is retained. Their sizes are estimates.
+        let is_lost = listed.is_err() && self.removal.tier.fetcher.is_lost(segment);
+        let Some(stub) = sealed.content().offloaded().filter(|_| is_lost) else {
+            return listed.map(|()| stretches);
+        };
+        let run_bytes = stub.header.copy.messages.logical_bytes / u64::from(sealed.info().runs.max(1));
+        stretches.clear();
+        sealed.spans(&mut |span| {
+            let bytes = run_bytes * u64::from(span.runs);
+            stretches.extend((!span.bare).then_some(Stretch {
+                partition: span.partition,
+                base: span.base,
+                end: span.end,
+                bytes,
+            }));
         })?;
         Ok(stretches)
     }
