@@ -138,12 +138,15 @@ pub(crate) async fn load_despite_loss(service: &Service, pieces: Vec<Piece>) -> 
         Err(error) if error.is_remote() => {}
         result => return result,
     }
+    let is_lost = |piece: &Piece| {
+        let Source::File { file, .. } = &piece.source else { return false };
+        let segment = file.path().to_str().and_then(crate::format::stub::segment_in);
+        segment.is_some_and(|segment| service.status.tier.fetcher.is_lost(segment))
+    };
     let mut loaded = Vec::with_capacity(pieces.len());
     for piece in pieces {
         match load(vec![piece.clone()]).await {
-            Err(error) if service.status.tier.fetcher.is_lost(piece.run.place.segment) => {
-                loaded.push((piece, Err(error)))
-            }
+            Err(error) if is_lost(&piece) => loaded.push((piece, Err(error))),
             result => loaded.extend(result?),
         }
     }
