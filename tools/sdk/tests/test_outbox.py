@@ -434,13 +434,16 @@ async def test_an_old_receipt_spares_a_new_row_with_the_same_id(db: Database, co
 
 
 @only_sqlite
-async def test_repeated_transaction_ids_are_deduplicated(db: Database, comb: Daemon) -> None:
+async def test_repeated_transaction_ids_are_deduplicated(
+    db: Database, comb: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
     configure(comb, dedupWindowSeconds=3600)
     comb.client.push("q", "pushed", transaction_id="c")
     for name in "abcdade":
         db.add(name, transaction_id=name)
     await outbox.Relay(db.url).drain()
     assert (take(comb), db.counts()) == (["pushed", *"abde"], (0, 0))
+    assert "('q', 'c')" in caplog.text
 
 
 @only_sqlite

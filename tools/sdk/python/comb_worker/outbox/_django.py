@@ -4,6 +4,7 @@ By default, Django begins a transaction without a lock. If it reads and then wri
 SQLite fails it at once with "database is locked". A transaction that takes the write lock at its start waits instead.
 """
 
+import contextlib
 import functools
 import importlib
 import sys
@@ -16,9 +17,11 @@ _FIND_OUTBOX = "SELECT 1 FROM sqlite_master WHERE sql LIKE '%partition_key%trace
 def _begin_immediately(execute: Callable[..., Any], sql: str, values: Any, many: bool, context: dict[str, Any]) -> Any:
     # With an explicit `transaction_mode`, the statement names the mode and stays as it is.
     if sql == "BEGIN":
-        with context["connection"].wrap_database_errors:
+        # A transaction that cannot get the lock begins without it, because it may only read.
+        unavailable = importlib.import_module("django.db").OperationalError
+        with contextlib.suppress(unavailable), context["connection"].wrap_database_errors:
             if context["connection"].connection.execute(_FIND_OUTBOX).fetchall():
-                sql = "BEGIN IMMEDIATE"
+                return execute("BEGIN IMMEDIATE", values, many, context)
     return execute(sql, values, many, context)
 
 

@@ -160,7 +160,14 @@ class Publisher:
         checked = list(zip(rows, await self._check(rows), strict=True))
         differs = {row: verdict.get("payloadDiffers") for row, verdict in checked if verdict.get("duplicate")}
         if differs:
-            await self._commit([], [row for row in differs if not differs[row]])
+            deleted = [row for row in differs if not differs[row]]
+            await self._commit([], deleted)
+            if deleted:
+                log.warning(
+                    "deleted rows of %s whose queues already have their transaction ids: %r; a row with different data "
+                    "is kept only if its queue has a contract",
+                    *(self._table.name, [(row.queue, row.transaction_id) for row in deleted]),
+                )
         for row in filter(differs.get, differs):
             # A retry would publish the row as soon as the deduplication window has ended.
             reason = f"{row.queue!r} already has the transaction id {row.transaction_id!r} with different data"
