@@ -138,6 +138,61 @@ def test_a_process_that_a_handler_forks_can_be_terminated(daemon: Daemon, tmp_pa
     assert "child -15" in python(tmp_path, "-c", FORKING % keyword)
 
 
+CHILDREN = """
+import concurrent.futures, hashlib, multiprocessing, os, signal, time, comb_worker
+os.setsid()
+worker, context = comb_worker.Worker(), multiprocessing.get_context("fork")
+started, signalled = context.Semaphore(0), context.Semaphore(0)
+def run(function, *arguments):
+    started.release()
+    return function(*arguments)
+def charge():
+    return run(signalled.acquire)
+@worker.consume("q")
+def handle(message):
+    with concurrent.futures.ProcessPoolExecutor(1, context) as pool:
+        charged = pool.submit(charge)
+        started.acquire()
+        os.system("kill -TERM 0")
+        signalled.release()
+        print("charged", charged.result())
+    for call in [(time.sleep, 200), (hashlib.pbkdf2_hmac, "sha512", b"", b"", 10**9)]:
+        child = context.Process(target=run, args=call)
+        child.start()
+        started.acquire()
+        child.terminate()
+        child.join()
+        print("ended", child.exitcode in (-signal.SIGTERM, -signal.SIGKILL))
+worker.run_blocking()
+"""
+
+
+def test_a_child_survives_a_signal_to_the_whole_service_but_not_terminate(daemon: Daemon, tmp_path: Path) -> None:
+    daemon.client.push("q", 1)
+    assert "charged True\nended True\nended True" in python(tmp_path, "-c", CHILDREN)
+
+
+DJANGO_READER = """
+import django, sqlite3
+from django.conf import settings
+from django.db import connection, transaction
+from comb_worker import outbox
+default = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "OPTIONS": {"timeout": 0}}
+settings.configure(DATABASES={"default": default})
+django.setup()
+outbox.create_table(connection)
+other = sqlite3.connect("db")
+other.execute("BEGIN IMMEDIATE")
+with transaction.atomic():
+    print(connection.cursor().execute("SELECT count(*) FROM comb_outbox").fetchone())
+    print(connection.connection.in_transaction)
+"""
+
+
+def test_a_django_transaction_can_read_without_the_write_lock(tmp_path: Path) -> None:
+    assert python(tmp_path, "-c", DJANGO_READER) == "(0,)\nTrue\n"
+
+
 DJANGO_TASKS = """
 import os, signal, comb_worker
 from django.contrib.contenttypes.models import ContentType

@@ -15,11 +15,21 @@ MAX_PROBE_SECONDS = 12
 # After a successful probe, pops stay at its position for this long, because the front may still be bad.
 STAY_SECONDS = 5
 MAX_REMEMBERED = 10_000
+# If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
+# quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+FIRST_PROBES = 3
+SEARCH_FACTOR = 6
+SEARCH_SECONDS = 0.25
+# A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+# The configured limit applies again after a minute without a newly failed operation.
+MAX_TOLERANCE = 8
 
 
-def _position(probe: int) -> int:
+def _position(probe: int, searching: bool) -> int:
     """Where in the backlog the n-th probe looks, in percent from the oldest partition."""
-    if probe < 3:
+    if searching:
+        return probe * 61 % 100 + 1
+    if probe < FIRST_PROBES:
         return (100, 50, 0)[probe]
     return 100 if probe % 2 else random.randrange(100)
 
@@ -34,12 +44,13 @@ class Breaker:
         # One message that keeps failing says nothing about the others, so each operation counts once.
         self._failed: dict[str, None] = {}
         self._count = self._probes = self._position = 0
-        self._probing = False
+        self._probing = self._searching = False
+        self._tolerance, self._tolerant_until = 1, 0.0
         self._delay = self._probe_at = self._repeat_at = self._pop_at = self._stay_until = 0.0
 
     @property
     def is_open(self) -> bool:
-        return 0 < self._limit <= self._count
+        return 0 < self._limit * self._tolerance <= self._count
 
     @property
     def position(self) -> int:
@@ -53,7 +64,9 @@ class Breaker:
         """Returns when a message may be popped."""
         while self._blocks(max(self._probe_at, self._pop_at)):
             await asyncio.sleep(0.1)
-        self._pop_at = time.monotonic() + max(1, self._delay / MAX_PROBE_SECONDS)
+        now = time.monotonic()
+        is_quick = self._searching and now < self._probe_at + self._delay
+        self._pop_at = now + (SEARCH_SECONDS if is_quick else max(1, self._delay / MAX_PROBE_SECONDS))
 
     @contextlib.contextmanager
     def admission(self, operation: str) -> Iterator[bool]:
@@ -71,19 +84,26 @@ class Breaker:
         if self.is_open:
             log.warning("resuming the effect on %r: an outcome is known again", self._queue)
             self._stay_until = time.monotonic() + STAY_SECONDS
+            self._tolerance = min(2 * self._tolerance, MAX_TOLERANCE)
         self._delay = self._count = self._probes = 0
 
-    def unknown(self, operation: str) -> None:
-        was_open = self.is_open
-        self._count += operation not in self._failed
+    def unknown(self, operation: str, resolves_itself: bool) -> None:
+        now, was_open, is_new = time.monotonic(), self.is_open, operation not in self._failed
+        if is_new:
+            if now > self._tolerant_until:
+                self._tolerance = 1
+            self._count, self._tolerant_until = self._count + 1, now + MAX_BACKOFF_SECONDS
         self._failed[operation] = None
         if len(self._failed) > MAX_REMEMBERED:
             del self._failed[next(iter(self._failed))]
         if self.is_open and (self._probing or not was_open):
-            self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
-            now, delay = time.monotonic(), min(self._delay, MAX_PROBE_SECONDS)
+            may_search = 0 <= self._probes - FIRST_PROBES < SEARCH_FACTOR * self._limit
+            self._searching = resolves_itself and is_new and may_search
+            if not self._searching:
+                self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
+            delay = SEARCH_SECONDS if self._searching else min(self._delay, MAX_PROBE_SECONDS)
             self._probe_at, self._repeat_at = now + delay, now + self._delay
-            self._position, self._probes = _position(self._probes), self._probes + 1
+            self._position, self._probes = _position(self._probes, self._searching), self._probes + 1
             log.error(
                 "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s",
                 self._queue,

@@ -379,7 +379,7 @@ class EffectRunner(Subscription):
 
     def _record_unknown(self, batch: Batch, message: Message, reason: str) -> None:
         operation, contract = message.operation, self._terms.contract
-        self._breaker.unknown(operation["id"])
+        self._breaker.unknown(operation["id"], self._requirements.repeatable or self._reconciler is not None)
         if self._requirements.repeatable:
             batch.acks.append(self.nack(message, Failure(reason)))
             return

@@ -20,6 +20,8 @@ T = TypeVar("T")
 POLL_SECONDS = 20
 # A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
 ALONE_SECONDS = 10
+# After a suspect that ran at least this long, other messages get as much time before the next suspect.
+SLOW_SECONDS = 1
 # The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 DISCONNECT_SECONDS = 0.05
 RETURN_SECONDS = 3
@@ -43,6 +45,7 @@ class Intake:
         """The ids of the polls whose response has not been read."""
         self._closed = asyncio.Event()
         self.has_suspect = False
+        self.next_suspect_at = 0.0
         self.held = 0
         """The batches that were received and are not reported yet."""
 
@@ -84,7 +87,10 @@ class Intake:
             while self.held > 1 and time.monotonic() < deadline and not self._stopping.is_set():
                 await asyncio.sleep(0.01)
             timer = asyncio.get_running_loop().call_later(ALONE_SECONDS, self._closed.clear)
+            started = time.monotonic()
             yield
+            if (seconds := time.monotonic() - started) >= SLOW_SECONDS:
+                self.next_suspect_at = time.monotonic() + min(seconds, ALONE_SECONDS)
         finally:
             if timer:
                 timer.cancel()

@@ -4,17 +4,15 @@ import asyncio
 import contextlib
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ._children import DEFAULTS, DUPLICATE_SECONDS, own_signals, protect_child
 from ._transport import log
 
-# A service manager or terminal signals every process, and a launcher such as `uv run` forwards its own copy.
-DUPLICATE_SECONDS = 2
-
-_DEFAULTS: dict[signal.Signals, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
 _FORKING = threading.local()
 _STOPS: list[Callable[[], object]] = []
 _PREVIOUS_HANDLERS: dict[signal.Signals, Any] = {}
@@ -28,7 +26,9 @@ def _restore() -> None:
 
 def _before_fork() -> None:
     """Defers signals until the child has its own handlers. Python would discard one that arrives earlier."""
-    _FORKING.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS) if _STOPS else None
+    if _STOPS:
+        own_signals()
+    _FORKING.mask = signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULTS) if _STOPS else None
 
 
 def _after_fork() -> None:
@@ -39,7 +39,9 @@ def _after_fork() -> None:
 def _reset_child() -> None:
     """A child runs no worker, and the previous handlers may belong to the parent's event loop."""
     for number in _PREVIOUS_HANDLERS:
-        signal.signal(number, _DEFAULTS[number])
+        signal.signal(number, DEFAULTS[number])
+    if _STOPS and (multiprocessing := sys.modules.get("multiprocessing.util")):
+        multiprocessing.register_after_fork(protect_child, protect_child)
     _PREVIOUS_HANDLERS.clear()
     _STOPS.clear()
     _after_fork()
@@ -72,7 +74,7 @@ def stop_on_signals(stop: Callable[[], object]) -> Iterator[None]:
 
     _STOPS.append(stop)
     if len(_STOPS) == 1:
-        for number in _DEFAULTS:
+        for number in DEFAULTS:
             _PREVIOUS_HANDLERS[number] = signal.signal(number, stop_all)
     try:
         yield

@@ -262,7 +262,7 @@ class Subscription(ABC):
         first, intake = batch.messages[0], session.intake
         if not (batch.lease.is_suspect and intake.is_open):
             await self._handle_each(session, batch, lambda: intake.is_open)
-        elif intake.has_suspect:
+        elif intake.has_suspect or time.monotonic() < intake.next_suspect_at:
             batch.hand_back(first, delay=1)
         else:
             log.warning("running %r of %r alone, because its leases keep expiring", first.transaction_id, first.queue)
@@ -272,6 +272,11 @@ class Subscription(ABC):
     async def _handle_each(self, session: Session, batch: Batch, may_continue: Callable[[], bool]) -> None:
         try:
             for message in batch.messages:
+                if batch.lease.is_suspect and batch.acks and not self.reserves:
+                    # The next message may kill the process again, which must not repeat the finished ones.
+                    body = {"acknowledgments": batch.acks, "pop": False}
+                    self.check_report(await session.request("POST", self.path, body))
+                    batch.acks = []
                 if not may_continue() or batch.lease.is_ending:
                     batch.hand_back(message)
                     break

@@ -14,9 +14,20 @@ const MAX_PROBE_SECONDS: u32 = 12;
 /// After a successful probe, pops stay at its position for this long, because the front may still be bad.
 const STAY: Duration = Duration::from_secs(5);
 const MAX_REMEMBERED: usize = 10_000;
+/// If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
+/// quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+const FIRST_PROBES: usize = 3;
+const SEARCH_FACTOR: usize = 6;
+const SEARCH_DELAY: Duration = Duration::from_millis(250);
+/// A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+/// The configured limit applies again after a minute without a newly failed operation.
+const MAX_TOLERANCE: usize = 8;
 
 /// Where in the backlog the n-th probe looks, in percent from the oldest partition.
-fn position_of(probe: usize) -> u8 {
+fn position_of(probe: usize, searching: bool) -> u8 {
+    if searching {
+        return u8::try_from(probe * 61 % 100 + 1).unwrap_or(100);
+    }
     let later = || if probe % 2 == 1 { 100 } else { fastrand::u8(..100) };
     [100, 50, 0].get(probe).copied().unwrap_or_else(later)
 }
@@ -35,6 +46,9 @@ struct State {
     probes: usize,
     position: u8,
     probing: bool,
+    searching: bool,
+    tolerance: usize,
+    tolerant_until: Instant,
     delay: Duration,
     probe_at: Instant,
     repeat_at: Instant,
@@ -44,7 +58,7 @@ struct State {
 
 impl State {
     fn is_open(&self) -> bool {
-        (1..=self.count).contains(&self.limit)
+        (1..=self.count / self.tolerance).contains(&self.limit)
     }
 
     fn has_failed(&self, operation: &str) -> bool {
@@ -72,6 +86,9 @@ impl Breaker {
             probes: 0,
             position: 0,
             probing: false,
+            searching: false,
+            tolerance: 1,
+            tolerant_until: now,
             delay: Duration::ZERO,
             probe_at: now,
             repeat_at: now,
@@ -106,7 +123,10 @@ impl Breaker {
         let mut state = self.state();
         let may_pop = !state.blocks(state.probe_at.max(state.pop_at));
         if may_pop {
-            state.pop_at = Instant::now() + FIRST_DELAY.max(state.delay / MAX_PROBE_SECONDS);
+            let now = Instant::now();
+            let is_quick = state.searching && now < state.probe_at + state.delay;
+            state.pop_at =
+                now + if is_quick { SEARCH_DELAY } else { FIRST_DELAY.max(state.delay / MAX_PROBE_SECONDS) };
         }
         may_pop
     }
@@ -127,24 +147,34 @@ impl Breaker {
         if state.is_open() {
             tracing::warn!(queue = self.queue, "resuming the effect: an outcome is known again");
             state.stay_until = Instant::now() + STAY;
+            state.tolerance = MAX_TOLERANCE.min(2 * state.tolerance);
         }
         (state.count, state.probes, state.delay) = (0, 0, Duration::ZERO);
     }
 
-    pub(crate) fn unknown(&self, operation: &str) {
+    pub(crate) fn unknown(&self, operation: &str, resolves_itself: bool) {
         let mut state = self.state();
-        let was_open = state.is_open();
-        if !state.has_failed(operation) {
+        let (now, was_open, is_new) = (Instant::now(), state.is_open(), !state.has_failed(operation));
+        if is_new {
+            if now > state.tolerant_until {
+                state.tolerance = 1;
+            }
+            state.tolerant_until = now + MAX_BACKOFF;
             state.count += 1;
             state.failed.push_front(operation.to_owned());
             state.failed.truncate(MAX_REMEMBERED);
         }
         if state.is_open() && (state.probing || !was_open) {
-            state.delay = (state.delay * 2).clamp(FIRST_DELAY, MAX_BACKOFF);
-            let (now, delay) =
-                (Instant::now(), state.delay.min(Duration::from_secs(MAX_PROBE_SECONDS.into())));
+            let search = FIRST_PROBES..FIRST_PROBES + SEARCH_FACTOR * state.limit;
+            state.searching = resolves_itself && is_new && search.contains(&state.probes);
+            let delay = if state.searching {
+                SEARCH_DELAY
+            } else {
+                state.delay = (state.delay * 2).clamp(FIRST_DELAY, MAX_BACKOFF);
+                state.delay.min(Duration::from_secs(MAX_PROBE_SECONDS.into()))
+            };
             (state.probe_at, state.repeat_at) = (now + delay, now + state.delay);
-            (state.position, state.probes) = (position_of(state.probes), state.probes + 1);
+            (state.position, state.probes) = (position_of(state.probes, state.searching), state.probes + 1);
             tracing::error!(
                 queue = self.queue,
                 "pausing the effect after repeated unknown outcomes; probing with one message in {delay:?}"

@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::error::Error;
@@ -21,6 +21,8 @@ use crate::subscription::{Response, Session};
 
 /// A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
 const ALONE: Duration = Duration::from_secs(10);
+/// After a suspect that ran at least this long, other messages get as much time before the next suspect.
+const SLOW: Duration = Duration::from_secs(1);
 /// The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT: Duration = Duration::from_millis(50);
 const RETURN_WITHIN: Duration = Duration::from_secs(3);
@@ -30,7 +32,8 @@ pub(crate) struct Intake {
     /// The ids of the polls whose response has not been read.
     polls: Mutex<HashSet<Uuid>>,
     closed: watch::Sender<bool>,
-    pub(crate) suspect: tokio::sync::Mutex<()>,
+    /// Locked while a suspect runs. It holds the earliest start of the next one.
+    pub(crate) suspect: tokio::sync::Mutex<Option<Instant>>,
     held: Hold,
 }
 
@@ -88,7 +91,12 @@ impl Intake {
     }
 
     /// Empties the worker for the caller's batch. The caller has locked `suspect`.
-    pub(crate) async fn alone<T>(&self, session: &Session, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn alone<T>(
+        &self,
+        session: &Session,
+        next_at: &mut Option<Instant>,
+        work: impl Future<Output = T>,
+    ) -> T {
         self.closed.send_replace(true);
         let emptied = async {
             self.return_polls(session).await;
@@ -98,12 +106,15 @@ impl Intake {
             }
         };
         let _ = timeout(ALONE, emptied).await;
-        let mut work = pin!(work);
+        let (mut work, started) = (pin!(work), Instant::now());
         let result = timeout(ALONE, &mut work).await;
         self.closed.send_replace(false);
-        match result {
+        let result = match result {
             Ok(result) => result,
             Err(_) => work.await,
-        }
+        };
+        let took = started.elapsed();
+        *next_at = (took >= SLOW).then(|| Instant::now() + took.min(ALONE));
+        result
     }
 }

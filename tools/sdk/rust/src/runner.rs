@@ -310,7 +310,7 @@ impl EffectRunner {
             ?error,
             "the outcome is unknown"
         );
-        self.breaker.unknown(&operation.id);
+        self.breaker.unknown(&operation.id, !attempted || self.effect.lookup.is_some());
         if !attempted {
             return batch.end_with(options.nack(message, &Failure::new(reason)));
         }

@@ -379,7 +379,8 @@ pub(crate) async fn handle_all<H: Handler>(
     let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
         return handle_each(handler, session, lease, batch, messages).await;
     };
-    let Ok(_turn) = session.intake.suspect.try_lock() else {
+    let turn = session.intake.suspect.try_lock().ok();
+    let Some(mut next_at) = turn.filter(|at| **at <= Some(Instant::now())) else {
         batch.acks.push(first.hand_back().delay(Some(Duration::from_secs(session.takes_messages().into()))));
         return Ok(());
     };
@@ -388,7 +389,12 @@ pub(crate) async fn handle_all<H: Handler>(
         transaction_id = first.original_id(),
         "running a message alone, because its leases keep expiring"
     );
-    Box::pin(session.intake.alone(session, handle_each(handler, session, lease, batch, messages))).await
+    Box::pin(session.intake.alone(
+        session,
+        &mut next_at,
+        handle_each(handler, session, lease, batch, messages),
+    ))
+    .await
 }
 
 async fn handle_each<H: Handler>(
@@ -399,6 +405,13 @@ async fn handle_each<H: Handler>(
     messages: &[Delivery],
 ) -> Result<(), Error> {
     for message in messages {
+        if lease.is_suspect && !batch.acks.is_empty() && !H::RESERVES {
+            // The next message may kill the process again, which must not repeat the finished ones.
+            let body = json!({"acknowledgments": std::mem::take(&mut batch.acks), "pop": false});
+            Box::pin(session.pop(&handler.subscription().path()?, body))
+                .await?
+                .check(handler.subscription())?;
+        }
         if session.is_stopping()
             || !(lease.is_suspect || session.intake.is_open())
             || lease.renewal.is_finished()

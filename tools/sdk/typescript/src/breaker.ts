@@ -9,9 +9,19 @@ const MAX_PROBE_SECONDS = 12;
 // After a successful probe, pops stay at its position for this long, because the front may still be bad.
 const STAY_SECONDS = 5;
 const MAX_REMEMBERED = 10_000;
+// If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
+// quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+const FIRST_PROBES = 3;
+const SEARCH_FACTOR = 6;
+const SEARCH_SECONDS = 0.25;
+// A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+// The configured limit applies again after a minute without a newly failed operation.
+const MAX_TOLERANCE = 8;
+const TOLERANT_SECONDS = 60;
 
 /** Where in the backlog the n-th probe looks, in percent from the oldest partition. */
-function positionOf(probe: number): number {
+function positionOf(probe: number, searching: boolean): number {
+  if (searching) return ((probe * 61) % 100) + 1;
   return [100, 50, 0][probe] ?? (probe % 2 ? 100 : Math.floor(Math.random() * 100));
 }
 
@@ -23,6 +33,9 @@ export class Breaker {
   #probes = 0;
   #position = 0;
   #probing = false;
+  #searching = false;
+  #tolerance = 1;
+  #tolerantUntil = 0;
   #delay = 0;
   #probeAt = 0;
   #repeatAt = 0;
@@ -36,7 +49,7 @@ export class Breaker {
   ) {}
 
   get isOpen(): boolean {
-    return this.limit > 0 && this.#count >= this.limit;
+    return this.limit > 0 && this.#count >= this.limit * this.#tolerance;
   }
 
   /** The `probe` parameter of the next pop. */
@@ -51,7 +64,8 @@ export class Breaker {
   /** Returns when a message may be popped. */
   async wait(): Promise<void> {
     while (this.#blocks(Math.max(this.#probeAt, this.#popAt))) await this.session.sleep(0.1);
-    this.#popAt = now() + Math.max(1, this.#delay / MAX_PROBE_SECONDS);
+    const isQuick = this.#searching && now() < this.#probeAt + this.#delay;
+    this.#popAt = now() + (isQuick ? SEARCH_SECONDS : Math.max(1, this.#delay / MAX_PROBE_SECONDS));
   }
 
   /** Runs `attempt` if the handler may be called, and returns false otherwise. */
@@ -67,21 +81,29 @@ export class Breaker {
     if (this.isOpen) {
       this.session.log.warn(`resuming the effect on ${show(this.queue)}: an outcome is known again`);
       this.#stayUntil = now() + STAY_SECONDS;
+      this.#tolerance = Math.min(2 * this.#tolerance, MAX_TOLERANCE);
     }
     this.#delay = this.#count = this.#probes = 0;
   }
 
-  unknown(operation: string): void {
+  unknown(operation: string, resolvesItself: boolean): void {
     const wasOpen = this.isOpen;
-    if (!this.#failed.has(operation)) this.#count++;
+    const isNew = !this.#failed.has(operation);
+    if (isNew) {
+      if (now() > this.#tolerantUntil) this.#tolerance = 1;
+      this.#tolerantUntil = now() + TOLERANT_SECONDS;
+      this.#count++;
+    }
     this.#failed.add(operation);
     if (this.#failed.size > MAX_REMEMBERED) this.#failed.delete(this.#failed.values().next().value!);
     if (!this.isOpen || (wasOpen && !this.#probing)) return;
-    this.#delay = nextDelay(this.#delay);
-    const delay = Math.min(this.#delay, MAX_PROBE_SECONDS);
+    const searched = this.#probes - FIRST_PROBES;
+    this.#searching = resolvesItself && isNew && searched >= 0 && searched < SEARCH_FACTOR * this.limit;
+    if (!this.#searching) this.#delay = nextDelay(this.#delay);
+    const delay = this.#searching ? SEARCH_SECONDS : Math.min(this.#delay, MAX_PROBE_SECONDS);
     this.#probeAt = now() + delay;
     this.#repeatAt = now() + this.#delay;
-    this.#position = positionOf(this.#probes++);
+    this.#position = positionOf(this.#probes++, this.#searching);
     this.session.log.error(
       `pausing the effect on ${show(this.queue)} after repeated unknown outcomes; ` +
         `probing with one message in ${delay} s`,

@@ -283,7 +283,7 @@ export class Effect extends Subscription<EffectOptions> {
   #recordUnknown(batch: Batch, message: Delivery, reason: string): false {
     const { operation } = message;
     const { contract } = this.terms;
-    this.breaker.unknown(operation.id);
+    this.breaker.unknown(operation.id, Boolean(this.options.repeatable) || this.reconciler !== undefined);
     if (this.options.repeatable) {
       batch.acks.push(this.nack(message, new Failure(reason)));
       return false;

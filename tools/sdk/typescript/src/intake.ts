@@ -12,6 +12,8 @@ import { type Transport } from "./transport.js";
 export const POLL_SECONDS = 20;
 // A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
 const ALONE_SECONDS = 10;
+// After a suspect that ran at least this long, other messages get as much time before the next suspect.
+const SLOW_SECONDS = 1;
 // The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT_SECONDS = 0.05;
 const RETURN_SECONDS = 3;
@@ -21,6 +23,7 @@ export class Intake {
   readonly #polls = new Set<string>();
   #closed = sharedController();
   hasSuspect = false;
+  nextSuspectAt = 0;
   /** The batches that were received and are not reported yet. */
   held = 0;
 
@@ -77,7 +80,10 @@ export class Intake {
     while (this.held > 1 && now() < deadline && !this.stopping.aborted) await sleep(0.01);
     const timer = setTimeout(() => this.#reopen(), ALONE_SECONDS * 1000);
     try {
+      const started = now();
       await work();
+      const seconds = now() - started;
+      if (seconds >= SLOW_SECONDS) this.nextSuspectAt = now() + Math.min(seconds, ALONE_SECONDS);
     } finally {
       clearTimeout(timer);
       this.hasSuspect = false;

@@ -198,7 +198,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const { intake } = this.run;
     const first = messages[0]!;
     if (!batch.lease.isSuspect || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
-    if (intake.hasSuspect) return batch.handBack(first, 1);
+    if (intake.hasSuspect || now() < intake.nextSuspectAt) return batch.handBack(first, 1);
     this.session.log.warn(
       `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its leases keep expiring`,
     );
@@ -208,6 +208,11 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
     try {
       for (const message of messages) {
+        if (batch.lease.isSuspect && batch.acks.length && !this.reserve) {
+          // The next message may kill the process again, which must not repeat the finished ones.
+          const body = { acknowledgments: batch.acks.splice(0), pop: false };
+          this.checkReport(await this.session.request("POST", this.path, body));
+        }
         if (!mayContinue() || batch.lease.isEnding) return batch.handBack(message);
         if (!(await this.handle(batch, message))) return;
         batch.acks.push(ackItem(message, "completed"));
