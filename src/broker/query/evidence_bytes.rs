@@ -66,7 +66,13 @@ impl Task for MeasureEvidence {
                         return Err(Block::Yield.into());
                     }
                     let run = match cx.state.runs(archive, offset).next() {
-                        Some(Ok(run)) => run,
+                        // Queues must be listed and changed while offloaded evidence cannot be read.
+                        Some(Ok(run))
+                            if !(cx.tier.is_remote(run.place.segment)
+                                && cx.tier.fetcher.is_failing(run.place.segment)) =>
+                        {
+                            run
+                        }
                         Some(Err(lookup)) if !cx.state.index.is_unreadable(lookup.segment()) => {
                             return Err(Block::Index(vec![lookup]).into());
                         }
