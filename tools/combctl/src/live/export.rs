@@ -9,6 +9,7 @@ use super::partitions::{Partition, Partitions, Position};
 use super::{Client, Connection, input};
 use crate::export::{Head, Printer, Selection};
 use crate::failure::Failure;
+use crate::output::warn;
 use crate::repeats::Repeats;
 
 struct Exporter<'a> {
@@ -58,16 +59,56 @@ pub(crate) fn export(
     Ok(!exporter.has_skipped)
 }
 
+/// Whether the archive responds but lacks an object, or has a corrupt one. An outage has the same error code.
+fn is_loss(failure: &Failure) -> bool {
+    failure.to_string().contains("the archive object segments/")
+}
+
 impl Exporter<'_> {
+    fn read(&self, partition: &Partition, bytes: u64) -> Result<Option<fetch::Entry>, Failure> {
+        let place = (self.selection.queue.as_str(), partition.name.as_str(), partition.next);
+        Ok(fetch::read(self.client, [place], bytes)?.pop())
+    }
+
+    /// Moves past consecutive lost messages, and names those from the offset `first` on.
+    fn skip_lost(&mut self, partition: &mut Partition, first: u64, cause: &Failure) {
+        let start = partition.next.max(first);
+        partition.next += 1;
+        while partition.next < partition.end && self.read(partition, 1).is_err_and(|it| is_loss(&it)) {
+            partition.next += 1;
+        }
+        if start < partition.next {
+            let cause = cause.to_string();
+            let object = cause.split(' ').find(|word| word.starts_with("segments/")).unwrap_or_default();
+            let (last, name) = (partition.next - 1, &partition.name);
+            warn(&format!(
+                "offsets {start} to {last} of partition {name:?} are unreadable, because the archive has lost {object}; run `combctl verify`"
+            ));
+            self.has_skipped = true;
+        }
+    }
+
     /// Prints the selected messages from the offset `first` on. It reads the earlier ones too, to recognize repeated
     /// transaction ids.
     fn partition(&mut self, mut partition: Partition, first: u64) -> Result<(), Failure> {
         let Selection { queue, offsets, before, .. } = self.selection;
         let (first, mut repeats) = (offsets.first.max(first), Repeats::default());
         partition.end = partition.end.min(offsets.last.saturating_add(1));
+        let mut bytes = RESPONSE_BYTES;
         while partition.next.max(first) < partition.end {
-            let place = (queue.as_str(), partition.name.as_str(), partition.next);
-            let entry = fetch::read(self.client, [place], RESPONSE_BYTES)?.pop();
+            let entry = match self.read(&partition, bytes) {
+                // Smaller and smaller responses save the messages before the loss.
+                Err(failure) if is_loss(&failure) && bytes > 1 => {
+                    bytes = bytes.div_ceil(16);
+                    continue;
+                }
+                Err(failure) if is_loss(&failure) => {
+                    self.skip_lost(&mut partition, first, &failure);
+                    bytes = RESPONSE_BYTES;
+                    continue;
+                }
+                entry => entry?,
+            };
             let is_gone = |entry: &fetch::Entry| {
                 entry.high_watermark <= partition.next || (entry.records.is_empty() && entry.error.is_none())
             };

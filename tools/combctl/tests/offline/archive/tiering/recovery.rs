@@ -36,8 +36,13 @@ async fn consume_around_loss(lane: &Lane) -> usize {
                 let range = &said.json()["unreadable"][0];
                 assert_eq!(range["blockedGroups"], json!([lane.group]), "{response:?} {said:?}");
                 let next = range["lastOffset"].as_u64().unwrap() + 1;
-                Cli::of(lane)
-                    .text(&format!("groups seek G --queue Q --partition P --to-offset {next} --yes"));
+                let seek = format!("groups seek G --queue Q --partition P --to-offset {next} --yes");
+                // Status 5 asks for a repetition.
+                let said = eventually(async || {
+                    Some(Said::of(&mut Cli::of(lane).command(&seek))).filter(|it| it.status != 5)
+                })
+                .await;
+                assert_eq!(said.status, 0, "{said:?}");
             }
         }
     }
@@ -53,6 +58,9 @@ async fn consumers_get_past_a_lost_segment_with_the_offsets_that_verify_names() 
     let lost = named(&said);
     daemon.restart();
     assert_eq!(consume_around_loss(&lane).await + lost.len(), MESSAGES as usize);
+    let said = Cli::of(&lane).feed(&format!("export Q --url {}", daemon.url()), "", 1);
+    assert!(said.error.contains("the archive has lost segments/"), "{}", said.error);
+    assert_eq!(said.out.lines().count() + lost.len(), MESSAGES as usize);
 
     // The copy has local corruption in place of the lost segment.
     let lane = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
