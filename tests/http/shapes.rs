@@ -573,7 +573,8 @@ async fn a_dead_letter_that_finds_no_space_stays() {
         Command::Replay(replay) => {
             let entry = Entries::new(&replay.group.entries).next().unwrap().unwrap();
             assert_eq!(*entry.transaction_id, format!("dlq:{}", DeadLetterId(5).text()));
-            assert_eq!((entry.payload, replay.letter), (&b"1"[..], DeadLetterId(5)));
+            assert!(entry.payload.ends_with(br#"{"comb-original-id":"t40"}1"#), "{:?}", entry.payload);
+            assert_eq!(replay.letter, DeadLetterId(5));
             Act::Reply(Reply::Failed(BrokerError::StorageFull { dir: "data".to_owned(), free_bytes: 7 }))
         }
         _ => Act::Usual,

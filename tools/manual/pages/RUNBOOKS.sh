@@ -22,6 +22,12 @@ block a-message-is-unreadable 1
 holds orders 3 --group billing
 block a-message-is-unreadable 2
 holds orders-recovered 2
+block an-archive-object-is-lost 1
+replace 100-199 0-0
+block an-archive-object-is-lost 2
+holds orders-recovered "2 0"
+block an-archive-object-is-lost 3
+test ! -s skip.sh
 
 inline 'combctl groups lag billing --queue orders'
 settle orders billing dlq

@@ -137,14 +137,14 @@ async fn a_follower_without_access_makes_the_cluster_unhealthy() {
 }
 
 #[tokio::test]
-async fn a_loss_ends_when_its_messages_have_expired() {
-    let archive = Archive::new(&[TIERED, CHECKED, &["--log-retention-sweep-ms=200"]].concat());
+async fn a_loss_ends_when_its_messages_are_deleted() {
+    let archive = Archive::new(&[TIERED, CHECKED].concat());
     let (daemon, lane) = tiered(&archive).await;
     daemon.kill();
     copy_of(&archive, 2).iter().for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
     daemon.restart();
     expect(&lane.api, "archive_incomplete").await;
-    lane.configure(json!({"dedupWindowSeconds": 0, "retentionEnabled": true, "retentionSeconds": 1})).await;
+    delete_queue(&lane).await;
     expect_none(&lane.api, "archive_incomplete").await;
     expect_none(&lane.api, "remote_unavailable").await;
 }
