@@ -11,9 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::losses::{Damage, Examiner};
+use crate::format::file_header::FileHeader;
 use crate::format::stub::{CHUNK_BYTES, Half, OBJECT_CHUNKS, RemoteCopy};
 use crate::io::remote::Scratch;
-use crate::io::{AlignedBuf, FsFile, ReadAt};
+use crate::io::{AlignedBuf, BLOCK_BYTES, FsFile, ReadAt};
 use crate::log::content::{CORRUPT, Content};
 
 const OBJECT_BYTES: u64 = OBJECT_CHUNKS as u64 * CHUNK_BYTES;
@@ -46,6 +47,12 @@ impl Spool {
             remains.file.write(start, data).map_err(local)
         })?;
         let content = Content::new(remains)?;
+        // The runs of another segment would pass their checksums, and seem to have moved here.
+        let header =
+            content.read_at(0, BLOCK_BYTES).ok().and_then(|block| FileHeader::decode_any(&block).ok());
+        if header.is_some_and(|header| header.number != copy.segment) {
+            return Ok((damage, Arc::new(nothing)));
+        }
         // A compressed file without both of its headers cannot be decoded.
         Ok((damage, if content.bytes()? == nothing.bytes { Arc::new(content) } else { Arc::new(nothing) }))
     }
