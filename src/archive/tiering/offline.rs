@@ -21,7 +21,7 @@ use crate::archive::{Access, Archive, Location};
 use crate::engine::Layout;
 use crate::engine::tier::offload::write_stub;
 use crate::engine::tier::{Limits, Tier, Wait, path_of, stubs_in};
-use crate::format::stub::{Half, RemoteCopy};
+use crate::format::stub::{Half, RemoteCopy, segment_in};
 use crate::io::remote::Scratch;
 use crate::io::{FsFile, OsFs, ReadAt, Unavailable, entropy};
 use crate::log::content::Content;
@@ -116,7 +116,7 @@ impl ReadAt for Reader {
 impl RemoteSegments {
     /// `moved_to` is tried before the archive that a stub names.
     #[must_use]
-    pub fn new(moved_to: Option<Location>, access: Access, options: CheckOptions) -> RemoteSegments {
+    pub fn with_options(moved_to: Option<Location>, access: Access, options: CheckOptions) -> RemoteSegments {
         let connection = Connection { own: moved_to, access, is_command: true };
         RemoteSegments {
             tier: Tier::default(),
@@ -200,7 +200,7 @@ impl RemoteSegments {
     }
 
     /// Checks the copy of a segment.
-    pub fn check_copy(&self, layout: &Layout, segment: FileNumber) -> io::Result<CopyCheck> {
+    pub fn examine_copy(&self, layout: &Layout, segment: FileNumber) -> io::Result<CopyCheck> {
         let Some(copy) = copy_in(layout, segment) else { return Ok(CopyCheck::default()) };
         let index = stubs::open(layout, segment, Half::Index).and_then(|file| copy_of(&file));
         self.examine(|examiner| {
@@ -245,7 +245,7 @@ impl RemoteSegments {
     }
 
     /// Fetches corrupt or missing stubs again, and replaces the corrupt indexes of offloaded segments with stubs.
-    pub fn repair(&self, layout: &Layout) -> io::Result<Vec<FileNumber>> {
+    pub fn repair(&self, layout: &Layout, _: LogId) -> io::Result<Vec<FileNumber>> {
         stubs::repair(&lock(&self.examiner).stores, layout)
     }
 
@@ -258,7 +258,7 @@ impl RemoteSegments {
 
     /// Keeps an archive from deleting what a new copy needs. The daemon of `log` releases the hold; without a log, the
     /// operator does. Returns the hold's name, unless the archive is lost.
-    pub fn hold(
+    pub fn place_hold(
         &self,
         url: &str,
         needed: &Dependency,
@@ -273,6 +273,36 @@ impl RemoteSegments {
             log.map_or_else(|| format!("{HOLDS}/backup-{:016x}", entropy::random_u64()), Hold::name_of);
         Hold::new(copy, needed.segments.clone()).place(&lock(&self.examiner).stores, url, &name)?;
         Ok(Some(name))
+    }
+}
+
+/// The forms that the `combctl` of release 0.3.0 calls.
+#[doc(hidden)]
+impl RemoteSegments {
+    /// With the default options.
+    #[must_use]
+    pub fn new(moved_to: Option<Location>, access: Access) -> RemoteSegments {
+        RemoteSegments::with_options(moved_to, access, CheckOptions::default())
+    }
+
+    /// Returns the size of a copy, and describes each object that is missing or corrupt.
+    pub fn check_copy(&self, layout: &Layout, segment: FileNumber) -> io::Result<(u64, Vec<String>)> {
+        let copy = self.examine_copy(layout, segment)?;
+        Ok((copy.bytes, [copy.messages.objects, copy.index.objects].concat()))
+    }
+
+    /// Returns the name of the new hold, and the segments whose receipts are lost.
+    pub fn hold(
+        &self,
+        url: &str,
+        needed: &Dependency,
+        copy: &Path,
+        log: Option<LogId>,
+    ) -> io::Result<(String, Vec<u64>)> {
+        let name = self.place_hold(url, needed, copy, log)?.ok_or(io::ErrorKind::NotFound)?;
+        let receipts = lock(&self.examiner).stores.with(url, false, |store| store.receipts())?;
+        let present: BTreeSet<u64> = receipts.iter().filter_map(|name| Some(segment_in(name)?.0)).collect();
+        Ok((name, needed.segments.difference(&present).copied().collect()))
     }
 }
 

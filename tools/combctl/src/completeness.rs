@@ -74,7 +74,7 @@ impl Completeness {
     ) -> Result<Value, Failure> {
         let (count, size) = (needed.segments.len(), table::size(needed.bytes));
         let _ = writeln!(self.text, "it is not self-contained: {count} segments ({size}) are only in {url}");
-        let name = remote::segments()?.hold(url, needed, target, log).unwrap_or_else(|error| {
+        let name = remote::segments()?.place_hold(url, needed, target, log).unwrap_or_else(|error| {
             if remote::check_reachable().is_ok() {
                 warn(&format!(
                     "cannot place a hold: {error}; the source's daemon can delete these segments after archive.retention_seconds, so allow writes to holds/ or make a self-contained copy"
@@ -107,7 +107,7 @@ impl Completeness {
         let progress = Progress::new("checking offloaded segments");
         for (done, segment) in (0..).zip(needed.segments.iter().copied().map(FileNumber)) {
             progress.set(done, needed.segments.len() as u64);
-            let copy = remote.check_copy(&layout, segment)?;
+            let copy = remote.examine_copy(&layout, segment)?;
             let objects = [&copy.messages.objects[..], &copy.index.objects].concat().join("; ");
             if objects.is_empty() {
                 continue;

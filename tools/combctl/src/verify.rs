@@ -420,7 +420,7 @@ impl Check {
         for (path, what) in corrupt {
             self.find(&path, 0, what, "no message: the daemon or `combctl reindex` fetches the file again");
         }
-        let copy = remote::segments()?.check_copy(&self.layout, segment)?;
+        let copy = remote::segments()?.examine_copy(&self.layout, segment)?;
         self.has_stubs = true;
         self.count(copy.bytes);
         let what = [&copy.messages.objects[..], &copy.index.objects].concat().join("; ");
