@@ -455,14 +455,16 @@ fn with_version(bytes: &[u8], version: u16) -> Vec<u8> {
     bytes
 }
 
+const NEWER: u16 = comb::format::FORMAT_VERSION + 1;
+
 #[test]
 fn a_newer_version_is_named_and_a_damaged_one_is_damage() {
     let mut frame = [0; FRAME_HEADER_BYTES];
     FRAME.encode(&mut frame);
-    let newer = |got: Result<(), DecodeError>| matches!(got, Err(DecodeError::Version { got: 5, .. }));
-    assert!(newer(FrameHeader::decode(&with_version(&frame, 5), FileNumber(42)).map(drop)));
-    assert!(newer(FileHeader::decode_any(&with_version(&FILE.encode(), 5)).map(drop)));
-    assert!(newer(Superblock::decode(&with_version(&SLOT.encode(), 5)).map(drop)));
+    let newer = |got: Result<(), DecodeError>| matches!(got, Err(DecodeError::Version { got: NEWER, .. }));
+    assert!(newer(FrameHeader::decode(&with_version(&frame, NEWER), FileNumber(42)).map(drop)));
+    assert!(newer(FileHeader::decode_any(&with_version(&FILE.encode(), NEWER)).map(drop)));
+    assert!(newer(Superblock::decode(&with_version(&SLOT.encode(), NEWER)).map(drop)));
     assert!(FrameHeader::decode(&with_version(&frame, 1), FileNumber(42)).is_ok());
     assert!(FrameHeader::decode(&with_version(&frame, 0), FileNumber(42)).is_err());
     frame[4] = 2;
@@ -476,11 +478,11 @@ fn a_newer_version_is_named_and_a_damaged_one_is_damage() {
 fn the_superblock_refuses_what_it_must_not_choose_from() {
     let old = SLOT.encode();
     let new = Superblock { generation: 10, checkpoint: Seq(50), ..SLOT };
-    let newer = with_version(&new.encode(), 5);
+    let newer = with_version(&new.encode(), NEWER);
     // A newer version in either slot, beside a valid, a damaged or an empty one.
     for other in [&old[..], &[0; BLOCK_BYTES], &[]] {
         for (slot0, slot1) in [(&newer[..], other), (other, &newer[..])] {
-            assert!(matches!(Superblock::pick(slot0, slot1), Err(DecodeError::Version { got: 5, .. })));
+            assert!(matches!(Superblock::pick(slot0, slot1), Err(DecodeError::Version { got: NEWER, .. })));
         }
     }
     // A slot torn while it was written leaves the other.
