@@ -25,7 +25,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
-PAGE = ROOT / "docs" / "PERFORMANCE.md"
+PAGE = ROOT / "docs" / "internals" / "PERFORMANCE.md"
 RELEASE = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist"
 
 Json = dict[str, Any]
@@ -438,11 +438,11 @@ class Benchmark:
 
     def table(self, results: Json) -> str:
         rows = [self.row(name, results["scenarios"].get(name)) for name in self.titles]
-        command = " ".join([f"benches/{self.name}.py", *flags(results["settings"])])
+        command = " ".join([f"benches/run.py {self.name}", *flags(results["settings"])])
         return f"{markdown(['scenario', *self.columns], rows)}\n\n`{command}`. {caption(results['build'])}"
 
     def publish(self, check: bool = False) -> None:
-        absent = f"No results are recorded. Run `benches/{self.name}.py`."
+        absent = f"No results are recorded. Run `benches/run.py {self.name}`."
         content = self.table(json.loads(self.path.read_text())) if self.path.exists() else absent
         update_block(self.page, self.name, content, check)
 

@@ -1,29 +1,14 @@
 #!/usr/bin/env python3
-"""Generates the tables in README.md, docs/PERFORMANCE.md and docs/CLUSTER.md from benches/results."""
+"""Generates the tables in README.md, docs/internals/PERFORMANCE.md and docs/CLUSTER.md from benches/results."""
 
 import argparse
 
-import archive
-import backlog
-import catchup
-import cluster
-import comparison
-import compressed
-import console
-import contracts
-import failover
-import growth
-import keys
-import libraries
-import partitions
-import pool
-import security
-import stalls
-import state
-import steady
-import sustained
-import tiering
-import timers
+from compare import comparison
+from features import archive, compressed, console, contracts, libraries, pool, security, state, tiering, timers
+from load import catchup, steady, sustained
+from scale import backlog, growth, keys, partitions, stalls
+
+from replication import cluster, failover
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)

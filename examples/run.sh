@@ -17,8 +17,8 @@ export PYTHONDONTWRITEBYTECODE=1
 for example in "$@"; do
     printf '\n== %s\n' "$example"
     if [ "$example" = curl ]; then
-        # The one that docs/EVIDENCE.md begins with, as it stands there.
-        awk '$0 == "```sh curl" { inside = 1; next } inside && /^```/ { exit } inside' "$tree/docs/EVIDENCE.md" >"$scratch/curl.sh"
+        # The one that docs/features/EVIDENCE.md begins with, as it stands there. Releases keep that page in different folders.
+        awk '$0 == "```sh curl" { inside = 1; next } inside && /^```/ { exit } inside' "$(find "$tree/docs" -name EVIDENCE.md)" >"$scratch/curl.sh"
         COMB_URL="$url" bash -eu "$scratch/curl.sh" | tee "$scratch/curl.out"
         echo
         grep --quiet '"complete":true' "$scratch/curl.out"

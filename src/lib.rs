@@ -43,7 +43,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `docs/EMBEDDING.md` in the repository covers threads, async code and error handling.
+//! `docs/libraries/EMBEDDING.md` in the repository covers threads, async code and error handling.
 //!
 //! The features `unstable` and `sim` expose internals to the repository's tools, and can change in any release.
 
@@ -106,5 +106,5 @@ pub use embedded::{
 pub use service::{Error, ErrorKind};
 
 #[cfg(doctest)]
-#[doc = include_str!("../docs/EMBEDDING.md")]
+#[doc = include_str!("../docs/libraries/EMBEDDING.md")]
 struct EmbeddingGuide;

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Instructions per message of two builds of combd, counted by Callgrind.
-
-Usage: instructions.py [--profiles DIR] BEFORE AFTER
 
 Each build gets the same requests in the same order from one client, with messages of 256 bytes. The storage thread is also counted alone.
 Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind and optimized builds.

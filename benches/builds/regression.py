@@ -1,10 +1,10 @@
-#!/usr/bin/env python3
 """Queue throughput, paired with that of an earlier build. Every measurement uses a fresh daemon."""
 
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from features.security import BATCHED, SINGLE, WARM_UP_SECONDS
 from harness import (
     PAIRED_COLUMNS,
     Benchmark,
@@ -17,7 +17,6 @@ from harness import (
     running,
     scaled,
 )
-from security import BATCHED, SINGLE, WARM_UP_SECONDS
 
 
 def push(shape: Json, daemon: Daemon) -> Json:

@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Compares Comb with other durable queues on this machine. Needs `cargo build --profile dist --workspace`.
 
 Every installed peer runs on its own directory, with an fsync before every response. A completed run replaces
-benches/results/compare.jsonl and regenerates README.md, docs/PERFORMANCE.md and the chart. Use --out for a trial.
+benches/results/compare.jsonl and regenerates README.md, docs/internals/PERFORMANCE.md and the chart. Use --out for a trial.
 
 Each measurement is saved at once, and a failed one is tried twice. Repeat the command to measure what is missing, or add
 --all or more --rounds to extend a run.
@@ -25,11 +24,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
-import comparison
+from compare import comparison
 from harness import RELEASE, BenchmarkError, Json, Options, add_build_arguments, positive, provenance, selection
-from peers import PEERS, TIMEOUT_SECONDS, Bare, Comb, Nats, Peer, Redis, build_clients, install, missing
+from compare.peers import PEERS, TIMEOUT_SECONDS, Bare, Comb, Nats, Peer, Redis, build_clients, install, missing
 
 PROGRESS = RELEASE.parent / "compare.jsonl"
 PUBLISHED_SECONDS = 10

@@ -4,11 +4,12 @@ import json
 import statistics
 from pathlib import Path
 
-import chart
 from harness import PAGE, RESULTS, ROOT, Json, caption, markdown, median_range, update_block
 
+from compare import chart
+
 RUN = RESULTS / "compare.jsonl"
-CHART = ROOT / "docs" / "comparison.svg"
+CHART = ROOT / "docs" / "images" / "comparison.svg"
 COMB, HTTP = "comb", "HTTP alone"
 QUEUES = (
     "queen on PostgreSQL",
@@ -56,7 +57,7 @@ class Comparison:
     def __init__(self, lines: list[Json]) -> None:
         runs = {(line["run"], line["build"]["commit"]) for line in lines}
         if len(runs) != 1:
-            raise SystemExit(f"expected one run of one commit, found {len(runs)}; run benches/compare/compare.py")
+            raise SystemExit(f"expected one run of one commit, found {len(runs)}; run benches/run.py compare")
         self.lines = lines
         self.present = {line["peer"] for line in lines}
 

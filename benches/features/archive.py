@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Push throughput with a directory archive on the same disk, paired with the same load without an archive.
 
 Every measurement uses a fresh daemon. The time that the archive needs to catch up after the load is added to the

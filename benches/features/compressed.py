@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """What the compression of sealed segments saves and costs, paired with `log.compression = "off"`.
 
 The payloads are generated JSON orders with realistic fields, each pushed to a random one of 20,000 partitions. They

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Page load times of the web console, and its cost in push throughput, with 1,000,000 partitions in 10,000 queues.
 
 Needs combctl beside combd, Chromium, and `npm ci` in tools/console.

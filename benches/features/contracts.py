@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Throughput of a consumer group with a contract, paired with one that has none.
 
 Every measurement drains the whole backlog of a fresh daemon. The pop reserves, and the ack carries the evidence.

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Single pushes and consumers through the worker libraries, against the libraries of an earlier commit and Redis.
 
 Run it with a Python that has aiohttp. It needs cargo, npm, redis-server and redis-benchmark.

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Jobs per second of 32 workers whose jobs take 100 ms and were pushed without a partition. The maximum is 320.
 
 Each worker pops one message with a long poll, sleeps and acknowledges it, on a new connection for each request.

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Push throughput with a security feature, paired with the same load on a daemon with default settings.
 
 Every measurement uses a fresh daemon. Needs the openssl command.

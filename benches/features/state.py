@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Key-value puts and transactions on 64 connections, paired with single pushes or with the broker on PostgreSQL.
 
-The `*-queen` scenarios need that broker; `benches/compare/compare.py --install --peers 'queen*'` installs it.
+The `*-queen` scenarios need that broker; `benches/run.py compare --install --peers 'queen*'` installs it.
 """
 
 import tempfile
@@ -10,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Protocol
 
-import peers
+from compare import peers
 from harness import (
     PAIRED_COLUMNS,
     Benchmark,

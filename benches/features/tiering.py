@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """History in an S3 server on the loopback: its size against the local disk space, and the cost of draining it.
 
 It needs SeaweedFS: pass --weed, or run tools/archive/s3.sh once to install it. During the drain, a proxy delays and

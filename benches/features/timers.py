@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Firing rate of a million timers that are due together, and the latency of pushes to another queue meanwhile.
 
 Each round schedules the timers on a fresh daemon and measures a quiet period of --seconds before they are due.
@@ -10,7 +9,7 @@ import time
 from functools import partial
 
 from harness import Benchmark, BenchmarkError, Daemon, Json, Options, median_range, memory_cell, running, scaled
-from stalls import MINIMUM_WINDOW_SECONDS, samples_through, start_probe, window
+from scale.stalls import MINIMUM_WINDOW_SECONDS, samples_through, start_probe, window
 
 TIMERS = 1_000_000
 PARTITIONS = {"few": 64, "many": 100_000}

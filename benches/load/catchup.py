@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Consumers catch up after an outage and a daemon crash, while producers continue.
 
 Producers write 40,000 messages/s over 100,000 partitions. Consumers pause for --seconds; near the end of the pause the

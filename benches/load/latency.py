@@ -1,18 +1,15 @@
-#!/usr/bin/env python3
 """Latency over offered load: single pushes over 64 connections, at one rate after the other.
 
-Usage: latency.py [--rates 5000,10000,...] [--seconds 4] [--rounds 3] [--data DIR]
-
 Each round starts a daemon on an empty directory. Requests are due at fixed instants and count from then, so that a queue that builds up
-shows. Writes a line per run into `latency.jsonl` beside this script, and from them the picture in docs/PERFORMANCE.md; `cargo test
+shows. Writes a line per run into benches/results/latency.jsonl, and from them the picture in docs/internals/PERFORMANCE.md; `cargo test
 -p combload` fails when the two differ. Needs `cargo build --profile dist --workspace`.
 """
 
 import argparse, json, tempfile
-from harness import ROOT
-from peers import Comb
+from harness import RESULTS, ROOT
+from compare.peers import Comb
 
-LINES, PICTURE = ROOT / "benches" / "latency.jsonl", ROOT / "docs" / "latency.svg"
+LINES, PICTURE = RESULTS / "latency.jsonl", ROOT / "docs" / "images" / "latency.svg"
 
 
 def main():

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""A daemon that works for a long time, with a SIGKILL in the middle: does it take more memory or time, and does it lose anything?
-
-Usage: soak.py [--seconds 3600] [--rate 100] [--data DIR]
+"""Memory, latency and lost messages during an hour of load, with a SIGKILL in the middle.
 
 Producers push by the hundred at a steady rate, consumers take leases and acknowledge, what was acknowledged expires, and each id is
 looked for among those of the last time. The run has four quarters, each judged by itself; the daemon is killed early in the third and started again. Prints
@@ -12,7 +9,7 @@ Needs `cargo build --profile dist --workspace`.
 
 import argparse, statistics, tempfile, time
 from concurrent.futures import ThreadPoolExecutor
-from peers import Comb
+from compare.peers import Comb
 
 # What a kill may do to clients: they lose their connection, are told to come back, and get again what they could not acknowledge.
 KILLED = ("connection_lost", "status_503", "duplicate")

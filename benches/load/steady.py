@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Throughput, latency and rewrites while retention and compaction run.
 
 One queue is pushed and consumed at full speed, and deletes completed messages after 5 seconds. Another receives

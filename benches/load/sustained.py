@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Device bytes and storage-thread CPU time per message, while batches of 100 are pushed to a growing log.
 
 Needs about 400 bytes of disk space per message: 25 GB at a million messages per second.

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Push throughput of three nodes on one machine, paired with one node and with three NATS JetStream replicas.
 
 Also counts the bytes that they write, per message and per empty pop. `--scenarios 'batched*,idle'` needs no NATS.
@@ -20,7 +19,7 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import jetstream
+from compare import jetstream
 from harness import (
     ROOT,
     Benchmark,

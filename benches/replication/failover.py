@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs the cluster fault test, combfault, and publishes the time until writes resume. A violation fails the run.
 
 Needs combctl beside combd, ip, nft and unshare, and root or unprivileged user namespaces.
@@ -59,12 +58,12 @@ def table(results: Json) -> str:
         f"The run found no violation in {report['messages']:,} confirmed messages, {report['effects']:,} effects and "
         f"{report['lock_grants']:,} lock grants. Times that it also killed all nodes: {report['full_restarts']}."
         f"{storage if others else ''}\n\n"
-        f"`benches/failover.py {' '.join(settings)}`. {caption(results['build'])}"
+        f"`benches/run.py failover {' '.join(settings)}`. {caption(results['build'])}"
     )
 
 
 def publish(check: bool = False) -> None:
-    absent = "No results are recorded. Run `benches/failover.py`."
+    absent = "No results are recorded. Run `benches/run.py failover`."
     content = table(json.loads(PATH.read_text())) if PATH.exists() else absent
     update_block(ROOT / "docs" / "CLUSTER.md", "failover", content, check)
 

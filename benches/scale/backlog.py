@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Drain and push throughput with a backlog over many partitions, relative to a baseline in the same round.
 
 A backlog is written once and read by fresh consumer groups. Needs 15 GB of disk space. The cold scenarios need

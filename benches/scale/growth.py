@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Throughput when messages, partitions, groups, parked polls and ledger operations grow together.
 
 A medium and a large daemon are compared with a small one in interleaved rounds. The load runs on the queue that grew.

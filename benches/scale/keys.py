@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Memory and restart time of a daemon that holds millions of keys.
 
 A scenario writes its keys once and rests for --seconds. Each round then sends SIGKILL and starts the daemon again.

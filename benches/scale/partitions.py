@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Millions of partitions in 512 MiB of memory.
 
 Every partition starts with one message of 80 bytes. Throughout, another queue receives paced single pushes.
@@ -27,8 +26,9 @@ from harness import (
     running,
     scaled,
 )
-from keys import resting_bytes
-from stalls import samples_through, start_probe, window
+
+from scale.keys import resting_bytes
+from scale.stalls import samples_through, start_probe, window
 
 LIMIT = 512 << 20
 PAYLOAD = 80

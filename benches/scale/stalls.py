@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Latency of single pushes to one queue while an expensive operation runs on another.
 
 Pushes are due at fixed instants and their latency counts from then, so a stall shows in every push that it delays.

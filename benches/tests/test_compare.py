@@ -5,9 +5,10 @@ import unittest
 from pathlib import Path
 
 from compare.compare import Run, parse, schedule
+from compare.peers import Comb, Peer, Rabbit, sample
 from harness import BenchmarkError, Json
-from peers import Comb, Peer, Rabbit, sample
-from test_reports import BUILD
+
+from tests.test_reports import BUILD
 
 
 class Simulated(Peer):

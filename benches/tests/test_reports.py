@@ -6,9 +6,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from comparison import Comparison
+from compare.comparison import Comparison
 from harness import Json, paired_cells, resume, update_block
-from stalls import Sample, window
+from scale.stalls import Sample, window
 
 BUILD = {"commit": "abc1234", "combd_sha256": "1", "date": "2026-01-01", "hardware": "2 cores"}
 

@@ -1,4 +1,4 @@
-//! Pauses and limits consumer groups; see `docs/CONTROLS.md`.
+//! Pauses and limits consumer groups; see `docs/features/CONTROLS.md`.
 
 use super::Comb;
 use crate::service::Error;

@@ -39,7 +39,7 @@ pub struct Contract {
 pub struct Operation {
     /// The operation's UUID.
     pub id: String,
-    /// One of the states in `docs/EVIDENCE.md`, such as `reserved` or `effect_confirmed`.
+    /// One of the states in `docs/features/EVIDENCE.md`, such as `reserved` or `effect_confirmed`.
     pub state: String,
     /// The idempotency key to send to the provider.
     pub provider_key: String,
@@ -213,7 +213,7 @@ impl Step {
         Step::named("found", &operation.id).field("reconciler", by).fields(evidence.0)
     }
 
-    /// Any step in `docs/EVIDENCE.md`, without fields.
+    /// Any step in `docs/features/EVIDENCE.md`, without fields.
     pub fn named(name: &str, operation_id: &str) -> Step {
         Step { name: name.to_owned(), operation: operation_id.to_owned(), fields: Map::new() }
     }
@@ -267,7 +267,7 @@ impl Comb {
         })
     }
 
-    /// Creates or replaces a consumer group's contract. `docs/EVIDENCE.md` lists the fields of `terms`.
+    /// Creates or replaces a consumer group's contract. `docs/features/EVIDENCE.md` lists the fields of `terms`.
     ///
     /// # Errors
     /// A field is unknown or invalid, or the contract conflicts with the queue's options or with open operations.

@@ -18,7 +18,7 @@ fn from_file(bytes: impl AsRef<[u8]>) -> Result<Vec<KeyId>, String> {
     Keyring::load(Some(file.path()), None).map(|keys| keys.ids()).map_err(|error| error.to_string())
 }
 
-/// Computed from `docs/FORMAT.md` with the crypto module of Node.js.
+/// Computed from `docs/internals/FORMAT.md` with the crypto module of Node.js.
 fn known_envelope() -> Vec<u8> {
     testkit::fixtures::parse_hex(
         "ff454e01 1f94a2a1 222222222222222222222222 05000000 4aea179b1e8a3d50 70642c6ed283d53f1371e309904667c4",

@@ -98,7 +98,7 @@ pub struct Entry<'a> {
     /// Subject of the producer's verified token.
     pub producer: Option<&'a str>,
     /// The payload: verbatim JSON, or its encrypted form, which `encryption::Decryptor` reads. The headers of a message
-    /// precede the JSON (`docs/FORMAT.md`).
+    /// precede the JSON (`docs/internals/FORMAT.md`).
     pub payload: &'a [u8],
 }
 

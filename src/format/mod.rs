@@ -1,7 +1,7 @@
 //! Every byte on disk: pure encode and decode.
 //!
 //! Purpose: the codecs of file headers, frames, records, message entries, the superblock and checkpoints.
-//! `docs/FORMAT.md` describes every byte; golden tests pin them.
+//! `docs/internals/FORMAT.md` describes every byte; golden tests pin them.
 //!
 //! Invariants:
 //! - Little-endian; every length and count is checked against the bytes that are there before anything is allocated.

@@ -1,6 +1,6 @@
 //! The encoding of packets between nodes, and of the structures that the Raft log shares with them.
 //!
-//! `docs/FORMAT.md` specifies the stored ones. Nothing from outside is parsed as protobuf.
+//! `docs/internals/FORMAT.md` specifies the stored ones. Nothing from outside is parsed as protobuf.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Contracts and the ledger of operations, against the real daemon over HTTP.
 //!
 //! `matrix` has one test for each way in which a worker, a provider, a relay or the daemon fails between an effect and its
-//! acknowledgement, and what must be known afterwards. `numbers` has the metrics, `rules` the rest of what docs/EVIDENCE.md promises. `storm` does all of
+//! acknowledgement, and what must be known afterwards. `numbers` has the metrics, `rules` the rest of what docs/features/EVIDENCE.md promises. `storm` does all of
 //! it at random, with the provider's own books as the judge.
 //!
 //! `desk` is a contracted group and the words that its workers speak, `provider` somebody else's system, `books` a worker's own

@@ -1,4 +1,4 @@
-//! What docs/EVIDENCE.md promises and `matrix` does not show, one behaviour each.
+//! What docs/features/EVIDENCE.md promises and `matrix` does not show, one behaviour each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,13 +42,13 @@ async fn pop_anywhere(desk: &Desk) -> Vec<Job> {
 
 /// Rows of the table of steps: the state, and what each step is answered in it.
 fn documented_steps() -> Vec<(String, Vec<(String, String)>)> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/EVIDENCE.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/features/EVIDENCE.md");
     let page = std::fs::read_to_string(path).unwrap();
     let cells = |line: &str| -> Vec<String> {
         line.trim_matches('|').split('|').map(|cell| cell.trim().replace('`', "")).collect()
     };
     let mut lines = page.lines().skip_while(|line| !line.starts_with("| state \\ step |"));
-    let steps = cells(lines.next().expect("docs/EVIDENCE.md has a table of steps"));
+    let steps = cells(lines.next().expect("docs/features/EVIDENCE.md has a table of steps"));
     let rows = lines.skip(1).take_while(|line| line.starts_with('|')).map(cells);
     rows.map(|row| {
         let pairs = steps.iter().cloned().zip(row.iter().cloned()).skip(1);

@@ -1,5 +1,5 @@
 //! The main job in a small cgroup: `combload orders` outgrows the memory while the daemon is restarted. See
-//! `docs/TESTING.md` for the checks and the environment variables.
+//! `docs/development/TESTING.md` for the checks and the environment variables.
 
 use std::env;
 use std::process::{Child, Command, Stdio};

@@ -66,7 +66,10 @@ fn violations(sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn broker_folders_form_no_cycle_and_own_their_types() {
-    report("src/broker breaks the rules of docs/ARCHITECTURE.md", &violations(&daemon().collect::<Vec<_>>()));
+    report(
+        "src/broker breaks the rules of docs/internals/ARCHITECTURE.md",
+        &violations(&daemon().collect::<Vec<_>>()),
+    );
 }
 
 /// The violations in a small broker after adding a file to its lowest folder.

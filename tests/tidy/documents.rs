@@ -49,12 +49,12 @@ fn rows_with_tests(document: &str) -> Vec<(Vec<String>, Vec<String>)> {
     rows
 }
 
-/// The numbered statements of `docs/ACKS.md`: (number, statement, tests).
+/// The numbered statements of `docs/features/ACKS.md`: (number, statement, tests).
 fn statements() -> Vec<(String, String, Vec<String>)> {
-    let rows = rows_with_tests("docs/ACKS.md").into_iter();
+    let rows = rows_with_tests("docs/features/ACKS.md").into_iter();
     rows.map(|(cells, tests)| match <[String; 2]>::try_from(cells) {
         Ok([number, statement]) => (number, statement, tests),
-        Err(cells) => panic!("docs/ACKS.md has a line that is no statement: {cells:?}"),
+        Err(cells) => panic!("docs/features/ACKS.md has a line that is no statement: {cells:?}"),
     })
     .collect()
 }
@@ -62,7 +62,7 @@ fn statements() -> Vec<(String, String, Vec<String>)> {
 #[test]
 fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
     let known = test_functions();
-    for (document, least) in [("docs/EVIDENCE.md", 28), ("docs/FAULTS.md", 79)] {
+    for (document, least) in [("docs/features/EVIDENCE.md", 28), ("docs/internals/FAULTS.md", 79)] {
         let rows = rows_with_tests(document);
         assert!(rows.len() >= least, "{document} has only {} lines with tests", rows.len());
         let mut faults = Vec::new();
@@ -81,7 +81,7 @@ fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
 fn every_statement_names_tests_that_exist() {
     let known = test_functions();
     let rows = statements();
-    assert!(rows.len() >= 40, "docs/ACKS.md has only {} statements", rows.len());
+    assert!(rows.len() >= 40, "docs/features/ACKS.md has only {} statements", rows.len());
     let mut faults = Vec::new();
     let mut numbers = BTreeMap::new();
     for (number, statement, tests) in &rows {
@@ -97,7 +97,7 @@ fn every_statement_names_tests_that_exist() {
             }
         }
     }
-    report("docs/ACKS.md", &faults);
+    report("docs/features/ACKS.md", &faults);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn every_test_of_the_reference_stands_for_a_statement() {
             }
         }
     }
-    report("tests that docs/ACKS.md does not name", &faults);
+    report("tests that docs/features/ACKS.md does not name", &faults);
 }
 
 #[test]

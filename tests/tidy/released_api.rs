@@ -1,4 +1,4 @@
-//! Compiles only while the library has the public API of every release; see `docs/COMPATIBILITY.md`.
+//! Compiles only while the library has the public API of every release; see `docs/development/COMPATIBILITY.md`.
 
 #![allow(warnings, unsafe_op_in_unsafe_fn, clippy::all, reason = "generated code that is never run")]
 

@@ -1,7 +1,7 @@
 """Print Rust source that compiles only while the library keeps the public API of a release.
 
 It imports every path, calls every function, matches enums exhaustively, destructures structs, implements traits
-and requires trait implementations. The input is rustdoc's JSON output; see docs/COMPATIBILITY.md.
+and requires trait implementations. The input is rustdoc's JSON output; see docs/development/COMPATIBILITY.md.
 """
 
 import argparse

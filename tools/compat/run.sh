@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks that programs written against each release work with this tree. Requires the git history.
-# `cargo test` checks the released Rust APIs and data directories; see docs/COMPATIBILITY.md.
+# `cargo test` checks the released Rust APIs and data directories; see docs/development/COMPATIBILITY.md.
 . "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
 
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$root/target}" PYTHONDONTWRITEBYTECODE=1
@@ -21,7 +21,7 @@ crate_targets=(--test offline)
 while read -r -u 3 version commit; do
     released="$scratch/$version"
     mkdir "$released"
-    git -C "$root" archive "$commit" tools examples docs/EVIDENCE.md | tar -x -C "$released"
+    git -C "$root" archive "$commit" tools examples docs | tar -x -C "$released"
 
     echo "== the combctl of $version compiles against the current library"
     mapfile -t dependencies < <(sed -n '/^\[dependencies\]/,/^$/s/^\([a-z][a-z0-9_-]*\).*/\1/p' "$released/tools/combctl/Cargo.toml")

@@ -91,7 +91,7 @@ def main() -> None:
     faults = [f"new: {name}" for name, paths in spellings.items() if not paths & allowed]
     faults += [f"missing: {name}" for name in allowed.difference(*spellings.values())]
     if faults:
-        sys.exit("\n".join([*sorted(faults), "the public API has changed; see docs/COMPATIBILITY.md#public-api"]))
+        sys.exit("\n".join([*sorted(faults), "the public API has changed; see docs/development/COMPATIBILITY.md#public-api"]))
     print(f"{len(spellings)} public names")
 
 

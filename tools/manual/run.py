@@ -150,7 +150,7 @@ def usage_failures(binaries: Path) -> Iterator[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bin", type=Path, default=ROOT / "target/debug", help="directory with the programs")
-    parser.add_argument("pages", nargs="*", type=Path, help="run only these, such as docs/TUTORIAL.md")
+    parser.add_argument("pages", nargs="*", type=Path, help="run only these, such as docs/tutorial/TUTORIAL.md")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     binaries = arguments.bin.resolve()

@@ -1,6 +1,6 @@
 //! Tiering: segments whose local files were replaced by stubs, and the reads from their copies in the archive.
 //!
-//! `docs/TIERING.md` describes its use, and ADR 75 the design. This module starts no threads; `archive::tiering` does.
+//! `docs/storage/TIERING.md` describes its use, and ADR 75 the design. This module starts no threads; `archive::tiering` does.
 //!
 //! Invariants:
 //! - The storage, lookup and maintenance threads never wait for the store. They get `Unavailable::Pending` and try again.

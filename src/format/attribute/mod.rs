@@ -31,7 +31,7 @@ use super::table::{self, manifest};
 use super::wire::{Reader, put_varint};
 use crate::types::{GroupId, PartitionId, QueueId};
 
-/// Every kind of attribute, with the format version that introduced it. `docs/FORMAT.md` describes their values.
+/// Every kind of attribute, with the format version that introduced it. `docs/internals/FORMAT.md` describes their values.
 /// The encoding of a released kind never changes, because older cluster members must be able to read it.
 const KINDS: &[Kind] = &[
     Kind::of::<policy::QueuePolicy>(2),

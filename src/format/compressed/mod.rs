@@ -1,4 +1,4 @@
-//! The compressed form of a sealed segment or index file (`docs/FORMAT.md`).
+//! The compressed form of a sealed segment or index file (`docs/internals/FORMAT.md`).
 //!
 //! The original bytes are cut into slices that are decoded independently, and the slices are stored in checksummed
 //! blocks. A table maps positions in the original file to blocks. The header and the dictionary are stored twice and

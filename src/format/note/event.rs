@@ -8,7 +8,7 @@ use super::NoteValue;
 use crate::format::ledger::Evidence;
 use crate::types::WallTime;
 
-/// What happened to an operation. `docs/EVIDENCE.md` describes each kind.
+/// What happened to an operation. `docs/features/EVIDENCE.md` describes each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EventKind {
     #[default]

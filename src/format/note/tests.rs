@@ -15,7 +15,10 @@ fn golden<T: NoteValue + PartialEq + Debug>(note: &Note<T>, name: &str, value: T
     );
     assert_eq!(note.get(&operation), Some(value));
     assert_eq!(contrary_results(&operation).count(), 0);
-    assert!(include_str!("../../../docs/FORMAT.md").contains(&format!("`{name}`")), "{name} is undocumented");
+    assert!(
+        include_str!("../../../docs/internals/FORMAT.md").contains(&format!("`{name}`")),
+        "{name} is undocumented"
+    );
 }
 
 #[test]
@@ -67,7 +70,7 @@ fn every_kind_of_event_round_trips_within_its_size_bound() {
         assert!(stored.len() <= "0 ".len() + Event::FIXED_BYTES + events.text_bytes(), "{name}");
         assert_eq!(Events::decode(&stored), Some(events));
         assert!(
-            include_str!("../../../docs/EVIDENCE.md").contains(&format!("`{name}`")),
+            include_str!("../../../docs/features/EVIDENCE.md").contains(&format!("`{name}`")),
             "{name} is undocumented"
         );
     }

@@ -1,4 +1,4 @@
-//! One file of the Raft log: a header, then batches that are each written and fsynced at once (`docs/FORMAT.md`).
+//! One file of the Raft log: a header, then batches that are each written and fsynced at once (`docs/internals/FORMAT.md`).
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-// The browser of benches/console.py. Opens each URL on standard input with an empty cache, prints how long it took,
+// The browser of benches/run.py console. Opens each URL on standard input with an empty cache, prints how long it took,
 // and leaves it open. An empty line closes the page.
 import { createInterface } from "node:readline";
 import { launch, loaded } from "./browser.js";

@@ -1,4 +1,4 @@
-//! Seeds and checksum repair for the on-disk formats of `docs/FORMAT.md`.
+//! Seeds and checksum repair for the on-disk formats of `docs/internals/FORMAT.md`.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Partition tables, built as `docs/FORMAT.md` describes them. The first byte of the input says whether the rest is a
+//! Partition tables, built as `docs/internals/FORMAT.md` describes them. The first byte of the input says whether the rest is a
 //! block of rows, the block index or a manifest. Checksums are added.
 
 use comb::engine::Layout;

@@ -250,7 +250,7 @@ def find(key, timeout):
 
 
 def test_the_guide_passes_its_own_test(daemon: Daemon, tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[3] / "docs" / "PYTHON.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs" / "libraries" / "PYTHON.md").read_text()
     for name, source in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", guide, re.DOTALL):
         (tmp_path / name).write_text(source)
     (tmp_path / "provider.py").write_text(PROVIDER)

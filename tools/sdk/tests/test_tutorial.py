@@ -1,4 +1,4 @@
-"""The shop of docs/SHOP.md: its size, its commands, its trace, and its books after random kills of every process."""
+"""The shop of docs/tutorial/SHOP.md: its size, its commands, its trace, and its books after random kills of every process."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from shop import Process, kill, until
 
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "examples/shop"
-PAGE = (ROOT / "docs/SHOP.md").read_text()
+PAGE = (ROOT / "docs/tutorial/SHOP.md").read_text()
 COMMANDS = {
     "provider": [f"{EXAMPLE}/provider.py"],
     "web": [f"{EXAMPLE}/shop.py"],

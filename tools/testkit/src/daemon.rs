@@ -175,7 +175,7 @@ impl Daemon {
         }
         // On a slow machine, files would otherwise change under the tests that corrupt or measure them. A flag overrides it.
         command.env("COMB_LOG_COMPRESSION", "off");
-        // For running a suite with other defaults; see docs/TESTING.md.
+        // For running a suite with other defaults; see docs/development/TESTING.md.
         command.envs(
             std::env::vars()
                 .filter_map(|(name, value)| Some((name.strip_prefix("TESTKIT_SET_")?.to_owned(), value))),

@@ -1,6 +1,6 @@
 //! Runs one closed-loop load through a queue's client library, on one thread like `combload`.
 //!
-//! `benches/peers.py` passes a [`Load`] as JSON, and reads the figures from standard output.
+//! `benches/compare/peers.py` passes a [`Load`] as JSON, and reads the figures from standard output.
 
 mod nats;
 mod rabbitmq;
@@ -113,7 +113,7 @@ async fn run(load: &'static Load) -> Result<Value> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let argument = std::env::args().nth(1).ok_or("expected a load; run benches/compare/compare.py")?;
+    let argument = std::env::args().nth(1).ok_or("expected a load; run benches/run.py compare")?;
     let load = Box::leak(serde_json::from_str(&argument)?);
     println!("{}", tokio::task::LocalSet::new().run_until(run(load)).await?);
     Ok(())

@@ -39,7 +39,7 @@ const SERIALIZED_MESSAGES: u64 = 10;
 /// A pop this close to the start of a lease may be the one that took it.
 const SAME_POP_US: u64 = 10_000;
 
-/// What a partition is waiting for. `docs/CONTROLS.md` describes each.
+/// What a partition is waiting for. `docs/features/CONTROLS.md` describes each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "DeliveryReason", description = "What a consumer group is waiting for in a partition.")]

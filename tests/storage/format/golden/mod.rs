@@ -717,7 +717,7 @@ fn segment_index() {
     assert!(!filter.may_hold(index::id_key(PartitionId(8), hash("a"))));
 }
 
-/// The sizes that `docs/FORMAT.md` states.
+/// The sizes that `docs/internals/FORMAT.md` states.
 #[test]
 fn stated_sizes() {
     let payload = &[b'7'; 256];

@@ -37,7 +37,7 @@ fn lane(daemon: &Arc<Daemon>, queue: &str) -> Lane {
     Lane { queue: queue.to_owned(), ..Lane::on(Arc::clone(daemon), queue) }
 }
 
-/// Pushes one run, and returns its size according to docs/FORMAT.md.
+/// Pushes one run, and returns its size according to docs/internals/FORMAT.md.
 async fn push(lane: &Lane, count: usize, characters: usize) -> u64 {
     let item = json!({"queue": lane.queue, "partition": lane.partition, "payload": "x".repeat(characters)});
     lane.api.push_items(json!(vec![item; count])).await;

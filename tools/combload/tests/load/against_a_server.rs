@@ -458,12 +458,12 @@ fn a_server_that_is_not_there_is_said_plainly() {
 fn the_picture_of_latencies_is_that_of_the_lines() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     let picture = Ledger::new("picture");
-    let lines = root.join("benches/latency.jsonl");
+    let lines = root.join("benches/results/latency.jsonl");
     let (output, _) = combload("", &["plot", lines.to_str().unwrap(), "--out", picture.path()]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let committed = std::fs::read_to_string(root.join("docs/latency.svg")).unwrap();
+    let committed = std::fs::read_to_string(root.join("docs/images/latency.svg")).unwrap();
     assert!(
         std::fs::read_to_string(picture.path()).unwrap() == committed,
-        "write it with benches/latency.py"
+        "write it with benches/run.py latency"
     );
 }

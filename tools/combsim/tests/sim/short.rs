@@ -80,7 +80,10 @@ fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
     let frames = [FrameKind::Commit, FrameKind::Seal, FrameKind::Noop].map(|kind| ("frame", kind as u8));
     let all = records.chain(runs).chain(frames).chain([("packed run", 1), ("compressed file", 6)]);
     let missed: Vec<_> = all.filter(|kind| !kinds.contains(kind)).collect();
-    assert!(missed.is_empty(), "no history wrote any of {missed:?}; docs/FORMAT.md names the kinds");
+    assert!(
+        missed.is_empty(),
+        "no history wrote any of {missed:?}; docs/internals/FORMAT.md names the kinds"
+    );
 }
 
 #[test]

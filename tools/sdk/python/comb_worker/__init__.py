@@ -17,7 +17,7 @@
     asyncio.run(worker.run())
 
 Plain `def` functions work too, and run on threads. `BlockingClient` pushes without an event loop.
-The manual is docs/WORKERS.md and docs/PYTHON.md in Comb's repository.
+The manual is docs/libraries/WORKERS.md and docs/libraries/PYTHON.md in Comb's repository.
 """
 
 from ._blocking import BlockingClaim, BlockingClient

@@ -1,4 +1,4 @@
-"""The load of benches/libraries.py: load.py URL push|threads|consume TASKS SECONDS MAX_MESSAGES."""
+"""The load of benches/run.py libraries: load.py URL push|threads|consume TASKS SECONDS MAX_MESSAGES."""
 
 import asyncio
 import json

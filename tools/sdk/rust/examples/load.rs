@@ -1,4 +1,4 @@
-//! The load of `benches/libraries.py`: `load URL push|consume TASKS SECONDS [MAX_MESSAGES]`.
+//! The load of `benches/run.py libraries`: `load URL push|consume TASKS SECONDS [MAX_MESSAGES]`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};

@@ -38,7 +38,7 @@
 //! ```
 //!
 //! The library runs on Tokio and logs through `tracing`. The feature `opentelemetry` adds spans, and [`testing`]
-//! runs handlers against a real daemon. The manual is `docs/RUST.md` in Comb's repository.
+//! runs handlers against a real daemon. The manual is `docs/libraries/RUST.md` in Comb's repository.
 
 mod breaker;
 mod call;

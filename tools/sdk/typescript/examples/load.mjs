@@ -1,4 +1,4 @@
-// The load of benches/libraries.py: node load.mjs URL push|consume TASKS SECONDS MAX_MESSAGES
+// The load of benches/run.py libraries: node load.mjs URL push|consume TASKS SECONDS MAX_MESSAGES
 
 import { randomBytes } from "node:crypto";
 import { performance } from "node:perf_hooks";

@@ -1,4 +1,4 @@
-/** Push, consume and run effects with recorded evidence on the Comb queue daemon. See docs/TYPESCRIPT.md. */
+/** Push, consume and run effects with recorded evidence on the Comb queue daemon. See docs/libraries/TYPESCRIPT.md. */
 
 export type { Claim } from "./claim.js";
 export { type Abortable, Client, type ClientOptions, type PopOptions, type PushOptions } from "./client.js";

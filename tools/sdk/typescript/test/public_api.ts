@@ -1,4 +1,4 @@
-/** Lists what programs can rely on in the built library, one fact per line. See docs/COMPATIBILITY.md. */
+/** Lists what programs can rely on in the built library, one fact per line. See docs/development/COMPATIBILITY.md. */
 
 import assert from "node:assert/strict";
 import { fileURLToPath } from "node:url";

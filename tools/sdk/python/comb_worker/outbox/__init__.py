@@ -6,7 +6,7 @@
 
     relay = outbox.Relay("postgresql:///shop")  # comb-worker run module:relay
 
-The manual is docs/OUTBOX.md in Comb's repository.
+The manual is docs/libraries/OUTBOX.md in Comb's repository.
 """
 
 from ._application import Status, add, create_table, schema, status

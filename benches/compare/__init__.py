@@ -1,0 +1,1 @@
+"""Comb against other queues."""

@@ -1,0 +1,1 @@
+"""Behaviour under continuous load."""
