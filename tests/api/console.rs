@@ -43,7 +43,7 @@ async fn await_stored(api: &Api, messages: u64) {
 async fn another_site_can_link_to_a_page_but_cannot_read_data() {
     let (daemon, http) = (Daemon::shared(), reqwest::Client::builder().no_proxy().build().unwrap());
     let get = |path: &str| http.get(format!("{}{path}", daemon.url())).header("sec-fetch-site", "cross-site");
-    for path in ["/", "/queues/a%2Fb", "/operations?search=1", "/assets/console.js"] {
+    for path in ["/", "/queues/a%2Fb", "/operations?search=1", "/runbooks/full-disk", "/assets/console.js"] {
         let response = get(path).send().await.unwrap();
         assert_eq!(response.status(), 200, "{path}");
         let policy = response.headers()["content-security-policy"].to_str().unwrap();
@@ -52,6 +52,14 @@ async fn another_site_can_link_to_a_page_but_cannot_read_data() {
         assert_eq!(cached.send().await.unwrap().status(), 304);
     }
     assert_eq!(get("/api/v1/console/summary").send().await.unwrap().status(), 403);
+}
+
+#[tokio::test]
+async fn the_runbooks_are_served_as_text_at_the_path_that_problems_name() {
+    let (daemon, http) = (Daemon::shared(), reqwest::Client::builder().no_proxy().build().unwrap());
+    let response = http.get(format!("{}/docs/RUNBOOKS.md", daemon.url())).send().await.unwrap();
+    assert_eq!(response.headers()["content-type"], "text/plain; charset=utf-8");
+    assert_eq!(response.text().await.unwrap(), include_str!("../../docs/RUNBOOKS.md"));
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ export const links = {
   timers: (queue?: string) => withQuery("/timers", { queue }),
   keys: (namespace?: string) => withQuery("/kv", { namespace }),
   deadLetters: (filter: Params) => withQuery("/dlq", filter),
+  runbook: (reference: string) => `/runbooks/${encodeURIComponent(reference.split("#")[1] ?? "")}`,
 };
 
 function followLink(event: MouseEvent) {

@@ -38,9 +38,28 @@ async function deadLetter(queue = "", consumerGroup = "", id = "", error = "", p
   await daemon.settle(queue, consumerGroup, { status: "dlq", error });
 }
 
+test("a problem links to its runbook, and every runbook is rendered", async () => {
+  await signIn();
+  await problem("3 indeterminate operations").getByRole("link", { name: "Runbook" }).click();
+  await page.getByRole("heading", { name: "Operations need attention" }).waitFor();
+  await visit("/runbooks/full-disk");
+  assert.match(await page.locator("pre").innerText(), /^df -h "\$data"\ncombctl queues list\n/);
+  await visit(`/runbooks/${encodeURIComponent("<img src=x>")}`);
+  await see("no such runbook");
+  const paths = new Set(await page.locator(".runbook a").evaluateAll((all) => all.map((a) => a.getAttribute("href"))));
+  assert(paths.has("/runbooks/corruption"));
+  for (const path of paths) {
+    await page.locator(`.runbook a[href="${path}"]`).first().dispatchEvent("click");
+    await see("All runbooks");
+    assert.doesNotMatch(await page.locator(".runbook").innerText(), /^$|`|\*\*|\]\(|\|---|##/, page.url());
+    await page.goBack();
+    await see("no such runbook");
+  }
+});
+
 test("an order is found from the overview and reconciled", async () => {
   await signIn();
-  await problem("3 indeterminate operations").getByRole("link").click();
+  await problem("3 indeterminate operations").getByRole("link", { name: "→" }).click();
   await search(" order-4711 ");
   await follow("order-4711");
   await click("Reconcile");

@@ -35,7 +35,7 @@ test("browser: a stuck partition", async (context) => {
 test("browser: a provider outage", async (context) => {
   const { daemon, runbook, verifyPaused, catchUp, verify } = await providerOutage(context);
   await open(daemon, "admin");
-  await problem("Partition stuck").getByRole("link").click();
+  await problem("Partition stuck").getByRole("link", { name: "→" }).click();
   for (const partition of ["eu", "asia"]) await row(partition).getByText("provider returned 503").waitFor();
   const [outage, groupPage] = [runbook.follow("a provider is down"), page.url()];
   await click(outage.control("Pause"));
@@ -96,7 +96,11 @@ test("browser: a failing archive", async (context) => {
   await open(daemon, "read-only");
   await see("1 critical");
   await follow(runbook.control("Overview"));
-  assert.match(await problem("Archive failing").innerText(), /archive\.url.*#the-archive-is-behind/s);
+  assert.match(await problem("Archive failing").innerText(), /archive\.url/);
+  assert.equal(
+    await problem("Archive failing").getByRole("link", { name: "Runbook" }).getAttribute("href"),
+    "/runbooks/the-archive-is-behind",
+  );
   repairStore();
   await verify();
   await allClear();

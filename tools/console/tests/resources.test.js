@@ -22,7 +22,7 @@ test("queues show their own size, and consumed data without retention needs atte
   assert.match(rows[0] ?? "", /^scans.*2 MiBNo retention 2 MiB$/);
   assert.match(rows[1] ?? "", /^orders.*8\.4 KiB 0 B$/);
   await follow("Overview");
-  await problem("No retention").getByRole("link").click();
+  await problem("No retention").getByRole("link", { name: "→" }).click();
   await page.getByRole("note").getByText("completedRetentionSeconds").waitFor();
 });
 
@@ -41,7 +41,7 @@ test("memory is shown with its parts, and rejections need attention", async (con
   };
   await assert.rejects(fill, /memory\.limit/);
   await page.goto(own.url);
-  await problem("Memory full").filter({ hasText: "memory.limit" }).getByRole("link").click();
+  await problem("Memory full").filter({ hasText: "memory.limit" }).getByRole("link", { name: "→" }).click();
   await page.getByRole("alert").getByText("being rejected").waitFor();
   await page
     .getByRole("region", { name: "Memory" })

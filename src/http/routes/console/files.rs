@@ -11,16 +11,17 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::http::wire::body::Answer;
 
 /// Path, content type and content.
-const FILES: [(&str, &str, &[u8]); 5] = [
+const FILES: [(&str, &str, &[u8]); 6] = [
     ("/", "text/html; charset=utf-8", include_bytes!("assets/index.html")),
     ("/assets/console.js", "text/javascript; charset=utf-8", include_bytes!("assets/console.js")),
     ("/assets/console.css", "text/css; charset=utf-8", include_bytes!("assets/console.css")),
     ("/assets/icon.svg", "image/svg+xml", include_bytes!("assets/icon.svg")),
     ("/assets/licenses.txt", "text/plain; charset=utf-8", include_bytes!("assets/licenses.txt")),
+    ("/docs/RUNBOOKS.md", "text/plain; charset=utf-8", include_bytes!("../../../../docs/RUNBOOKS.md")),
 ];
 
 /// The first path segments of the console's pages. Other unknown paths remain 404.
-const SECTIONS: [&str; 14] = [
+const SECTIONS: [&str; 15] = [
     "operations",
     "dlq",
     "queues",
@@ -35,6 +36,7 @@ const SECTIONS: [&str; 14] = [
     "ephemeral",
     "storage",
     "cluster",
+    "runbooks",
 ];
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \

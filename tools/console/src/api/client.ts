@@ -87,6 +87,8 @@ async function request(url: string, init: RequestInit, isChange = false): Promis
 
 export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await request(url, { signal })) as T;
 
+export const getText = (url: string, signal: AbortSignal) => request(url, { signal });
+
 /** A POST that changes nothing. */
 export const query = async <T>(url: string, body: object, signal: AbortSignal) =>
   JSON.parse(await request(url, { method: "POST", body: JSON.stringify(body), signal })) as T;

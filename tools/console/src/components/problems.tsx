@@ -58,7 +58,7 @@ const Description = ({ problem }: { problem: Problem }) => (
     </p>
     <small>
       {words(problem.severity)}
-      {problem.member != null && ` · member ${problem.member}`} · {problem.runbook}
+      {problem.member != null && ` · member ${problem.member}`} · <a href={links.runbook(problem.runbook)}>Runbook</a>
     </small>
   </div>
 );

@@ -24,6 +24,7 @@ import { Overview } from "../pages/overview";
 import { Policies } from "../pages/policies";
 import { QueuePage } from "../pages/queue";
 import { Queues } from "../pages/queues";
+import { Runbook } from "../pages/runbook";
 import { StoragePage } from "../pages/storage";
 import { StreamPage, Streams } from "../pages/streams";
 import { Timers } from "../pages/timers";
@@ -66,6 +67,8 @@ function page(section: string, item: string, summary: Resource<Summary>) {
       return <StoragePage />;
     case "/cluster":
       return <Cluster />;
+    case "/runbooks":
+      return <Runbook anchor={item} />;
     default:
       return <Empty title="Page not found">Choose a page from the menu.</Empty>;
   }
@@ -163,7 +166,7 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
             <Navigation section={section} summary={summary.data} />
             <small class="wide-only">
               {summary.data?.node && !summary.error && <Vitals node={summary.data.node} />}
-              Version <Text value={health.data?.version} /> ·{" "}
+              Version <Text value={health.data?.version} /> · <a href="/runbooks">Runbooks</a> ·{" "}
               <a href="/assets/licenses.txt" target="_blank">
                 Licences
               </a>
