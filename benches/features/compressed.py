@@ -180,7 +180,7 @@ def cells(rounds: list[Json]) -> list[str]:
 TITLES = {
     "size": "disk bytes per payload byte, all files",
     "push": "push p99 in ms at half of the maximum rate, while segments are compressed",
-    "drain": "drain from a cold page cache, msg/s",
+    "drain": "drain with an empty page cache, msg/s",
 }
 
 BENCHMARK = Benchmark("compressed", TITLES, ("uncompressed", "compressed", "ratio (range)"), cells)

@@ -204,13 +204,13 @@ def scenarios() -> Iterator[tuple[str, str, Callable[[Backlogs], list[Json]]]]:
                 if size == "2m":
                     yield "one-partition", f"{title}, one per pop", partial(drain, layout, messages, claim=1)
                 yield f"positional-{size}", f"{title}, positional vs. mapped", partial(drain_positional, messages)
-                yield f"cold-{size}", f"{title}, cold restart in 1 GiB", partial(drain_cold, layout, messages)
+                yield f"cold-{size}", f"{title}, uncached restart in 1 GiB", partial(drain_cold, layout, messages)
     title = "drain 2 million, 100,000 partitions"
     yield "random", f"{title}, uniformly random keys", partial(drain, Layout(zipf=0), SIZES["2m"])
     # With random keys, the first seconds read the whole log from disk.
     deep = "drain 20 million, 100,000 partitions, uniformly random keys"
     yield "random-20m", deep, partial(drain, Layout(zipf=0), SIZES["20m"], periods=6)
-    yield "random-cold", f"{deep}, cold restart in 1 GiB", partial(drain_cold, Layout(zipf=0), SIZES["20m"], periods=6)
+    yield "random-cold", f"{deep}, uncached restart in 1 GiB", partial(drain_cold, Layout(zipf=0), SIZES["20m"], periods=6)
     yield "zipf", f"{title}, Zipf keys", partial(drain, Layout(zipf=1), SIZES["2m"])
     yield "single-pushes", f"{title}, written by single pushes", partial(drain, Layout(batch=1), SIZES["2m"])
     yield "three-groups", f"{title}, three groups at different depths", drain_at_three_depths
