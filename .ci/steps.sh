@@ -45,9 +45,6 @@ use_copy_of_debug() {
     fi
 }
 
-# These tests of the suite `sim` only compute. `simulation` runs them in an optimized build, and `test` leaves them out.
-simulations=(short:: cluster:: paging::)
-
 step format main "" "rustfmt"
 step_format() { cargo fmt --all -- --check; }
 
@@ -69,7 +66,7 @@ step_crates() {
 step toolchain main "" "install the oldest supported Rust, with the aarch64 target"
 step_toolchain() { tools/packaging/check-aarch64.sh --fetch; }
 
-step build main "" "compile the tests and the unoptimized programs"
+step build main "" "compile the tests and their programs"
 step_build() { cargo test --locked --workspace --no-run; }
 
 step release release "" "compile combd with the release profile"
@@ -79,13 +76,17 @@ step_release() {
     du -h "$work/bin/combd"
 }
 
-step install release "" "the README's install command"
+step install release release "the README's install command; the tools reuse the daemon's build"
 step_install() {
-    # combctl enables a feature of the library, which is therefore compiled again: only once, and without optimization.
-    local flags=(--features comb/unstable --config=profile.release.package.{comb,combctl}.opt-level=0)
-    # `cargo install --git` reuses this build without comparing the sources.
-    cargo build --locked --release -p comb -p combctl "${flags[@]}"
-    tools/packaging/test-install.sh "$scratch/installed" "${flags[@]}"
+    # Only the packaging of this combctl is tested, so its own code needs no optimization.
+    local flags=(--config=profile.release.package.combctl.opt-level=0)
+    cargo build --locked --release -p combctl "${flags[@]}" 2>&1 | tee "$scratch/combctl.log"
+    if grep 'Compiling comb ' "$scratch/combctl.log"; then
+        echo "the library was compiled again; select the features that combctl needs in Cargo.toml too" >&2
+        return 1
+    fi
+    # `cargo install --git` reuses this build without comparing the sources, but does not read .cargo/config.toml.
+    RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed" "${flags[@]}"
     install -D -t "$work/bin" "$scratch/installed/bin/combctl"
 }
 
@@ -107,23 +108,17 @@ step_last-release() {
         tools/compat/build_release.sh "$(last_release)" "$directory" combd combctl
 }
 
-step simulation debug "" "the simulators, with 10,000 seeds for the main histories"
+step simulation debug build "longer seed ranges of the simulators"
 step_simulation() {
-    use_copy_of_debug
-    # Debug assertions and overflow checks stay on.
-    local sim=(cargo test --workspace --test sim --config=profile.dev.package.{comb,combsim}.opt-level=2 --)
-    local main=short::histories_keep_every_rule
-    "${sim[@]}" --list $main | grep ': test$'
-    "${sim[@]}" "${simulations[@]}" --skip $main
-    COMBSIM_SEEDS=10000 "${sim[@]}" $main
+    COMBSIM_SEEDS=10000 COMBSIM_CLUSTER_SEEDS=100 COMBSIM_PAGING_SEEDS=200 \
+        cargo test --workspace --test sim -- short::histories_keep_every_rule cluster::random_histories paging::
 }
 
-step test main build "the README's test command, except the tests of the step simulation"
+step test main build "the README's test command"
 step_test() {
-    local command skipped
+    local command
     command="$(readme test)"
-    skipped="$(cargo test --quiet --workspace --test sim -- --list "${simulations[@]}" | sed -n 's/^\(.*\): test$/--skip \1/p' | xargs)"
-    bash -c "$command ${keep_going:+--no-fail-fast} -- $skipped"
+    bash -c "$command ${keep_going:+--no-fail-fast}"
 }
 
 step faults main build "failing disks and small containers"

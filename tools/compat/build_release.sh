@@ -17,5 +17,6 @@ git -C "$root" archive "$commit" | tar --extract --touch -C "$directory/source"
 
 # The build directory holds the dependencies that the tests have compiled. Selecting an example enables the same features.
 export CARGO_BUILD_BUILD_DIR="${CARGO_TARGET_DIR:-$root/target}" CARGO_TARGET_DIR="$directory" CARGO_INCREMENTAL=0
+export CARGO_PROFILE_DEV_LTO=off
 cd "$directory/source"
 "${CARGO:-cargo}" build --locked --workspace --example embedded "${programs[@]/#/--bin=}"

@@ -8,6 +8,7 @@
 prefix="$(realpath -m "${1:?usage: test-install.sh PREFIX [FLAG...]}")"
 shift
 command="$(grep -m1 '^cargo install .*--git "$REPOSITORY"' "$root/README.md")"
+[ -z "${CARGO_TARGET_DIR:-}" ] || command="${command/'$(mktemp -d)'/'$CARGO_TARGET_DIR'}"
 cd "$scratch"
 REPOSITORY="file://$root" CARGO_INSTALL_ROOT="$prefix" bash -c "$command"' "$@"' install "$@"
 "$prefix/bin/combd" --version
