@@ -1,11 +1,10 @@
 //! The web console's files and queries. The browser tests are in `tools/console`.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use testkit::Daemon;
 use testkit::api::Api;
+use testkit::{Daemon, wait};
 
 fn fresh() -> Api {
     Api::of(Arc::new(Daemon::start(&[])))
@@ -32,11 +31,7 @@ async fn push(api: &Api, targets: impl Iterator<Item = (String, usize)>) {
 }
 
 async fn await_stored(api: &Api, messages: u64) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while query(api, "summary").await["totals"]["stored"] != messages {
-        assert!(Instant::now() < deadline, "the count did not reach {messages}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until(async || query(api, "summary").await["totals"]["stored"] == messages).await;
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
 //! Ephemeral queues over HTTP. The delivery rules have a model test in `src/ephemeral`.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::api::{Answer, Api};
-use testkit::{Daemon, unique};
+use testkit::{Daemon, unique, wait};
 use tokio::task::JoinHandle;
 
 #[derive(Clone)]
@@ -46,11 +46,7 @@ impl Queue {
     async fn poll(&self, group: &str) -> JoinHandle<Value> {
         let (queue, query) = (self.clone(), format!("group={group}&wait=true&timeout=300000"));
         let poll = tokio::spawn(async move { queue.pop(&query).await });
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !self.depth().await.text.contains(&format!("\"{group}\"")) {
-            assert!(Instant::now() < deadline, "the poll did not start");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait::until(async || self.depth().await.text.contains(&format!("\"{group}\""))).await;
         poll
     }
 
@@ -211,9 +207,5 @@ async fn a_departed_group_is_named_and_can_be_deleted_or_expire() {
     queue.api.daemon.kill();
     queue.api.daemon.restart();
     queue.pop("group=departed").await;
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while queue.depth().await.json()["groups"] != json!([]) {
-        assert!(Instant::now() < deadline, "the subscription did not expire");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || queue.depth().await.json()["groups"] == json!([])).await;
 }

@@ -1,13 +1,13 @@
 //! Key-value state over HTTP, and through the embedded API on the same data.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use comb::{Comb, Put};
 use serde_json::{Value, json};
 use testkit::api::{Answer, Api};
 use testkit::fixtures::children;
-use testkit::{Daemon, SMALL_FILES, unique};
+use testkit::{Daemon, SMALL_FILES, unique, wait};
 
 /// A namespace that no other test uses.
 struct Store {
@@ -235,17 +235,8 @@ async fn the_memory_limit_rejects_only_growth_and_expiry_frees_memory() {
     assert_eq!(keys(&store.list().await), ["a"]);
     store.run([large("b"), large("c"), on("delete", "a")]).await;
     store.run(["b", "c"].map(|key| with(large(key), json!({"ttlSeconds": 1})))).await;
-    let began = Instant::now();
-    while !store
-        .api
-        .get("/metrics/prometheus")
-        .await
-        .text
-        .contains("queen_table_memory_bytes{table=\"kv\"} 0")
-    {
-        assert!(began.elapsed() < Duration::from_secs(60), "expired keys still use memory");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let freed = "queen_table_memory_bytes{table=\"kv\"} 0";
+    wait::until(async || store.api.get("/metrics/prometheus").await.text.contains(freed)).await;
 }
 
 #[tokio::test]

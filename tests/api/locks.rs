@@ -1,11 +1,10 @@
 //! Locks and semaphores.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use testkit::api::Api;
-use testkit::{Daemon, SMALL_FILES, unique};
+use testkit::{Daemon, SMALL_FILES, unique, wait};
 
 const PATH: &str = "/api/v1/locks";
 
@@ -74,11 +73,7 @@ async fn only_the_owner_can_repeat_a_request() {
 async fn an_expired_permit_passes_on_with_a_higher_token() {
     let lock = Lock::new();
     let old = lock.send("acquire", json!({"ttlSeconds": 1, "owner": "old"})).await;
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while lock.send("get", json!({})).await["held"] == true {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || lock.send("get", json!({})).await["held"] == false).await;
     assert_eq!(lock.renew("old", &old).await["reason"], "lost");
     assert!(token(&lock.acquire("new").await) > token(&old));
     assert!(!lock.guard_passes(&old).await);

@@ -1,7 +1,7 @@
 //! Ack, nack and leases through the typed client.
 
 use queen_mq::{AckStatus, QueueOptions};
-use testkit::unique;
+use testkit::{unique, wait};
 
 use super::{Client, LEASE_OVER, ids, numbered};
 
@@ -91,11 +91,16 @@ async fn a_stale_ack_says_so_and_the_message_comes_back() {
 #[tokio::test]
 async fn a_renewed_lease_stays_ours() {
     let client = Client::new();
-    let queue = client.configured("renew", QueueOptions { lease_time: Some(1), ..Default::default() }).await;
-    client.put(&queue, &["m1"]).await;
-    let popped = client.take(&queue, None, 1).await;
-    assert!(client.renew(&popped[0], Some(4)).await.unwrap());
-    tokio::time::sleep(LEASE_OVER).await;
+    let (queue, popped) = wait::in_time_then_expire(async |seconds| {
+        let queue = client
+            .configured("renew", QueueOptions { lease_time: Some(seconds as _), ..Default::default() })
+            .await;
+        client.put(&queue, &["m1"]).await;
+        let popped = client.take(&queue, None, 1).await;
+        assert!(client.renew(&popped[0], Some(600)).await.unwrap());
+        (queue, popped)
+    })
+    .await;
     assert!(client.take(&queue, None, 1).await.is_empty());
     assert!(client.renew(&popped[0], None).await.unwrap());
     assert!(client.ack(&popped[0]).await.unwrap().success);

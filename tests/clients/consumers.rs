@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use queen_mq::consumer::Cancel;
 use queen_mq::{QueueOptions, StopReason, SubscriptionMode, SupervisionConfig};
-use testkit::unique;
+use testkit::{unique, wait};
 
 use super::{Client, number, numbered};
 
@@ -158,12 +158,12 @@ async fn an_idle_consumer_stops() {
 
 #[tokio::test]
 async fn a_waiting_consumer_can_be_cancelled() {
-    let client = Client::new();
+    let client = Client::alone();
     let cancel = Cancel::new();
     let consumer =
         client.queue(unique("cancel")).cancel(cancel.clone()).poll_timeout(Duration::from_millis(500));
     let running = tokio::spawn(async move { consumer.consume(|_| async { Ok::<_, Infallible>(()) }).await });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    client.wait_for_polls(1).await;
     cancel.cancel();
     assert_eq!(running.await.unwrap().unwrap().stopped_by, StopReason::Cancelled);
     assert!(cancel.is_cancelled());
@@ -196,13 +196,13 @@ async fn a_consumer_without_acks_keeps_its_messages_leased() {
 
 #[tokio::test]
 async fn a_consumer_that_waits_gets_what_is_pushed_meanwhile() {
-    let client = Client::new();
+    let client = Client::alone();
     let queue = unique("meanwhile");
     let consumer = client.queue(&queue).group("g").limit(3);
     let running = tokio::spawn(async move { consumer.consume(|_| async { Ok::<_, Infallible>(()) }).await });
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    client.wait_for_polls(1).await;
     client.queue(&queue).push_many(numbered(0..3)).await.unwrap();
-    let summary = tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap().unwrap();
+    let summary = tokio::time::timeout(Duration::from_secs(60), running).await.unwrap().unwrap().unwrap();
     assert_eq!(summary.acked, 3);
 }
 
@@ -221,7 +221,8 @@ async fn four_workers_keep_every_partition_in_order_and_handle_nothing_twice() {
         .subscription_mode(SubscriptionMode::All)
         .concurrency(4)
         .batch(10)
-        .idle(Duration::from_secs(1))
+        .limit(300)
+        .idle(Duration::from_secs(60))
         .poll_timeout(Duration::from_millis(500))
         .consume(move |message| {
             of_handler.lock().unwrap().entry(message.partition.clone()).or_default().push(number(&message));
@@ -230,6 +231,7 @@ async fn four_workers_keep_every_partition_in_order_and_handle_nothing_twice() {
         .await
         .unwrap();
     assert_eq!(summary.acked, 300);
+    assert!(client.take(&queue, Some("g"), 1).await.is_empty());
     let seen = seen.lock().unwrap();
     assert_eq!(seen.len(), 6);
     for (partition, numbers) in seen.iter() {
@@ -240,27 +242,17 @@ async fn four_workers_keep_every_partition_in_order_and_handle_nothing_twice() {
 #[tokio::test]
 async fn renewing_protects_a_slow_handler() {
     let client = Client::new();
-    let queue = client.configured("slow", QueueOptions { lease_time: Some(1), ..Default::default() }).await;
-    client.queue(&queue).push_many(numbered(0..1)).await.unwrap();
-    let seen = Seen::default();
-    let of_handler = Arc::clone(&seen);
-    client
-        .queen
-        .queue(&queue)
-        .batch(1)
-        .renew_lease(Duration::from_millis(300))
-        .limit(1)
-        .consume(move |message| {
-            of_handler.lock().unwrap().push(number(&message));
-            async {
-                tokio::time::sleep(Duration::from_millis(2500)).await;
-                Ok::<_, Infallible>(())
-            }
-        })
-        .await
-        .unwrap();
-    assert!(
-        client.take(&queue, None, 1).await.is_empty(),
-        "acked under a lease of one second after two and a half"
-    );
+    wait::in_time(async |seconds| {
+        let options = QueueOptions { lease_time: Some(seconds as _), ..Default::default() };
+        let queue = client.configured("slow", options).await;
+        client.queue(&queue).push_many(numbered(0..1)).await.unwrap();
+        let consumer = client.queue(&queue).batch(1).renew_lease(Duration::from_millis(300)).limit(1);
+        let handler = move |_| async move {
+            tokio::time::sleep(Duration::from_millis(1000 * seconds + 1500)).await;
+            Ok::<_, Infallible>(())
+        };
+        consumer.consume(handler).await.unwrap();
+        assert!(client.take(&queue, None, 1).await.is_empty(), "acked after the original lease");
+    })
+    .await;
 }

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use queen_mq::{Config, Message, PushItem, Queen, QueueOptions, SubscriptionMode};
 use serde_json::{Value, json};
-use testkit::{Daemon, unique};
+use testkit::{Daemon, unique, wait};
 
 /// A bit longer than the shortest lease.
 const LEASE_OVER: Duration = Duration::from_millis(1250);
@@ -44,10 +44,22 @@ struct Client {
 
 impl Client {
     fn new() -> Client {
-        let daemon = Daemon::shared();
+        Client::of(Daemon::shared())
+    }
+
+    /// A client with its own daemon, whose parked polls can be counted.
+    fn alone() -> Client {
+        Client::of(Arc::new(Daemon::start(testkit::SMALL_FILES)))
+    }
+
+    fn of(daemon: Arc<Daemon>) -> Client {
         // No retries: a failure is shown, not covered up.
         let queen = Queen::connect(Config::new(daemon.url()).retry_attempts(1)).unwrap();
         Client { queen, daemon }
+    }
+
+    async fn wait_for_polls(&self, count: usize) {
+        wait::for_polls(&testkit::api::Api::of(Arc::clone(&self.daemon)), count).await;
     }
 
     /// Pops at once what is there, from the first message on.

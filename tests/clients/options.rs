@@ -4,25 +4,37 @@ use std::time::{Duration, Instant};
 
 use queen_mq::{Message, QueueOptions};
 
+use testkit::wait;
+
 use super::{Client, numbered};
 
-async fn wait_for(client: &Client, queue: &str) -> (Vec<Message>, Duration) {
+/// Long-polls, and fails if only the deadline ends the poll.
+async fn wait_for(client: &Client, queue: &str) -> Vec<Message> {
     let begun = Instant::now();
-    let pop = client.queue(queue).batch(10).wait(true).poll_timeout(Duration::from_secs(15));
-    (pop.pop().await.unwrap(), begun.elapsed())
+    let pop = client.queue(queue).batch(10).wait(true).poll_timeout(Duration::from_secs(25));
+    let popped = pop.pop().await.unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(24), "the poll was not woken");
+    popped
 }
 
 #[tokio::test]
 async fn a_delayed_queue_holds_its_messages() {
     let client = Client::new();
-    let queue = client
-        .configured("delayed", QueueOptions { delayed_processing: Some(2), ..Default::default() })
-        .await;
+    let queue = wait::in_time_then_expire(async |seconds| {
+        let options = QueueOptions { delayed_processing: Some(seconds as _), ..Default::default() };
+        let queue = client.configured("delayed", options).await;
+        client.queue(&queue).push_many(numbered(0..3)).await.unwrap();
+        assert!(client.take(&queue, None, 10).await.is_empty());
+        queue
+    })
+    .await;
+    assert_eq!(client.take(&queue, None, 10).await.len(), 3);
+
+    let options = QueueOptions { delayed_processing: Some(1), ..Default::default() };
+    let (queue, begun) = (client.configured("delayed", options).await, Instant::now());
     client.queue(&queue).push_many(numbered(0..3)).await.unwrap();
-    assert!(client.take(&queue, None, 10).await.is_empty());
-    let (popped, waited) = wait_for(&client, &queue).await;
-    assert_eq!(popped.len(), 3);
-    assert!(waited > Duration::from_millis(1500) && waited < Duration::from_secs(5), "{waited:?}");
+    assert_eq!(wait_for(&client, &queue).await.len(), 3);
+    assert!(begun.elapsed() > Duration::from_millis(990), "{:?}", begun.elapsed());
 }
 
 #[tokio::test]
@@ -32,12 +44,10 @@ async fn a_window_queue_waits_for_quiet() {
         client.configured("window", QueueOptions { window_buffer: Some(2), ..Default::default() }).await;
     client.queue(&queue).push_many(numbered(0..1)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1200)).await;
+    let begun = Instant::now();
     client.queue(&queue).push_many(numbered(1..2)).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1200)).await;
-    assert!(client.take(&queue, None, 10).await.is_empty(), "the second push made the first wait longer");
-    let (popped, waited) = wait_for(&client, &queue).await;
-    assert_eq!(popped.len(), 2);
-    assert!(waited < Duration::from_secs(4), "{waited:?}");
+    assert_eq!(wait_for(&client, &queue).await.len(), 2);
+    assert!(begun.elapsed() > Duration::from_millis(1990), "the second push makes the first wait longer");
 }
 
 #[tokio::test]
@@ -46,7 +56,7 @@ async fn delay_and_window_together_deliver_everything() {
     let options = QueueOptions { delayed_processing: Some(1), window_buffer: Some(1), ..Default::default() };
     let queue = client.configured("both", options).await;
     client.queue(&queue).push_many(numbered(0..5)).await.unwrap();
-    assert_eq!(wait_for(&client, &queue).await.0.len(), 5);
+    assert_eq!(wait_for(&client, &queue).await.len(), 5);
 }
 
 #[tokio::test]

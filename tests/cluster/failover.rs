@@ -134,7 +134,7 @@ async fn send(http: &reqwest::Client, urls: &[String], first: usize, path: &str,
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_and_transfers_fail_no_request() {
-    let cluster = start(3, &[]).await;
+    let cluster = start(3, &[NO_ELECTIONS]).await;
     let urls: Arc<[String]> = cluster.nodes.iter().map(|node| node.daemon.url()).collect();
     let (is_done, pushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let mut clients = tokio::task::JoinSet::new();
@@ -188,7 +188,7 @@ async fn rolling_restarts_and_transfers_fail_no_request() {
 
 #[tokio::test]
 async fn a_transfer_and_a_stop_end_long_polls_with_empty_responses() {
-    let cluster = start(3, &[]).await;
+    let cluster = start(3, &[NO_ELECTIONS]).await;
     let [leader, follower, next] = cluster.roles().await;
     let (queue, api) = (lane(follower), follower.api());
     let polls = [long_poll(&queue), long_poll(&through(leader, &queue))];

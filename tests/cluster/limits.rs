@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use serde_json::json;
+use testkit::wait;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -78,6 +79,7 @@ async fn limits_and_pauses_hold_across_a_failover() {
         (0..32).for_each(|_| drop(workers.spawn(work(queue.group(group), job, Arc::clone(&deliveries)))));
         deliveries
     });
+    wait::until(async || groups.iter().all(|group| !group.lock().unwrap().is_empty())).await;
     sleep(SECOND * seconds / 2).await;
     leader.daemon.kill();
     let killed = Instant::now();

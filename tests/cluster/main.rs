@@ -25,6 +25,9 @@ use testkit::lane::Lane;
 
 const STOP_MAX: Duration = Duration::from_secs(40);
 
+/// For tests in which leaders only hand over, so that no stall of the machine may count as a failure.
+const NO_ELECTIONS: &str = "--cluster-election-ms=10000";
+
 fn init(data: &std::path::Path, address: &str) {
     let arguments = ["combd"].iter().chain(SMALL_FILES).map(Into::into);
     let config = Startup::load(arguments, std::iter::empty()).unwrap().settings.config;

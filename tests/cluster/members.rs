@@ -23,12 +23,12 @@ async fn a_single_node_describes_itself_and_rejects_changes() {
 
 #[tokio::test]
 async fn members_are_added_and_removed_through_any_node() {
-    let cluster = start(3, &["--cluster-retained-bytes=0"]).await;
+    let cluster = start(3, &["--cluster-retained-bytes=0", NO_ELECTIONS]).await;
     let [leader, follower, other] = cluster.roles().await;
     let queue = lane(follower);
     let api = &queue.api;
     queue.push(&["old"]).await;
-    let new = Node::new(&cluster.authority, &[]);
+    let new = Node::new(&cluster.authority, &[NO_ELECTIONS]);
     new.daemon.launch();
     new.wait_for(|status| status["role"] == "waiting" && status["nodeId"].is_string()).await;
     assert!(new.api().health().await["cause"].as_str().unwrap().contains("combctl cluster add"));

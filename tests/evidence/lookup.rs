@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use testkit::desk::{Desk, contract, text};
-use testkit::{Daemon, SHARED};
+use testkit::{Daemon, SHARED, wait};
 
 use crate::repeats::get;
 
@@ -152,13 +152,7 @@ async fn archived_operations_are_found_and_listed_once_across_a_crash() {
     all.push(fail(&desk, "conflict", json!({"order": 3, "total": 2})).await);
     let before = desk.operation(&all[7]).await;
     let first = get(&desk, "operations?settled=true&limit=3").await;
-    for remaining in (0..600).rev() {
-        if ids(&desk, "archived=false").await.is_empty() {
-            break;
-        }
-        assert!(remaining > 0, "the operations were not archived");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    wait::until(async || ids(&desk, "archived=false").await.is_empty()).await;
     desk.lane.api.daemon.kill();
     desk.lane.api.daemon.restart();
     let rest = get(&desk, &format!("operations?settled=true&after={}", text(&first, "next"))).await;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::desk::{ATTEMPT_MAX, Desk, contract, text};
+use testkit::desk::{Desk, contract, text};
 use testkit::provider::{Lost, Provider};
-use testkit::{Daemon, SHARED, unique};
+use testkit::{Daemon, SHARED, unique, wait};
 
 use crate::books::Books;
 use crate::worker::{Until, publish_event, run_and_kill};
@@ -17,11 +17,6 @@ const SHORT_LEASE_SECONDS: u64 = 3;
 
 /// Longer than any test.
 const FOR_EVER: Duration = Duration::from_secs(3600);
-
-/// A bit longer than an attempt may call the provider.
-pub(crate) async fn until_nobody_calls_any_more() {
-    tokio::time::sleep(ATTEMPT_MAX + Duration::from_millis(250)).await;
-}
 
 /// The next worker finds the committed result and acknowledges; nothing happens twice.
 #[tokio::test]
@@ -221,9 +216,9 @@ async fn relay_killed_between_the_publication_and_its_mark() {
             "published" => Until::Published { operation, queue },
             _ => Until::Announced { operation, queue },
         };
-        run_and_kill(&desk, scratch.path(), 1, until);
+        run_and_kill(&desk, scratch.path(), SHORT_LEASE_SECONDS, until);
         desk.wait_for(job.id(), "effect_indeterminate").await;
-        until_nobody_calls_any_more().await;
+        desk.wait_for_attempt_end(job.id()).await;
 
         let found = find_event(&desk, &events, job.provider_key()).await;
         assert_eq!(found.is_some(), name == "published");
@@ -275,13 +270,7 @@ async fn evidence_expires_before_a_delayed_redelivery() {
     desk.carry_out(&job, &provider).await;
     assert!(desk.ack(&job, "completed").await.success);
     let path = format!("/api/v1/operations/{}", job.id());
-    for _ in 0..1000 {
-        if desk.lane.api.get(&path).await.status == 404 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert_eq!(desk.lane.api.get(&path).await.status, 404, "the evidence is gone");
+    wait::until(async || desk.lane.api.get(&path).await.status == 404).await;
 
     rewind(&desk).await;
     let again = desk.reserve().await;
@@ -313,18 +302,22 @@ pub(crate) async fn rewind(desk: &Desk) {
 #[tokio::test]
 async fn lease_extensions_run_out_during_a_slow_effect() {
     let provider = Provider::new(Duration::ZERO);
-    let bounded = json!({"lease": {"maxExtensions": 1}, "attemptMaxSeconds": 2});
-    let desk = Desk::new("slow-effect", bounded).await;
-    desk.push("order-1", json!(1)).await;
-    let job = desk.reserve_for(2).await;
-    desk.take(&job, "attempt", json!({"attemptId": "slow"})).await;
-    let lease = job.message.lease_id.as_str();
-    let extended = desk.lane.api.extend(lease, r#"{"seconds":2}"#).await;
-    assert_eq!(extended["success"], true, "{extended}");
-    assert_eq!(extended["extensionsLeft"], 0, "{extended}");
-    let refused = desk.lane.api.extend(lease, r#"{"seconds":2}"#).await;
-    assert_eq!(refused["success"], false, "{refused}");
-    assert!(text(&refused, "error").contains("extended 1 times"), "{refused}");
+    let (desk, job) = wait::in_time(async |seconds| {
+        let bounded = json!({"lease": {"maxExtensions": 1}, "attemptMaxSeconds": seconds});
+        let desk = Desk::new("slow-effect", bounded).await;
+        desk.push("order-1", json!(1)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "slow"})).await;
+        let lease = job.message.lease_id.as_str();
+        let extended = desk.lane.api.extend(lease, &json!({"seconds": seconds}).to_string()).await;
+        assert_eq!(extended["success"], true, "{extended}");
+        assert_eq!(extended["extensionsLeft"], 0, "{extended}");
+        let refused = desk.lane.api.extend(lease, &json!({"seconds": seconds}).to_string()).await;
+        assert_eq!(refused["success"], false, "{refused}");
+        assert!(text(&refused, "error").contains("extended 1 times"), "{refused}");
+        (desk, job)
+    })
+    .await;
 
     let operation = desk.wait_for(job.id(), "effect_indeterminate").await;
     assert!(text(&operation, "reason").contains("lease"), "{operation}");
@@ -362,20 +355,24 @@ async fn handler_returns_success_without_durable_evidence() {
 /// While the ledger is out of reach nothing is acknowledged and nothing is tried again; afterwards the operation is unknown.
 #[tokio::test]
 async fn evidence_store_is_unavailable_after_an_attempt() {
-    let provider = Provider::new(Duration::ZERO);
-    let daemon = Arc::new(Daemon::start(SHARED));
-    let desk = Desk::on(Arc::clone(&daemon), "no-store", json!({})).await;
-    desk.push("order-1", json!(1)).await;
-    let job = desk.reserve_for(SHORT_LEASE_SECONDS).await;
-    desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
-    let result = provider.call(job.provider_key()).unwrap();
-    daemon.kill();
-    let path = format!("/api/v1/operations/{}/confirm", job.id());
-    assert!(desk.lane.api.try_post(&path, &json!({"resultId": result})).await.is_none());
-    daemon.restart();
+    let (provider, desk, job, result) = wait::in_time(async |seconds| {
+        let provider = Provider::new(Duration::ZERO);
+        let daemon = Arc::new(Daemon::start(SHARED));
+        let desk = Desk::on(Arc::clone(&daemon), "no-store", json!({})).await;
+        desk.push("order-1", json!(1)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+        let result = provider.call(job.provider_key()).unwrap();
+        daemon.kill();
+        let path = format!("/api/v1/operations/{}/confirm", job.id());
+        assert!(desk.lane.api.try_post(&path, &json!({"resultId": result})).await.is_none());
+        daemon.restart();
 
-    assert_eq!(desk.state(job.id()).await, "attempt_open");
-    assert!(desk.is_drained().await, "the lease still holds the message");
+        assert_eq!(desk.state(job.id()).await, "attempt_open");
+        assert!(desk.is_drained().await, "the lease still holds the message");
+        (provider, desk, job, result)
+    })
+    .await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
     assert!(desk.is_drained().await, "nobody may try again");
     assert_eq!(desk.refused(&job, "attempt", json!({"attemptId": "b"})).await, "effect_unknown");

@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 use testkit::desk::{Desk, contract, text};
 
-use crate::matrix::until_nobody_calls_any_more;
 use crate::repeats::{events, get, isolated, lose_response, wait_for_log};
 
 /// One field of each event that has it.
@@ -21,7 +20,7 @@ async fn the_history_lists_every_attempt_and_decision_and_survives_a_crash() {
     }
     desk.ack_with(&job, "failed", json!({"error": "card=4111-1111"})).await;
     let job = lose_response(&desk, "2").await;
-    until_nobody_calls_any_more().await;
+    desk.wait_for_attempt_end(job.id()).await;
     desk.taken(job.id(), "reconcile", &json!({"outcome": "did_not_happen", "reconciler": "ann"})).await;
     desk.taken(job.id(), "terminate", &json!({"by": "bob", "reason": "cancelled"})).await;
     desk.taken(job.id(), "reopen", &json!({"by": "eve", "reason": "by mistake"})).await;

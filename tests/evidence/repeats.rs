@@ -1,13 +1,12 @@
 //! In ordinary operation no effect repeats or is skipped unnoticed: what responses, views, the log and the metrics say.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::desk::{Desk, Job, text};
-use testkit::{Daemon, SHARED};
+use testkit::{Daemon, SHARED, wait};
 
-use crate::matrix::{rewind, until_nobody_calls_any_more};
+use crate::matrix::rewind;
 use crate::numbers::sample;
 
 /// A contracted group with one waiting message, on a daemon with its own log and metrics.
@@ -19,13 +18,7 @@ pub(crate) async fn isolated(changes: Value) -> (Arc<Daemon>, Desk) {
 }
 
 pub(crate) async fn wait_for_log(daemon: &Daemon, line: &str) {
-    for _ in 0..1000 {
-        if daemon.log_tail().contains(line) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{line:?} is not in the log: {}", daemon.log_tail());
+    wait::until(async || daemon.log_tail().contains(line)).await;
 }
 
 pub(crate) async fn events(desk: &Desk, event: &str) -> f64 {
@@ -45,11 +38,15 @@ pub(crate) async fn lose_response(desk: &Desk, attempt: &str) -> Job {
 
 #[tokio::test]
 async fn an_ack_without_evidence_is_logged_counted_and_not_redelivered() {
-    let (daemon, desk) = isolated(json!({"attemptMaxSeconds": "2m"})).await;
-    assert_eq!(desk.contract().await["contract"]["attemptMaxSeconds"], 120);
-    let message = desk.lane.pop_with(&[("leaseSeconds", "1")]).await.messages.remove(0);
-    let job = Job { operation: message.operation.clone().unwrap(), message };
-    assert!(!desk.ack(&job, "completed").await.success);
+    let (daemon, desk, job) = wait::in_time(async |seconds| {
+        let (daemon, desk) = isolated(json!({"attemptMaxSeconds": "2m"})).await;
+        assert_eq!(desk.contract().await["contract"]["attemptMaxSeconds"], 120);
+        let message = desk.lane.pop_for(1, seconds).await.messages.remove(0);
+        let job = Job { operation: message.operation.clone().unwrap(), message };
+        assert!(desk.ack(&job, "completed").await.refused_with("no durable effect evidence"));
+        (daemon, desk, job)
+    })
+    .await;
     let operation = desk.wait_for(job.id(), "effect_indeterminate").await;
     assert!(text(&operation, "reason").starts_with("ack_without_evidence"), "{operation}");
     assert!(desk.is_drained().await);
@@ -62,12 +59,12 @@ async fn a_resent_reconcile_does_not_allow_a_third_attempt() {
     let (daemon, desk) = isolated(json!({"indeterminate": {"order": "park"}})).await;
     let request = |attempt: Option<&str>, fence: Option<u64>| json!({"outcome": "did_not_happen", "reconciler": "on-call", "attemptId": attempt, "fence": fence});
     let first = lose_response(&desk, "1").await;
-    until_nobody_calls_any_more().await;
+    desk.wait_for_attempt_end(first.id()).await;
     desk.taken(first.id(), "reconcile", &request(None, None)).await;
     let second = lose_response(&desk, "2").await;
     daemon.kill();
     daemon.restart();
-    until_nobody_calls_any_more().await;
+    desk.wait_for_attempt_end(second.id()).await;
     for (stale, code) in [
         (request(None, None), "repeated_decision"),
         (request(Some("1"), None), "stale_attempt"),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::desk::{Desk, Job, text};
+use testkit::wait;
 
 use crate::repeats::{events, get, isolated, lose_response};
 
@@ -25,16 +26,10 @@ fn found(result: &str) -> Value {
     json!({"resultId": result, "reconciler": "on-call"})
 }
 
-async fn until_call_before(desk: &Desk, job: &Job) {
-    while desk.operation(job.id()).await["attempt"]["callBefore"].is_string() {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Loses a response, and lets a lookup find nothing.
 async fn missed(desk: &Desk) -> Job {
     let job = lose_response(desk, "a").await;
-    until_call_before(desk, &job).await;
+    desk.wait_for_attempt_end(job.id()).await;
     desk.taken(job.id(), "lookup", &json!({"lookupId": "w1"})).await;
     desk.taken(job.id(), "reconcile", &not_found(Some("w1"))).await;
     job
@@ -52,15 +47,13 @@ async fn one_worker_at_a_time_looks_an_operation_up() {
     assert_eq!(desk.refusal(job.id(), "lookup", &claim("w1", 600)).await, "not_unknown");
     desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
     desk.take(&job, "unknown", json!({"attemptId": "a"})).await;
-    until_call_before(&desk, &job).await;
+    desk.wait_for_attempt_end(job.id()).await;
     assert!(desk.taken(job.id(), "lookup", &claim("w1", 600)).await["lookupUntil"].is_string());
     assert_eq!(desk.refusal(job.id(), "lookup", &claim("w2", 600)).await, "lookup_claimed");
     assert_eq!(desk.refusal(job.id(), "reconcile", &not_found(Some("w2"))).await, "lookup_claimed");
 
     desk.taken(job.id(), "lookup", &claim("w1", 1)).await;
-    while desk.ask(job.id(), "lookup", &claim("w2", 600)).await.status != 200 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || desk.ask(job.id(), "lookup", &claim("w2", 600)).await.status == 200).await;
     assert_eq!(desk.refusal(job.id(), "reconcile", &not_found(Some("w1"))).await, "lookup_claimed");
     assert_eq!(desk.taken(job.id(), "reconcile", &not_found(None)).await["state"], "pending_effect");
 }
@@ -180,9 +173,7 @@ async fn an_archived_operation_records_a_found_or_late_second_result() {
     for job in &jobs {
         assert!(desk.ack_proven(job, "ch_1").await.success);
     }
-    while get(&desk, "operations?archived=false").await["operations"] != json!([]) {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || get(&desk, "operations?archived=false").await["operations"] == json!([])).await;
     desk.taken(jobs[0].id(), "found", &found("ch_2")).await;
     assert_eq!(rejection(&desk, &jobs[1], "confirm", json!({"resultId": "ch_2"})).await, "effect_exists");
     for job in &jobs {
@@ -218,7 +209,7 @@ async fn only_an_operator_allows_a_call_after_the_provider_window() {
     let desk = with_order(changes).await;
     let job = desk.reserve().await;
     desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
-    until_call_before(&desk, &job).await;
+    desk.wait_for_attempt_end(job.id()).await;
     let record = desk.take(&job, "unknown", json!({"attemptId": "a"})).await;
     assert_eq!(record["state"], "effect_indeterminate");
     desk.taken(job.id(), "lookup", &json!({"lookupId": "w1"})).await;

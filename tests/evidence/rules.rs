@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use comb::broker::evidence::steps::{Standing, StepKind, rule};
 use serde_json::{Value, json};
-use testkit::desk::{ATTEMPT_MAX, Desk, Job, contract, text};
+use testkit::desk::{Desk, Job, contract, text};
 use testkit::lane::LEASE_OVER;
 use testkit::provider::{Lost, Provider};
-use testkit::{Daemon, SHARED, unique};
+use testkit::{Daemon, SHARED, unique, wait};
 
 /// Longer than any test.
 const FOR_EVER: Duration = Duration::from_secs(3600);
@@ -178,18 +178,24 @@ async fn a_statement_names_evidence_contract_and_delivery() {
 #[tokio::test]
 async fn an_unknown_effect_waits_in_the_lane_while_others_go_on() {
     let provider = Provider::new(Duration::ZERO);
-    let desk = Desk::new("lane", json!({"indeterminate": {"order": "park"}})).await;
-    for id in ["order-1", "order-2"] {
-        desk.push(id, json!(id)).await;
-    }
-    let job = desk.reserve().await;
-    desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
-    // The lease has ten minutes to go, and nothing else in it.
-    desk.take(&job, "unknown", json!({"attemptId": "a", "reason": "no response"})).await;
-    provider.answer_questions(false);
-    assert_eq!(provider.find(job.provider_key()), Err(Lost), "nobody can be asked");
     let not = json!({"outcome": "did_not_happen", "reconciler": "on-call"});
-    assert_eq!(desk.refusal(job.id(), "reconcile", &not).await, "too_early", "it may still be called");
+    let (desk, job) = wait::in_time(async |seconds| {
+        let desk =
+            Desk::new("lane", json!({"attemptMaxSeconds": seconds, "indeterminate": {"order": "park"}}))
+                .await;
+        for id in ["order-1", "order-2"] {
+            desk.push(id, json!(id)).await;
+        }
+        let job = desk.reserve().await;
+        desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+        // The lease has ten minutes to go, and nothing else in it.
+        desk.take(&job, "unknown", json!({"attemptId": "a", "reason": "no response"})).await;
+        provider.answer_questions(false);
+        assert_eq!(provider.find(job.provider_key()), Err(Lost), "nobody can be asked");
+        assert_eq!(desk.refusal(job.id(), "reconcile", &not).await, "too_early", "it may still be called");
+        (desk, job)
+    })
+    .await;
 
     let next = desk.reserve().await;
     assert_eq!(next.message.transaction_id, "order-2");
@@ -199,7 +205,7 @@ async fn an_unknown_effect_waits_in_the_lane_while_others_go_on() {
     assert_eq!((&waiting["state"], &waiting["inLane"]), (&json!("effect_indeterminate"), &json!(true)));
     assert!(pop_anywhere(&desk).await.is_empty(), "nobody gets it before somebody knows");
 
-    tokio::time::sleep(ATTEMPT_MAX).await;
+    desk.wait_for_attempt_end(job.id()).await;
     provider.answer_questions(true);
     assert_eq!(provider.find(job.provider_key()), Ok(None));
     desk.taken(job.id(), "reconcile", &not).await;
@@ -353,17 +359,20 @@ async fn steps_acknowledgements_and_pushes_stand_or_fall_together() {
 
 #[tokio::test]
 async fn a_worker_whose_client_pops_plainly_reserves_afterwards() {
-    let desk = Desk::new("plain-pop", local()).await;
-    desk.push("order-1", json!(1)).await;
-    let message = desk.lane.pop_with(&[("leaseSeconds", "1")]).await.messages.remove(0);
-    let mut job = Job { operation: message.operation.clone().unwrap(), message };
-    assert_eq!(job.state(), "received");
-    let lease = json!({"leaseId": job.message.lease_id});
-    let owned = desk.taken(job.id(), "reserve", &lease).await;
-    assert_eq!(desk.taken(job.id(), "reserve", &lease).await["ownerToken"], owned["ownerToken"]);
-    job.operation = owned;
-    desk.take(&job, "confirm", json!({"resultId": "row-1"})).await;
-    tokio::time::sleep(LEASE_OVER).await;
+    let (desk, job, lease) = wait::in_time(async |seconds| {
+        let desk = Desk::new("plain-pop", local()).await;
+        desk.push("order-1", json!(1)).await;
+        let message = desk.lane.pop_for(1, seconds).await.messages.remove(0);
+        let mut job = Job { operation: message.operation.clone().unwrap(), message };
+        assert_eq!(job.state(), "received");
+        let lease = json!({"leaseId": job.message.lease_id});
+        let owned = desk.taken(job.id(), "reserve", &lease).await;
+        assert_eq!(desk.taken(job.id(), "reserve", &lease).await["ownerToken"], owned["ownerToken"]);
+        job.operation = owned;
+        desk.take(&job, "confirm", json!({"resultId": "row-1"})).await;
+        (desk, job, lease)
+    })
+    .await;
     let next = desk.reserve().await;
     assert_eq!(next.state(), "effect_confirmed");
     assert_eq!(desk.refusal(job.id(), "reserve", &lease).await, "not_delivered");
@@ -508,10 +517,14 @@ async fn a_group_that_begins_with_its_contract_gets_every_message() {
 
 #[tokio::test]
 async fn evidence_is_kept_when_its_acknowledgement_comes_too_late() {
-    let desk = Desk::new("late-ack", json!({})).await;
-    desk.push("order-1", json!(1)).await;
-    let job = desk.reserve_for(1).await;
-    desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+    let (desk, job) = wait::in_time(async |seconds| {
+        let desk = Desk::new("late-ack", json!({})).await;
+        desk.push("order-1", json!(1)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+        (desk, job)
+    })
+    .await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
     let verdict = desk.ack_proven(&job, "charge-1").await;
     assert!(verdict.refused_with("lease") && !verdict.refused_with("nothing was changed"), "{verdict:?}");
@@ -558,12 +571,17 @@ async fn a_result_of_an_attempt_that_nobody_announced_has_to_be_looked_at() {
 /// A group on a queue whose messages expire after a second, with one of which an attempt was lost.
 async fn expiring(name: &str, overrides: bool) -> (Desk, Job) {
     let daemon = Arc::new(Daemon::start(&[SHARED, &["--log-retention-sweep-ms=50"]].concat()));
-    let desk = Desk::on(daemon, name, json!({"retentionOverridesEvidence": overrides})).await;
+    let (desk, job) = wait::in_time(async |seconds| {
+        let desk =
+            Desk::on(Arc::clone(&daemon), name, json!({"retentionOverridesEvidence": overrides})).await;
+        desk.push("order-1", json!(1)).await;
+        desk.partition("other").push("order-2", json!(2)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+        (desk, job)
+    })
+    .await;
     desk.lane.configure(json!({"retentionEnabled": true, "retentionSeconds": 1})).await;
-    desk.push("order-1", json!(1)).await;
-    desk.partition("other").push("order-2", json!(2)).await;
-    let job = desk.reserve_for(1).await;
-    desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
     if !overrides {
         // It is past its retention time, and kept until it is finished.
@@ -572,19 +590,14 @@ async fn expiring(name: &str, overrides: bool) -> (Desk, Job) {
         assert!(desk.ack(&other, "completed").await.success);
     }
     let path = format!("/api/v1/messages?queue={}", desk.lane.queue);
-    for _ in 0..500 {
-        if !desk.lane.api.get(&path).await.text.contains("order-2") {
-            return (desk, job);
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("order-2 has no open operation, and does not expire");
+    wait::until(async || !desk.lane.api.get(&path).await.text.contains("order-2")).await;
+    (desk, job)
 }
 
 #[tokio::test]
 async fn retention_keeps_the_message_of_an_open_operation() {
     let (desk, job) = expiring("kept", false).await;
-    tokio::time::sleep(ATTEMPT_MAX + Duration::from_millis(250)).await; // until then somebody may be calling
+    desk.wait_for_attempt_end(job.id()).await;
     let not = json!({"outcome": "did_not_happen", "reconciler": "on-call"});
     desk.taken(job.id(), "reconcile", &not).await;
     let again = desk.reserve().await;
@@ -594,13 +607,8 @@ async fn retention_keeps_the_message_of_an_open_operation() {
 #[tokio::test]
 async fn a_message_that_may_expire_before_its_operation_is_settled_goes_to_the_lane_first() {
     let (desk, job) = expiring("expires", true).await;
-    for _ in 0..500 {
-        if desk.operation(job.id()).await["inLane"] == true {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    tokio::time::sleep(ATTEMPT_MAX + Duration::from_millis(250)).await;
+    wait::until(async || desk.operation(job.id()).await["inLane"] == true).await;
+    desk.wait_for_attempt_end(job.id()).await;
     let not = json!({"outcome": "did_not_happen", "reconciler": "on-call"});
     desk.taken(job.id(), "reconcile", &not).await;
     let again = pop_anywhere(&desk).await.remove(0);
@@ -617,12 +625,7 @@ async fn a_dead_letter_that_outlived_its_evidence_comes_back_as_unknown() {
     let job = desk.reserve().await;
     assert!(desk.ack_with(&job, "failed", json!({"error": "closed"})).await.dlq);
     let path = format!("/api/v1/operations/{}", job.id());
-    for _ in 0..500 {
-        if desk.lane.api.get(&path).await.status == 404 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until(async || desk.lane.api.get(&path).await.status == 404).await;
     let letter = Value::Object(desk.lane.dead_letters().await.remove(0).rest);
     let path = format!("/api/v1/dlq/{}/replay", text(&letter, "id"));
     assert_eq!(desk.lane.api.post(&path, &json!({})).await.status, 200);
@@ -714,12 +717,16 @@ async fn evidence_that_was_refused_stays_refused_until_somebody_reconciles() {
 
 #[tokio::test]
 async fn evidence_of_a_message_that_went_aside_is_kept_with_its_late_acknowledgement() {
-    let parked = json!({"attemptMaxSeconds": 1, "indeterminate": {"order": "park"}});
-    let desk = Desk::new("late", parked).await;
-    desk.push("m1", json!(1)).await;
-    desk.push("m2", json!(2)).await;
-    let job = desk.reserve_for(1).await;
-    desk.take(&job, "attempt", json!({"attemptId": "a1"})).await;
+    let (desk, job) = wait::in_time(async |seconds| {
+        let parked = json!({"attemptMaxSeconds": 1, "indeterminate": {"order": "park"}});
+        let desk = Desk::new("late", parked).await;
+        desk.push("m1", json!(1)).await;
+        desk.push("m2", json!(2)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "a1"})).await;
+        (desk, job)
+    })
+    .await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
     assert_eq!(desk.reserve().await.message.transaction_id, "m2");
     let verdict = desk.ack_proven(&job, "r1").await;

@@ -28,5 +28,6 @@ async fn the_books_of_provider_and_ledger_agree_after_a_storm() {
         daemon.kill();
         daemon.restart();
     }
+    storm.wait_for_effects(10).await;
     assert!(storm.finish().await > 10, "next to nothing happened");
 }

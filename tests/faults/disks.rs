@@ -9,7 +9,7 @@ use testkit::chance::Chance;
 use testkit::history::check::Check;
 use testkit::history::load::Load;
 use testkit::lane::{Lane, all_succeed};
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::machine::{Injected, SmallDisk};
 
@@ -17,7 +17,7 @@ use crate::machine::{Injected, SmallDisk};
 pub(crate) const WRITES: &str = "pwritev2,pwrite64,fdatasync";
 
 /// Longest time until something that is certain to happen has happened.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// With io_uring there are no calls that could be made to fail.
 fn on_threads(more: &[&str]) -> Arc<Daemon> {
@@ -39,7 +39,7 @@ async fn a_write_that_fails_under_load_ends_the_daemon_and_loses_nothing() {
         let mut check = Check::new(&api);
         check.prepare().await;
         let load = Load::start(&api, check.history(), 0, &mut chance);
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        load.wait_for_messages(1000).await;
         load.expect_the_end();
         let failing = Injected::errors(daemon.pid(), WRITES, errno);
         assert_eq!(wait_end(&daemon).await, Some(74), "{}", daemon.log_tail());
@@ -158,15 +158,7 @@ async fn push_large(lane: &Lane, number: u64) -> u16 {
 
 /// Repeats a push until it is taken, without a restart. The offset that it got.
 async fn push_until_taken(lane: &Lane, number: u64) -> u64 {
-    let begun = Instant::now();
-    while push_large(lane, number).await != 201 {
-        assert!(
-            begun.elapsed() < PATIENCE,
-            "pushes are refused although there is space\n{}",
-            lane.api.daemon.log_tail()
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until(async || push_large(lane, number).await == 201).await;
     let again = json!([{"queue": lane.queue, "transactionId": format!("n{number}"), "payload": 0}]);
     lane.api.push_items(again).await[0].offset
 }
@@ -220,11 +212,7 @@ async fn key_value_writes_leave_space_for_checkpoints_and_deletions() {
     }
     // Overwrites produce more log than the disk holds.
     for _ in 0..1000 {
-        let began = Instant::now();
-        while api.put(&path(0), &body).await.status != 200 {
-            assert!(began.elapsed() < PATIENCE, "the space does not come back");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::until(async || api.put(&path(0), &body).await.status == 200).await;
     }
 }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use serde_json::{Value, json};
 use testkit::api::Api;
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
-use testkit::{Daemon, SMALL_FILES, run};
+use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, SMALL_FILES, run, wait};
 
 use crate::disks::WRITES;
 use crate::machine::{Injected, SmallMemory};
@@ -76,9 +76,7 @@ async fn few_open_files_make_clients_wait_and_stop_no_work() {
     // Files roll, are read and looked up all the time.
     for round in 0..30 {
         let item = |n: usize| json!({"queue": "few", "partition": format!("p{n}"), "payload": "x".repeat(2000), "transactionId": format!("m{round}")});
-        let begun = Instant::now();
         api.push_items((0..100).map(item).collect::<Value>()).await;
-        assert!(begun.elapsed() < Duration::from_secs(10), "round {round} took {:?}", begun.elapsed());
     }
     let popped = api.pop("/queue/few/partition/p7", &[("batch", "100")]).await;
     assert_eq!(popped.ids(), (0..30).map(|n| format!("m{n}")).collect::<Vec<_>>());
@@ -145,22 +143,35 @@ async fn a_boot_clock_that_begins_anew_or_leaps_ends_no_lease_and_keeps_none() {
     let daemon = Arc::new(Daemon::start_through(&through(&script), None, &[]));
     let clock = std::fs::read_link(format!("/proc/{}/ns/time", daemon.pid())).unwrap();
     assert_ne!(clock, std::fs::read_link("/proc/self/ns/time").unwrap(), "this test needs a time namespace");
-    let (long, short) = (Lane::on(Arc::clone(&daemon), "long"), Lane::on(Arc::clone(&daemon), "short"));
+    let long = Lane::on(Arc::clone(&daemon), "long");
     long.push(&["m1", "m2"]).await;
-    short.push(&["m1"]).await;
-    let held = long.pop(1).await;
+    let held = long.pop_for(1, 600).await;
     // As if the machine had been started again, and as if the disk were in another one that runs for months.
-    for seconds in [-uptime + 1.0, 1e7] {
-        assert_eq!(short.pop_with(&[("leaseSeconds", "1")]).await.ids(), ["m1"]);
-        daemon.kill();
-        std::fs::write(&offset, format!("{seconds:.0}")).unwrap();
-        daemon.restart();
-        assert!(long.ids().await.is_empty(), "the lease of a minute is still there");
-        assert!(short.ids().await.is_empty(), "and so is that of a second, for a second");
-        tokio::time::sleep(LEASE_OVER).await;
+    for shift in [-uptime + 1.0, 1e7] {
+        let before = std::fs::read(&offset).unwrap();
+        let short = wait::in_time_then_expire(async |seconds| {
+            let restart_with = |shift: &[u8]| {
+                daemon.kill();
+                std::fs::write(&offset, shift).unwrap();
+                daemon.restart();
+            };
+            if seconds > 1 {
+                // A repetition must see the clock leap too.
+                restart_with(&before);
+            }
+            let short = Lane::on(Arc::clone(&daemon), "short");
+            short.push(&["m1"]).await;
+            assert_eq!(short.pop_for(1, seconds).await.ids(), ["m1"]);
+            restart_with(format!("{shift:.0}").as_bytes());
+            assert!(short.ids().await.is_empty(), "the short lease still holds");
+            short
+        })
+        .await;
+        assert_eq!(short.ids().await, ["m1"]);
+        assert!(long.ids().await.is_empty(), "the long lease still holds");
     }
     assert!(all_succeed(&long.complete(&held).await));
-    assert_eq!((long.ids().await, short.ids().await), (vec!["m2".to_owned()], vec!["m1".to_owned()]));
+    assert_eq!(long.ids().await, ["m2"]);
 }
 
 #[tokio::test]

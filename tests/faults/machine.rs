@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::wait;
 
 /// Runs a program to its end. What is missing fails the test by name.
 pub(crate) fn run(program: &str, arguments: &[&str]) {
@@ -37,11 +38,7 @@ impl Injected {
         strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", &format!("--attach={pid}")]);
         strace.args([&format!("--trace={calls}"), &format!("--inject={calls}:{what}")]);
         let child = strace.spawn().unwrap_or_else(|error| panic!("this test needs strace: {error}"));
-        let begun = Instant::now();
-        while !is_traced(pid) {
-            assert!(begun.elapsed() < Duration::from_secs(20), "strace did not attach to {pid}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::block_until(|| is_traced(pid));
         Injected(child)
     }
 }

@@ -401,7 +401,7 @@ async fn claims_of_a_framed_answer_go_back_when_it_breaks_off_and_stay_when_it_a
     assert!(matches!(server.command().await, Command::Pop(_)));
     client.write("GET /api/v1/pop/queue/q?frames=true HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(matches!(server.command().await, Command::Pop(_)));
-    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    client.socket.peek(&mut [0]).await.unwrap();
     server.assert_untouched("one arrived, the other is still on its way");
     drop(client);
     assert!(matches!(server.command().await, Command::Return { lease: LEASE, only: None }));

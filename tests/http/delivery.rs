@@ -114,7 +114,7 @@ async fn an_answer_that_breaks_off_gives_its_claims_back() {
     let mut client = server.client().await;
     client.write("GET /api/v1/pop/queue/q HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(matches!(server.command().await, Command::Pop(_)));
-    sleep(Duration::from_millis(50)).await;
+    client.socket.peek(&mut [0]).await.unwrap();
     server.assert_untouched("the answer is still on its way");
     drop(client);
     assert!(matches!(server.command().await, Command::Return { lease: LEASE, only: None }));

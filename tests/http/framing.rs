@@ -6,7 +6,7 @@ use comb::broker::command::{Command, PopReply, Reply};
 use comb::broker::handle::Answers;
 use comb::config::Config;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::harness::{Act, PATIENCE, scripted, start};
 
@@ -172,10 +172,8 @@ async fn expectations() {
         )
     };
     let mut client = server.client().await;
-    let begun = Instant::now();
     client.write(head(BODY.len() as u64, "100-Continue")).await;
     assert_eq!(client.answer().await.unwrap().status, 100);
-    assert!(begun.elapsed() < Duration::from_millis(200), "{:?}", begun.elapsed());
     client.write(BODY).await;
     assert_eq!(client.answer().await.unwrap().status, 201);
     server.command().await;

@@ -31,6 +31,9 @@ use tokio::time::timeout;
 
 /// Longer than anything a test waits for.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Rendering tens of megabytes is slow on a busy machine. `PATIENCE` stays short, so that no timeout of the server passes for a close.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const LOG: LogId = LogId(7);
 pub(crate) const LEASE: LeaseId = LeaseId(0x0193_0000_0000_7000_8000_0000_0000_00aa);
 
@@ -191,7 +194,7 @@ impl Server {
 
     /// The next command that reached the broker.
     pub(crate) async fn command(&mut self) -> Command {
-        timeout(PATIENCE, self.seen.recv()).await.expect("a command reaches the broker").unwrap()
+        timeout(RESPONSE_TIMEOUT, self.seen.recv()).await.expect("a command reaches the broker").unwrap()
     }
 
     /// Nothing reached the broker so far.
@@ -254,7 +257,7 @@ impl Client {
 
     /// The next answer; `None` when the connection ends without one.
     pub(crate) async fn answer(&mut self) -> Option<Answer> {
-        timeout(PATIENCE, self.read(false)).await.expect("an answer in time")
+        timeout(RESPONSE_TIMEOUT, self.read(false)).await.expect("an answer in time")
     }
 
     async fn read(&mut self, head_only: bool) -> Option<Answer> {
@@ -303,7 +306,7 @@ impl Client {
 
     /// The next answer, which has no body whatever its length.
     pub(crate) async fn headless(&mut self) -> Option<Answer> {
-        timeout(PATIENCE, self.read(true)).await.expect("an answer in time")
+        timeout(RESPONSE_TIMEOUT, self.read(true)).await.expect("an answer in time")
     }
 
     pub(crate) async fn request(&mut self, method: &str, path: &str, body: impl AsRef<[u8]>) -> Answer {

@@ -7,10 +7,11 @@ use comb::broker::handle::Answers;
 use comb::broker::survey::{Counts, QueueRow, Survey};
 use comb::config::Config;
 use comb::types::{QueueId, QueueOptions, WallTime};
+use testkit::wait;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::harness::{Act, PATIENCE, Server, scripted, start, usual};
+use super::harness::{Act, Server, scripted, start, usual};
 
 const LIST: &str = "/api/v1/resources/queues";
 
@@ -69,12 +70,7 @@ async fn a_list_that_nobody_reads_counts_as_memory() {
     assert!(refused.fault(429, "overloaded").contains("limits.inflight_bytes"));
     assert_eq!(refused.header("retry-after"), Some("1"));
     drop(idle);
-    let again = async {
-        while client.get(LIST).await.status != 200 {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, again).await.expect("what was taken comes back");
+    wait::until(async || client.get(LIST).await.status == 200).await;
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Metrics when storage is not well, which is when somebody looks at them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use comb::broker::command::Command;
 use comb::broker::handle::Answers;
@@ -11,11 +11,12 @@ use super::harness::{Act, Client, items, recovering, scripted, usual};
 
 #[tokio::test]
 async fn a_scrape_does_not_wait_for_storage_that_does_not_answer() {
-    let mut server = scripted(Config::defaults(), |_| Act::Hold).await;
+    // A scrape that waited for this timeout would outlast the client.
+    let mut config = Config::defaults();
+    config.limits.request_seconds = 600;
+    let mut server = scripted(config, |_| Act::Hold).await;
     let mut client = server.client().await;
-    let began = Instant::now();
     let page = client.get("/metrics/prometheus").await;
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     assert!(page.text().contains("\nqueen_ready 1.0\n"), "{}", page.text());
     assert!(!page.text().contains("queen_messages"), "what was not counted is not shown");
     assert_eq!(client.get("/metrics").await.status, 200);

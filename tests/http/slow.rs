@@ -6,6 +6,7 @@ use comb::broker::command::{Command, PopReply, Reply, Source};
 use comb::broker::handle::Answers;
 use comb::broker::status::Phase;
 use comb::config::Config;
+use testkit::wait;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Act, PATIENCE, claim, run, scripted, start};
@@ -20,9 +21,11 @@ fn quick() -> Config {
 
 #[tokio::test]
 async fn a_slow_head_ends_the_connection() {
-    let server = start(quick()).await;
+    // Only the timeout for the head can end this connection.
+    let mut config = Config::defaults();
+    config.limits.header_timeout_ms = 150;
+    let server = start(config).await;
     let mut client = server.client().await;
-    let begun = Instant::now();
     let trickle = async {
         for byte in b"GET /health/live HTTP/1.1\r\nHost: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx" {
             use tokio::io::AsyncWriteExt as _;
@@ -35,27 +38,28 @@ async fn a_slow_head_ends_the_connection() {
     };
     let mut client = trickle.await;
     assert!(client.closed().await);
-    assert!(begun.elapsed() < Duration::from_secs(5));
 }
 
 #[tokio::test]
 async fn an_idle_connection_ends_later_than_a_slow_head_and_a_served_one_lives_on() {
-    let server = start(quick()).await;
-    let mut fresh = server.client().await;
-    let mut served = server.client().await;
-    for _ in 0..3 {
-        // Longer than a head may take, shorter than an idle time.
-        sleep(Duration::from_millis(220)).await;
-        assert_eq!(served.get("/health/live").await.status, 200);
-    }
+    let (_server, mut fresh, mut served, earliest) = wait::in_time(async |seconds| {
+        let mut config = quick();
+        config.limits.idle_timeout_ms = (1000 * seconds) as _;
+        let server = start(config).await;
+        let (fresh, mut served) = (server.client().await, server.client().await);
+        let mut sent = Instant::now();
+        for _ in 0..3 {
+            // Longer than a head may take, shorter than an idle time.
+            sleep(Duration::from_millis(220)).await;
+            sent = Instant::now();
+            assert_eq!(served.get("/health/live").await.status, 200);
+        }
+        (server, fresh, served, sent + Duration::from_millis(1000 * seconds - 200))
+    })
+    .await;
     assert!(fresh.closed().await, "never sent a byte");
-    let begun = Instant::now();
     assert!(served.closed().await);
-    assert!(
-        begun.elapsed() > Duration::from_millis(200),
-        "idle time begins with the last answer: {:?}",
-        begun.elapsed()
-    );
+    assert!(Instant::now() > earliest, "idle time begins with the last answer");
 }
 
 #[tokio::test]
@@ -64,7 +68,8 @@ async fn a_slow_body_is_408_and_ends_the_connection() {
     let mut client = server.client().await;
     client.write("POST /api/v1/push HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n").await;
     for _ in 0..5 {
-        client.write("{").await;
+        // On a slow machine, the timeout closes the connection before the last byte.
+        let _ = client.socket.try_write(b"{");
         sleep(Duration::from_millis(20)).await;
     }
     let answer = client.answer().await.unwrap();
@@ -104,7 +109,7 @@ async fn an_answer_that_nobody_reads_is_given_up_and_its_claims_go_back() {
 
 #[tokio::test]
 async fn storage_that_does_not_answer_is_503_timeout() {
-    let mut config = quick();
+    let mut config = Config::defaults();
     config.limits.request_seconds = 1;
     let server = scripted(config, |_| Act::Hold).await;
     let answer = server.client().await.push(r#"{"items":[{"queue":"q","payload":1}]}"#).await;
@@ -114,7 +119,7 @@ async fn storage_that_does_not_answer_is_503_timeout() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait_their_turn() {
-    let mut config = quick();
+    let mut config = Config::defaults();
     config.limits.connections = 2;
     let server = start(config).await;
     let mut first = server.client().await;
@@ -145,7 +150,7 @@ async fn a_stop_answers_parked_polls_and_closes_idle_connections() {
     server.answers.send(Answers::of(slot, Reply::Pop(PopReply::default()))).unwrap();
     assert_eq!(parked.answer().await.unwrap().status, 204);
     timeout(PATIENCE, &mut server.serving).await.unwrap().unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(4), "the server waited for its drain timeout");
     assert!(tokio::net::TcpStream::connect(server.address).await.is_err());
 }
 

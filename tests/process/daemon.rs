@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::wait;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -120,14 +121,8 @@ impl Daemon {
     }
 
     fn exit_code(&mut self) -> Option<i32> {
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status.code();
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        panic!("it does not end");
+        wait::block_until(|| self.child.try_wait().unwrap().is_some());
+        self.child.wait().unwrap().code()
     }
 }
 
@@ -237,13 +232,7 @@ fn sigterm_answers_parked_polls_and_ends_with_status_0() {
         socket.write_all(request.as_bytes()).unwrap();
     }
     let idle = daemon.connect();
-    // Answered after the polls were read, because one storage thread does both.
-    let mut push = daemon.connect();
-    let body = r#"{"items":[{"queue":"other","payload":1}]}"#;
-    let head = format!("POST /api/v1/push HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
-    std::thread::sleep(Duration::from_millis(200));
-    push.write_all(format!("{head}{body}").as_bytes()).unwrap();
-    assert_eq!(status(&mut push), 201);
+    wait::block_until(|| metrics(&daemon).contains("\nqueen_long_polls 50.0\n"));
 
     let begun = Instant::now();
     daemon.signal(Signal::TERM);
@@ -253,7 +242,7 @@ fn sigterm_answers_parked_polls_and_ends_with_status_0() {
         assert_eq!(status(socket), 204);
     }
     assert_eq!(daemon.exit_code(), Some(0));
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(20), "the stop waited for the polls to time out");
     drop(idle);
 }
 
@@ -273,10 +262,7 @@ fn polls_beyond_the_limit_hear_429_and_those_that_wait_are_served() {
         socket.write_all(b"GET /api/v1/pop/queue/q?wait=true HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     }
     // One more before the two are there would take the place of one of them.
-    let begun = Instant::now();
-    while !metrics(&daemon).contains("queen_parked_long_polls{queue=\"q\"} 2") {
-        assert!(begun.elapsed() < PATIENCE, "the two are never parked");
-    }
+    wait::block_until(|| metrics(&daemon).contains("queen_parked_long_polls{queue=\"q\"} 2"));
     let one_more = || daemon.call("GET", "/api/v1/pop/queue/q?wait=true&timeout=1", "");
     let refused = one_more();
     assert_eq!((refused.0, &refused.1["code"]), (429, &"overloaded".into()));
@@ -317,6 +303,8 @@ fn what_is_too_old_is_gone_and_stays_gone() {
     let daemon = daemon.restart(flags);
     assert_eq!(daemon.offsets("again"), [2, 3]);
     // A limit that was set before a restart holds after it.
+    // The process that sets it does not sweep, so the next one logs the expiry.
+    let daemon = daemon.restart(&["--log-retention-sweep-ms=86400000"]);
     keep(&daemon, 1);
     let daemon = daemon.restart(flags);
     daemon.line("messages expired");

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use comb::{Comb, Pop, Push, Transaction};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,7 +13,7 @@ use testkit::fixtures::decompress;
 use testkit::frames::{self, FRAMES, ZSTD};
 use testkit::keys::{FIRST_KEY_ID, KeyFile, SECRET, files_containing, key};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 const BY_DEFAULT: &str = r#"--queues-defaults={"encryptionEnabled":true}"#;
 
@@ -59,18 +58,10 @@ fn assert_key_missing(response: &Answer) {
     assert!(response.status == 503 && response.json()["code"] == "encryption_key_missing", "{response:?}");
 }
 
-fn wait_until(is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 fn reload(api: &Api, logged: &str) {
     let before = api.daemon.log_tail().lines().rfind(|line| line.contains(logged)).map(str::to_owned);
     kill_process(Pid::from_raw(api.daemon.pid() as i32).unwrap(), Signal::HUP).unwrap();
-    wait_until(|| {
+    wait::block_until(|| {
         api.daemon.log_tail().lines().any(|line| line.contains(logged) && Some(line) > before.as_deref())
     });
 }
@@ -106,7 +97,7 @@ async fn every_write_path_encrypts_and_every_read_path_decrypts_after_compaction
         api.push_items(json!(vec![json!({"queue": "gone", "payload": "x".repeat(1000)}); 400])).await;
     }
     api.delete("/api/v1/resources/queues/gone").await;
-    wait_until(|| !api.daemon.data().join("segments/0000000000000001.seg").exists());
+    wait::block_until(|| !api.daemon.data().join("segments/0000000000000001.seg").exists());
     assert_no_plaintext(&api, "in-the-clear");
 
     let pop = "/api/v1/pop/queue/q?batch=100&subscriptionMode=all&consumerGroup=";
@@ -175,7 +166,7 @@ async fn contracts_see_plaintext_and_parked_messages_stay_encrypted() {
         let response = api.post("/api/v1/push", &json!({"items": [repeated]})).await;
         assert_eq!(response.json()[0]["payloadDiffers"] == true, differs, "{response:?}");
     }
-    tokio::time::sleep(testkit::desk::ATTEMPT_MAX).await;
+    desk.wait_for_attempt_end(job.id()).await;
     desk.taken(job.id(), "reconcile", &json!({"outcome": "did_not_happen", "reconciler": "on-call"})).await;
     assert_no_plaintext(&api, "visible-id");
     let found = api.get(&format!("/api/v1/operations/{}?keys=true", job.id())).await.json();
@@ -199,7 +190,7 @@ async fn a_wrong_or_missing_key_is_a_named_error_that_consumes_nothing() {
     keys.write(&[2]);
     for (group, flags) in [("no-key", vec![]), ("wrong-key", vec![keys.flag().as_str()])] {
         let api = start(Some(&first.daemon.data()), &flags);
-        wait_until(|| api.daemon.log_tail().contains("encryption_key_missing"));
+        wait::block_until(|| api.daemon.log_tail().contains("encryption_key_missing"));
         assert_eq!(lane(&api, "q").group(group).pop_with(&[("autoAck", "true")]).await.ids(), ["plain"]);
         for query in ["autoAck=true", "wait=true", "frames=true", "batch=1"] {
             let response = api.get(&format!("/api/v1/pop/queue/q?consumerGroup={group}&{query}")).await;
@@ -303,9 +294,7 @@ async fn a_deleted_queue_is_encrypted_however_it_is_created_again() {
     api.configure("configured", json!({"leaseTime": 5})).await;
     let timer = json!({"op": "schedule", "queue": "timed", "timerKey": "t", "txn": "t", "delayMs": 1, "payload": "MQ=="});
     assert!(api.post("/api/v1/timers", &json!({"operations": [timer]})).await.status.is_success());
-    while api.get("/api/v1/resources/queues/timed").await.status == 404 {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until(async || api.get("/api/v1/resources/queues/timed").await.status != 404).await;
     for queue in kept {
         api.push_items(json!([item(queue, "visible-id")])).await;
         let options = api.get(&format!("/api/v1/resources/queues/{queue}")).await.json()["options"].take();
@@ -360,7 +349,7 @@ fn encryption_by_default_needs_a_key_to_start() {
 async fn sighup_rotates_the_key_and_survives_an_invalid_file() {
     let keys = KeyFile::new(&[1]);
     let api = start(None, &[&keys.flag(), BY_DEFAULT]);
-    wait_until(|| api.daemon.log_tail().contains("service initialized"));
+    wait::block_until(|| api.daemon.log_tail().contains("service initialized"));
     for (id, digits, logged) in
         [("a", &[][..], "cannot reload the encryption keys"), ("b", &[2], "service initialized")]
     {

@@ -1,10 +1,9 @@
 //! Polling for a single client changes no result, and ends when the client stops.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use testkit::Daemon;
 use testkit::lane::Lane;
+use testkit::{Daemon, wait};
 
 fn storage_thread_sleeps(daemon: &Daemon) -> bool {
     let mut threads = std::fs::read_dir(format!("/proc/{}/task", daemon.pid())).unwrap().flatten();
@@ -21,12 +20,7 @@ async fn pushes_of_a_single_client_are_durable_and_the_daemon_sleeps_afterwards(
     for id in &ids {
         lane.push(&[id]).await;
     }
-    let asleep = async {
-        while !storage_thread_sleeps(&daemon) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), asleep).await.unwrap();
+    wait::until(async || storage_thread_sleeps(&daemon)).await;
     daemon.kill();
     daemon.restart();
     assert_eq!(lane.pop(1000).await.ids(), ids);

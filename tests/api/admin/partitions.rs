@@ -1,19 +1,10 @@
 //! The removal of idle partitions, and the administration of subscriptions, over HTTP.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde_json::json;
 use testkit::lane::{Lane, all_succeed};
-use testkit::{Daemon, SMALL_FILES};
-
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !holds().await {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
+use testkit::{Daemon, SMALL_FILES, wait};
 
 #[tokio::test]
 async fn duplicates_and_repeated_acks_outlive_a_partition_its_segment_and_a_kill() {
@@ -25,8 +16,8 @@ async fn duplicates_and_repeated_acks_outlive_a_partition_its_segment_and_a_kill
     lane.push(&["a"]).await;
     let first = lane.pop(1).await;
     assert!(all_succeed(&lane.complete(&first).await));
-    eventually("the removal", async || lane.api.get(&route).await.json()["partitions"] == json!([])).await;
-    eventually("the compaction", async || daemon.log_tail().contains("bare=")).await;
+    wait::until(async || lane.api.get(&route).await.json()["partitions"] == json!([])).await;
+    wait::until(async || daemon.log_tail().contains("bare=")).await;
     daemon.kill();
     daemon.restart();
 

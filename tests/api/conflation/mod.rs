@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use testkit::api::Popped;
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
-use testkit::{Daemon, unique};
+use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, unique, wait};
 
 const NEWEST: (&str, &str) = ("conflation", "true");
 
@@ -103,11 +103,14 @@ async fn the_policy_of_the_first_pop_is_kept_whatever_later_ones_ask_for() {
     let (_, body) = pop(&lane, "").await;
     assert_eq!(said(&body), (Some(true), Some(true)));
     assert_eq!(body["messages"].as_array().unwrap().len(), 1, "{body}");
-    let plain = lane.group("plain");
-    plain.pop_with(&[("batch", "1"), ("leaseSeconds", "1")]).await;
-    let (status, body) = pop(&plain, "&conflation=true").await;
-    assert_eq!((status, said(&body), &body["messages"]), (200, (None, Some(true)), &json!([])));
-    tokio::time::sleep(LEASE_OVER).await;
+    let plain = wait::in_time_then_expire(async |seconds| {
+        let plain = lane.group(&format!("plain-{seconds}"));
+        plain.pop_for(1, seconds).await;
+        let (status, body) = pop(&plain, "&conflation=true").await;
+        assert_eq!((status, said(&body), &body["messages"]), (200, (None, Some(true)), &json!([])));
+        plain
+    })
+    .await;
     let (_, body) = pop(&plain, "&conflation=true").await;
     assert_eq!((said(&body), body["messages"].as_array().unwrap().len()), ((None, Some(true)), 2));
 }

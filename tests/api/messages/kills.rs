@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 use tokio::task::JoinSet;
 
 use super::{dead_letters, id, replay};
@@ -77,10 +77,11 @@ async fn thousands_of_dead_letters_move_under_kills_without_loss_or_copy() {
     let mut answered: BTreeSet<String> = BTreeSet::new();
     for round in 0..=ROUNDS {
         let left: Vec<String> = filed(&lane).await.into_keys().collect();
-        let mut movers = JoinSet::new();
+        let (mut movers, progress) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
         for mine in 0..16 {
             let (api, body) = (lane.api.clone(), serde_json::from_str::<Value>(&body).unwrap());
             let mine: Vec<String> = left.iter().skip(mine).step_by(16).cloned().collect();
+            let progress = Arc::clone(&progress);
             movers.spawn(async move {
                 let mut moved = Vec::new();
                 for id in mine {
@@ -89,12 +90,14 @@ async fn thousands_of_dead_letters_move_under_kills_without_loss_or_copy() {
                         Some(answer) => assert_eq!(answer.status, 503, "{answer:?}"),
                         None => break, // the daemon is gone
                     }
+                    progress.fetch_add(1, Ordering::Relaxed);
                 }
                 moved
             });
         }
         if round < ROUNDS {
-            tokio::time::sleep(Duration::from_millis(150 + 60 * round)).await;
+            // Most dead letters remain for the later kills, however fast the daemon is.
+            wait::until(async || progress.load(Ordering::Relaxed) >= left.len() / 10).await;
             daemon.kill();
         }
         answered.extend(movers.join_all().await.into_iter().flatten());

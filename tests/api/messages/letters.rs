@@ -1,7 +1,6 @@
 //! Dead letters: searched, removed, moved back.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use testkit::Daemon;
@@ -66,17 +65,10 @@ async fn a_move_wakes_who_waits_and_starts_with_a_fresh_budget() {
     }
     let letter = lane.dead_letters().await.remove(0);
     assert_eq!(letter.retry_count, 1);
-    let waiting = lane.clone();
-    let poll = tokio::spawn(async move {
-        let begun = Instant::now();
-        (waiting.pop_with(&[("wait", "true"), ("timeout", "20000")]).await, begun.elapsed())
-    });
-    // Nothing says that a poll is parked; one that is not yet is answered at once, which proves less.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let poll = lane.park().await;
     let (status, moved) = replay(&lane.api, id(&letter), "{}").await;
     assert_eq!(status, 200, "{moved}");
-    let (popped, waited) = poll.await.unwrap();
-    assert!(waited < Duration::from_secs(5), "{waited:?}");
+    let popped = poll.await.unwrap();
     let transaction = popped.messages[0].transaction_id.clone();
     assert_eq!(popped.messages[0].delivery_attempt, 1);
     assert!(!lane.settle(&popped, &[(&transaction, "failed")]).await[0].dlq, "it may fail as a new one may");

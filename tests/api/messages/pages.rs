@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use testkit::api::Api;
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 use tokio::task::JoinSet;
 
 use super::{dead_letters, encoded, path};
@@ -164,9 +164,7 @@ async fn a_dead_letter_is_shown_when_its_message_is_gone() {
     let live = lane.api.get(&address).await.json();
     assert_eq!((&live["status"], &live["retryCount"]), (&json!("dead_letter"), &json!(0)));
     lane.configure(json!({"maxWaitTimeSeconds": 1})).await;
-    while !page_of(&lane, "").await.is_empty() {
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    wait::until(async || page_of(&lane, "").await.is_empty()).await;
     let copy = lane.api.get(&address).await;
     assert_eq!(copy.status, 200, "{copy:?}");
     let copy = copy.json();

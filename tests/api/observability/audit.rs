@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::desk::Desk;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 const SECRET: &str = "the PRIVATE secret of the audit tests";
 
@@ -48,14 +48,6 @@ impl Server {
 
 fn token(subject: &str, role: &str) -> String {
     comb::auth::Signer::from_secret(SECRET).unwrap().sign(&json!({"sub": subject, "role": role})).unwrap()
-}
-
-#[track_caller]
-fn eventually(condition: impl Fn() -> bool) {
-    assert!(
-        (0..2000).inspect(|_| std::thread::sleep(Duration::from_millis(25))).any(|_| condition()),
-        "timed out"
-    );
 }
 
 const QUIET_JSON: &[&str] = &["--log-json", "--log-filter=off"];
@@ -152,7 +144,7 @@ fn a_client_that_resets_its_connection_is_logged_once() {
         socket.write_all(body.as_bytes()).unwrap();
         std::thread::sleep(Duration::from_micros(50 * number));
     }
-    eventually(|| lines(&server.daemon).len() == 20);
+    wait::block_until(|| lines(&server.daemon).len() == 20);
     let lines = lines(&server.daemon);
     for queue in server.ok("", "GET resources/queues", &Value::Null)["queues"].as_array().unwrap() {
         let line = lines.iter().find(|line| line["target"]["queue"] == queue["name"]).unwrap();
@@ -187,9 +179,9 @@ fn a_blocked_log_rejects_audited_requests_and_loses_no_line() {
     let log = BufReader::new(std::fs::File::open(pipe).unwrap());
     let reader =
         std::thread::spawn(|| log.lines().filter(|line| line.as_ref().unwrap().contains(" audit: ")).count());
-    eventually(|| server.call("", "DELETE resources/queues/q", &Value::Null).1["existed"] == true);
+    wait::block_until(|| server.call("", "DELETE resources/queues/q", &Value::Null).1["existed"] == true);
     let written = format!("queen_audit_requests_total{{outcome=\"written\"}} {}.0", admitted + 1);
-    eventually(|| {
+    wait::block_until(|| {
         server
             .client
             .get(server.daemon.url() + "/metrics/prometheus")

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::json;
 use testkit::desk::Desk;
 use testkit::lane::Lane;
-use testkit::{Daemon, SHARED};
+use testkit::{Daemon, SHARED, wait};
 
 use super::{await_sample, scrape};
 
@@ -44,9 +44,13 @@ async fn failures_are_counted_for_their_group_and_deleted_with_it() {
 
 #[tokio::test]
 async fn the_rest_of_a_partly_acknowledged_batch_counts_as_redelivered() {
-    let lane = Lane::with("partial", &["m1", "m2", "m3"]).await;
-    let batch = lane.pop_with(&[("batch", "3"), ("leaseSeconds", "3")]).await;
-    lane.settle(&batch, &[("m1", "completed")]).await;
+    let lane = wait::in_time(async |seconds| {
+        let lane = Lane::with("partial", &["m1", "m2", "m3"]).await;
+        let batch = lane.pop_for(3, seconds).await;
+        assert!(lane.settle(&batch, &[("m1", "completed")]).await[0].success);
+        lane
+    })
+    .await;
     let again = lane.pop_with(&[("batch", "3"), ("wait", "true")]).await;
     await_sample(&lane.api, &series(&lane, "redeliveries_total"), again.messages.len() as f64).await;
     lane.settle(&again, &[("m2", "completed"), ("m3", "failed")]).await;

@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use testkit::api::Api;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 use super::scrape;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn start(rate: &str) -> Api {
     let rate = format!("--log-scrub-bytes-per-second={rate}");
@@ -25,14 +23,6 @@ async fn fill(api: &Api, queue: &str, messages: usize) {
     }
 }
 
-async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !condition().await {
-        assert!(began.elapsed() < TIMEOUT, "timed out");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 async fn passes(api: &Api) -> f64 {
     scrape(api, "").await.get("queen_scrub_passes_total")
 }
@@ -40,7 +30,7 @@ async fn passes(api: &Api) -> f64 {
 /// The corrupt files after a pass that starts from now on.
 async fn next_findings(api: &Api) -> Vec<String> {
     let before = passes(api).await;
-    wait_until(async || passes(api).await >= before + 2.0).await;
+    wait::until(async || passes(api).await >= before + 2.0).await;
     let health = api.health().await;
     let findings = health["scrub"]["findings"].as_array().unwrap();
     assert!(findings.iter().all(|found| found["remedy"].as_str().unwrap().contains("combctl")), "{health}");
@@ -69,7 +59,7 @@ async fn corruption_in_sealed_files_is_found_without_a_consumer() {
     let api = start("64MiB");
     fill(&api, "orders", 75).await;
     let (data, index) = (api.daemon.data(), segment(6).replace(".seg", ".idx"));
-    wait_until(async || data.join(&index).exists()).await;
+    wait::until(async || data.join(&index).exists()).await;
     assert_eq!(next_findings(&api).await, [""; 0]);
 
     flip(&api, &segment(1), 50_000);
@@ -100,7 +90,7 @@ async fn corruption_in_active_files_and_checkpoints_is_reported_until_it_is_repa
             .filter(|name| name.ends_with(extension) && std::fs::read(data.join(name)).unwrap()[4096] != 0)
             .max()
     };
-    wait_until(async || newest("checkpoints", "ckpt").is_some()).await;
+    wait::until(async || newest("checkpoints", "ckpt").is_some()).await;
     assert_eq!(next_findings(&api).await, [""; 0]);
     let files = [
         "SUPERBLOCK".to_owned(),
@@ -118,7 +108,7 @@ async fn corruption_in_active_files_and_checkpoints_is_reported_until_it_is_repa
 #[tokio::test]
 async fn compacted_recycled_and_removed_segments_raise_no_alarm() {
     let api = start("8MiB");
-    wait_until(async || {
+    wait::until(async || {
         for _ in 0..4 {
             api.push_items(json!([{"queue": "kept", "payload": 1}])).await;
             fill(&api, "deleted", 6).await;
@@ -137,15 +127,15 @@ async fn the_scrub_keeps_its_rate_and_resumes_after_each_kill() {
     const RATE: f64 = 2_000_000.0;
     let api = start("2MB");
     fill(&api, "orders", 100).await;
-    api.daemon.terminate(TIMEOUT);
+    api.daemon.terminate(Duration::from_secs(120));
     flip(&api, &segment(5), 50_000);
     std::fs::write(api.daemon.data().join("SCRUB"), "torn").unwrap();
     // No process reads enough to get from the first segment to the corrupt one.
-    wait_until(async || {
+    wait::until(async || {
         let began = Instant::now();
         api.daemon.restart();
         let is_remembered = api.health().await["scrub"]["corruptFiles"] == 1;
-        wait_until(async || {
+        wait::until(async || {
             let read = scrape(&api, "").await.get("queen_scrub_read_bytes_total");
             assert!(read <= RATE * began.elapsed().as_secs_f64());
             is_remembered || read > 2_500_000.0

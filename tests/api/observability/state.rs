@@ -1,13 +1,10 @@
 //! The metrics of keys, locks, timers, streams and ephemeral queues.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde_json::json;
 use testkit::Daemon;
 use testkit::lane::Lane;
-
-use super::{PATIENCE, scrape};
 
 #[tokio::test]
 async fn each_state_feature_is_counted() {
@@ -36,7 +33,6 @@ async fn each_state_feature_is_counted() {
         let response = api.post(path, &body).await;
         assert!(response.status.is_success(), "{path}: {response:?}");
     }
-    let deadline = Instant::now() + PATIENCE;
     for (name, expected) in [
         ("queen_kv_expired_keys_total", 1.0),
         ("queen_table_rows{table=\"kv\"}", 1.0),
@@ -49,11 +45,6 @@ async fn each_state_feature_is_counted() {
         ("queen_stream_cycles_total{outcome=\"committed\"}", 1.0),
         ("queen_stream_claims_total", 1.0),
     ] {
-        while let value = scrape(api, "").await.get(name)
-            && value != expected
-        {
-            assert!(Instant::now() < deadline, "{name} is {value}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        super::await_sample(api, name, expected).await;
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use testkit::api::{Answer, Api};
 use testkit::{Daemon, SMALL_FILES, frames};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 const FETCH: &str = "/api/v1/fetch";
 const CHANGED: &str = "/api/v1/partitions/changed";

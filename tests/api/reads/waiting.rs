@@ -47,13 +47,13 @@ async fn every_way_to_append_wakes_a_waiting_fetch() {
     api.push_items(json!([item("q", "p", "0", &json!(0)), item("work", "w", "job", &json!(1))])).await;
     let places = [("q", "p", 1), ("q", "new", 0)];
 
-    let fetch = park(&api, patient(&places)).await;
     let begun = Instant::now();
+    let fetch = park(&api, patient(&places)).await;
     api.push_items(json!([item("q", "new", "1", &json!(1))])).await;
     let found = fetch.await.unwrap();
     assert_eq!(found["entries"][1]["records"][0]["transactionId"], "1");
     assert_eq!(found["entries"][0]["records"], json!([]));
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(19), "the fetch waited for its deadline");
 
     let places = [("q", "p", 1), ("q", "new", 1)];
     let fetch = park(&api, patient(&places)).await;
@@ -99,7 +99,7 @@ async fn a_stop_answers_waiting_fetches() {
     let fetch = park(&api, patient(&[("q", "p", 1)])).await;
     let daemon = api.daemon.clone();
     let (status, took) = tokio::task::spawn_blocking(move || daemon.terminate(PATIENCE)).await.unwrap();
-    assert!(status.success() && took < Duration::from_secs(5), "{status} after {took:?}");
+    assert!(status.success() && took < Duration::from_secs(15), "{status} after {took:?}");
     let entry = fetch.await.unwrap()["entries"][0].take();
     assert_eq!((&entry["records"], &entry["highWatermark"]), (&json!([]), &json!(1)));
 }

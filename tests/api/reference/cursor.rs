@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use testkit::Daemon;
 use testkit::api::Api;
 use testkit::lane::{LEASE_OVER, Lane, all_succeed};
+use testkit::{Daemon, wait};
 
 #[tokio::test]
 async fn the_next_message_is_the_one_after_the_cursor() {
@@ -23,14 +23,17 @@ async fn the_next_message_is_the_one_after_the_cursor() {
 #[tokio::test]
 async fn acking_the_last_message_completes_the_whole_batch() {
     let ids = ["m0", "m1", "m2", "m3", "m4", "m5", "m6", "m7", "m8", "m9"];
-    let lane = Lane::with("last", &ids).await;
-    let batch = lane.pop_with(&[("batch", "10"), ("leaseSeconds", "1")]).await;
-    assert_eq!(batch.messages.len(), 10);
-    let verdicts = lane.settle(&batch, &[("m9", "completed")]).await;
-    assert!(all_succeed(&verdicts));
-    assert!(verdicts[0].lease_released, "the batch is finished, so its lease is gone");
-    assert_eq!(lane.ids().await, [""; 0]);
-    tokio::time::sleep(LEASE_OVER).await;
+    let lane = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("last", &ids).await;
+        let batch = lane.pop_for(10, seconds).await;
+        assert_eq!(batch.messages.len(), 10);
+        let verdicts = lane.settle(&batch, &[("m9", "completed")]).await;
+        assert!(all_succeed(&verdicts));
+        assert!(verdicts[0].lease_released, "the batch is finished, so its lease is gone");
+        assert_eq!(lane.ids().await, [""; 0]);
+        lane
+    })
+    .await;
     assert_eq!(lane.ids().await, [""; 0], "not after the lease's time either");
     lane.push(&["m10"]).await;
     assert_eq!(lane.ids().await, ["m10"]);
@@ -38,12 +41,15 @@ async fn acking_the_last_message_completes_the_whole_batch() {
 
 #[tokio::test]
 async fn a_hole_below_an_acked_message_cannot_be_kept_open() {
-    let lane = Lane::with("hole", &["m1", "m2", "m3"]).await;
-    let batch = lane.pop_with(&[("batch", "3"), ("leaseSeconds", "1")]).await;
-    let verdicts = lane.settle(&batch, &[("m2", "completed")]).await;
-    assert!(all_succeed(&verdicts));
-    assert!(!verdicts[0].lease_released, "m3 is still leased");
-    tokio::time::sleep(LEASE_OVER).await;
+    let lane = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("hole", &["m1", "m2", "m3"]).await;
+        let batch = lane.pop_for(3, seconds).await;
+        let verdicts = lane.settle(&batch, &[("m2", "completed")]).await;
+        assert!(all_succeed(&verdicts));
+        assert!(!verdicts[0].lease_released, "m3 is still leased");
+        lane
+    })
+    .await;
     assert_eq!(lane.ids().await, ["m3"], "m1 was never mentioned and is complete");
 }
 

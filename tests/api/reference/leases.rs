@@ -1,7 +1,8 @@
 //! With a lease, with a stale one, and without.
 
 use serde_json::json;
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
+use testkit::lane::{Lane, all_succeed};
+use testkit::wait;
 
 const NEVER_A_LEASE: &str = "0193a000-0000-7000-8000-000000000000";
 
@@ -96,10 +97,13 @@ async fn without_lease_id_a_consumer_that_lost_its_lease_can_still_commit() {
 
 #[tokio::test]
 async fn without_lease_id_the_cursor_moves_under_a_live_lease_too() {
-    let lane = Lane::with("live-lease", &["m1", "m2", "m3"]).await;
-    let batch = lane.pop_with(&[("batch", "3"), ("leaseSeconds", "1")]).await;
-    assert!(all_succeed(&lane.ack(&batch, "", &[("m2", "completed")]).await));
-    tokio::time::sleep(LEASE_OVER).await;
+    let lane = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("live-lease", &["m1", "m2", "m3"]).await;
+        let batch = lane.pop_for(3, seconds).await;
+        assert!(all_succeed(&lane.ack(&batch, "", &[("m2", "completed")]).await));
+        lane
+    })
+    .await;
     assert_eq!(lane.ids().await, ["m3"]);
 }
 
@@ -136,21 +140,33 @@ async fn a_live_lease_keeps_its_partition_from_the_rest_of_the_group() {
 
 #[tokio::test]
 async fn a_lease_can_be_extended_while_it_lives_and_not_after() {
-    let lane = Lane::with("extend", &["m1"]).await;
-    let batch = lane.pop_with(&[("leaseSeconds", "1")]).await;
-    let extended = lane.api.extend(&batch.lease_id, r#"{"seconds":3}"#).await;
-    assert_eq!((&extended["success"], &extended["renewed"]), (&json!(true), &json!(1)), "{extended}");
-    assert_eq!(extended["leaseId"], json!(batch.lease_id));
-    assert!(extended["newExpiresAt"].is_string());
-    assert!(
-        extended["expiresAt"] == extended["newExpiresAt"]
-            && extended["lease_expires_at"] == extended["newExpiresAt"]
-    );
-    // An extension never shortens: after this one it must still last its three seconds.
-    assert_eq!(lane.api.extend(&batch.lease_id, r#"{"seconds":1}"#).await["success"], true);
-    tokio::time::sleep(LEASE_OVER).await;
-    assert_eq!(lane.ids().await, [""; 0], "its first second is over and it still holds");
-    tokio::time::sleep(LEASE_OVER * 2).await;
+    let (lane, batch) = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("extend", &["m1"]).await;
+        let batch = lane.pop_for(1, seconds).await;
+        let extended = lane.api.extend(&batch.lease_id, r#"{"seconds":600}"#).await;
+        assert_eq!((&extended["success"], &extended["renewed"]), (&json!(true), &json!(1)), "{extended}");
+        assert_eq!(extended["leaseId"], json!(batch.lease_id));
+        assert!(extended["newExpiresAt"].is_string());
+        assert!(
+            extended["expiresAt"] == extended["newExpiresAt"]
+                && extended["lease_expires_at"] == extended["newExpiresAt"]
+        );
+        // An extension never shortens: after this one it must still last its ten minutes.
+        assert_eq!(lane.api.extend(&batch.lease_id, r#"{"seconds":1}"#).await["success"], true);
+        (lane, batch)
+    })
+    .await;
+    assert_eq!(lane.ids().await, [""; 0], "its original time is over and it still holds");
+    assert!(all_succeed(&lane.complete(&batch).await));
+
+    let (lane, batch) = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("extend-late", &["m1"]).await;
+        let batch = lane.pop_for(1, seconds).await;
+        let body = json!({"seconds": seconds}).to_string();
+        assert_eq!(lane.api.extend(&batch.lease_id, &body).await["success"], true);
+        (lane, batch)
+    })
+    .await;
     let after = lane.api.extend(&batch.lease_id, "").await;
     assert_eq!(
         (&after["success"], &after["renewed"], &after["newExpiresAt"]),
@@ -161,13 +177,16 @@ async fn a_lease_can_be_extended_while_it_lives_and_not_after() {
 
 #[tokio::test]
 async fn an_extension_without_body_is_for_a_minute() {
-    let lane = Lane::with("extend-empty", &["m1"]).await;
-    let batch = lane.pop_with(&[("leaseSeconds", "1")]).await;
-    for body in ["", "{}", r#"{"seconds":null}"#, "not json"] {
-        let extended = lane.api.extend(&batch.lease_id, body).await;
-        assert_eq!(extended["success"], true, "{body:?}: {extended}");
-    }
-    tokio::time::sleep(LEASE_OVER).await;
+    let (lane, batch) = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("extend-empty", &["m1"]).await;
+        let batch = lane.pop_for(1, seconds).await;
+        for body in ["", "{}", r#"{"seconds":null}"#, "not json"] {
+            let extended = lane.api.extend(&batch.lease_id, body).await;
+            assert_eq!(extended["success"], true, "{body:?}: {extended}");
+        }
+        (lane, batch)
+    })
+    .await;
     assert!(all_succeed(&lane.complete(&batch).await));
     assert_eq!(lane.api.extend(&batch.lease_id, "").await["success"], false, "released by the ack");
     assert_eq!(lane.api.extend(NEVER_A_LEASE, "").await["success"], false);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
-use testkit::{Daemon, SHARED};
+use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, SHARED, wait};
 
 #[tokio::test]
 async fn one_by_one_with_a_stop_at_the_first_failure() {
@@ -81,10 +81,13 @@ async fn acking_only_the_last_of_every_batch_is_enough() {
 
 #[tokio::test]
 async fn messages_come_back_when_their_lease_expires() {
-    let lane = Lane::with("expiry", &["m1", "m2"]).await;
-    let first = lane.pop_with(&[("batch", "2"), ("leaseSeconds", "1")]).await;
-    assert_eq!(lane.ids().await, [""; 0]);
-    tokio::time::sleep(LEASE_OVER).await;
+    let (lane, first) = wait::in_time_then_expire(async |seconds| {
+        let lane = Lane::with("expiry", &["m1", "m2"]).await;
+        let first = lane.pop_for(2, seconds).await;
+        assert_eq!(lane.ids().await, [""; 0]);
+        (lane, first)
+    })
+    .await;
     let second = lane.pop(2).await;
     assert_eq!(second.ids(), ["m1", "m2"]);
     for (a, b) in first.messages.iter().zip(&second.messages) {
@@ -105,37 +108,33 @@ async fn messages_come_back_at_once_after_a_failure_even_of_another_message_belo
 async fn a_nack_wakes_a_waiting_poll() {
     let lane = Lane::with("wake", &["m1"]).await;
     let batch = lane.pop(1).await;
-    let waiting = lane.clone();
-    let poll = tokio::spawn(async move {
-        let begun = std::time::Instant::now();
-        (waiting.pop_with(&[("wait", "true"), ("timeout", "20000")]).await, begun.elapsed())
-    });
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let poll = lane.park().await;
     lane.settle(&batch, &[("m1", "retry")]).await;
-    let (popped, waited) = poll.await.unwrap();
-    assert_eq!(popped.ids(), ["m1"]);
-    assert!(waited < Duration::from_secs(5), "{waited:?}");
+    assert_eq!(poll.await.unwrap().ids(), ["m1"]);
 }
 
 #[tokio::test]
 async fn a_restart_keeps_cursors_and_gives_back_only_what_was_not_acked() {
     for clean in [true, false] {
-        let daemon = Arc::new(Daemon::start(SHARED));
-        let lane = Lane::on(Arc::clone(&daemon), "restart");
-        lane.push(&["m1", "m2", "m3"]).await;
-        let batch = lane.pop_with(&[("batch", "3"), ("leaseSeconds", "4")]).await;
-        assert!(all_succeed(&lane.settle(&batch, &[("m1", "completed")]).await));
-        if clean {
-            assert!(daemon.terminate(Duration::from_secs(10)).0.success());
-        } else {
-            daemon.kill();
-        }
-        daemon.restart();
-        // The lease is as durable as the cursor: it still holds, and still acks.
-        assert_eq!(lane.ids().await, [""; 0], "clean: {clean}");
-        assert!(all_succeed(&lane.settle(&batch, &[("m2", "completed")]).await), "clean: {clean}");
+        let (lane, batch) = wait::in_time_then_expire(async |seconds| {
+            let daemon = Arc::new(Daemon::start(SHARED));
+            let lane = Lane::on(Arc::clone(&daemon), "restart");
+            lane.push(&["m1", "m2", "m3"]).await;
+            let batch = lane.pop_for(3, seconds).await;
+            assert!(all_succeed(&lane.settle(&batch, &[("m1", "completed")]).await));
+            if clean {
+                assert!(daemon.terminate(Duration::from_secs(60)).0.success());
+            } else {
+                daemon.kill();
+            }
+            daemon.restart();
+            // The lease is as durable as the cursor: it still holds, and still acks.
+            assert_eq!(lane.ids().await, [""; 0], "clean: {clean}");
+            assert!(all_succeed(&lane.settle(&batch, &[("m2", "completed")]).await), "clean: {clean}");
+            (lane, batch)
+        })
+        .await;
         // Its time goes on; m3 is delivered again, and nothing that was acknowledged is.
-        tokio::time::sleep(Duration::from_millis(4300)).await;
         let again = lane.pop(3).await;
         assert_eq!(again.ids(), ["m3"], "clean: {clean}");
         assert_ne!(again.lease_id, batch.lease_id);
@@ -157,22 +156,30 @@ async fn partitions_are_independent_lanes() {
 
 #[tokio::test]
 async fn one_lease_covers_every_partition_of_a_pop_and_each_is_acked_for_itself() {
+    let pop = async |lane: &Lane, seconds: u64| {
+        let seconds = seconds.to_string();
+        let query = [
+            ("consumerGroup", "g"),
+            ("subscriptionMode", "all"),
+            ("partitions", "3"),
+            ("leaseSeconds", &seconds),
+        ];
+        lane.api.pop(&format!("/queue/{}", lane.queue), &query).await
+    };
+    let (lane, one) = wait::in_time_then_expire(async |seconds| {
     let lane = Lane::new("many-lanes");
     for partition in ["a", "b", "c"] {
         lane.partition(partition).push(&["m1"]).await;
     }
-    let path = format!("/queue/{}", lane.queue);
-    let query =
-        [("consumerGroup", "g"), ("subscriptionMode", "all"), ("partitions", "3"), ("leaseSeconds", "1")];
-    let popped = lane.api.pop(&path, &query).await;
+let popped = pop(&lane, seconds).await;
     assert_eq!((popped.messages.len(), popped.partitions_claimed), (3, 3));
     assert!(popped.messages.iter().all(|m| m.lease_id == popped.lease_id));
     let one = &popped.messages[0];
     let item = serde_json::json!({"transactionId": "m1", "partitionId": one.partition_id, "leaseId": one.lease_id,
-                                  "consumerGroup": "g"});
+                                      "consumerGroup": "g"});
     assert!(all_succeed(&lane.api.ack("/api/v1/ack", &item).await));
-    tokio::time::sleep(LEASE_OVER).await;
-    let again = lane.api.pop(&path, &query).await;
+(lane, one.clone())}).await;
+    let again = pop(&lane, 60).await;
     assert_eq!(again.messages.len(), 2, "the acked lane is done, the others are not");
     assert!(again.messages.iter().all(|m| m.partition_id != one.partition_id));
 }

@@ -1,7 +1,7 @@
 //! How an acknowledgement finds its message.
 
 use serde_json::json;
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
+use testkit::lane::{Lane, all_succeed};
 
 #[tokio::test]
 async fn an_ack_names_its_message_by_transaction_id_and_never_by_offset() {
@@ -184,7 +184,6 @@ async fn a_dead_letter_without_a_lease_is_never_a_silent_success() {
     } else {
         assert!(verdicts[0].refused_with("lease"), "{verdicts:?}");
         assert_eq!(filed, 0);
-        tokio::time::sleep(LEASE_OVER).await;
         assert_eq!(lane.ids().await, ["m1"]);
     }
 }

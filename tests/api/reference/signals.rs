@@ -1,7 +1,7 @@
 //! Failed, retry and dlq: what they clamp, what they cost, and which of them decides.
 
 use serde_json::json;
-use testkit::lane::{LEASE_OVER, Lane, all_succeed};
+use testkit::lane::{Lane, all_succeed};
 
 #[tokio::test]
 async fn a_failure_is_never_skipped_by_a_later_completed_ack() {
@@ -330,7 +330,6 @@ async fn a_signal_under_a_lapsed_lease_costs_nothing_later_either() {
     for _ in 0..3 {
         lane.ack(&batch, "", &[("m1", "failed")]).await;
     }
-    tokio::time::sleep(LEASE_OVER).await;
     let batch = lane.pop(1).await;
     assert!(!lane.settle(&batch, &[("m1", "failed")]).await[0].dlq, "nothing was charged before");
 }

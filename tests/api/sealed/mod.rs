@@ -5,12 +5,12 @@ mod spread;
 
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use testkit::Daemon;
 use testkit::api::{Popped, Pushed};
 use testkit::lane::{Lane, all_succeed};
+use testkit::{Daemon, wait};
 
 /// The smallest segments, a checkpoint now and then, and no rows of sealed segments in memory.
 const SEALED: &[&str] = &[
@@ -47,11 +47,7 @@ fn indexes(daemon: &Daemon) -> Vec<std::path::PathBuf> {
 }
 
 async fn await_indexes(daemon: &Daemon, least: usize) {
-    let begun = Instant::now();
-    while indexes(daemon).len() < least {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} index files", indexes(daemon).len());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until(async || indexes(daemon).len() >= least).await;
 }
 
 /// Some messages from the first segment to the last.

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use comb::auth::Signer;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use testkit::wait::block_until as eventually;
 use testkit::{Daemon, SMALL_FILES};
 
 const SECRET: &str = "a secret that exists only in these tests";
@@ -119,15 +120,6 @@ fn token(claims: Value) -> String {
 
 fn admin_claims() -> Value {
     json!({"sub": "root", "role": "admin", "reconcile": true})
-}
-
-#[track_caller]
-fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out");
-        std::thread::sleep(Duration::from_millis(25));
-    }
 }
 
 /// A temporary directory for keys.

@@ -195,9 +195,10 @@ fn discovery_pops_of_one_group_keep_to_their_scopes() {
 
         // An earlier poll with another scope neither takes the message nor delays it.
         std::thread::scope(|threads| {
-            let polls = ["a", "b"].map(|team| {
+            let polls = [("a", 1), ("b", 2)].map(|(team, parked)| {
                 let poll = threads.spawn(move || pop(team, true));
-                std::thread::sleep(Duration::from_millis(100));
+                let (admin, sample) = (token(admin_claims()), format!("\nqueen_long_polls {parked}.0\n"));
+                eventually(|| server.get(&admin, "/metrics/prometheus").as_str().unwrap().contains(&sample));
                 (format!("{namespace}.{team}.new"), poll)
             });
             for (queue, poll) in polls.into_iter().rev() {

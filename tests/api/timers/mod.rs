@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use testkit::keys::{KeyFile, SECRET, files_containing};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 const HOUR: i64 = 3_600_000;
 
@@ -49,15 +49,7 @@ async fn cancel(lane: &Lane, rest: &str) -> Value {
 }
 
 async fn wait_until(lane: &Lane, rest: &str, condition: impl Fn(&Value) -> bool) {
-    let start = Instant::now();
-    loop {
-        let response = read(lane, rest).await;
-        if condition(&response) {
-            return;
-        }
-        assert!(start.elapsed() < Duration::from_secs(90), "{response}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until(async || condition(&read(lane, rest).await)).await;
 }
 
 async fn wait_for_count(lane: &Lane, count: usize) {

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use testkit::api::{Answer, Api};
-use testkit::{Daemon, SMALL_FILES, unique};
+use testkit::{Daemon, SMALL_FILES, unique, wait};
 
 /// Longer than anything a test waits for.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 fn fresh(flags: &[&str]) -> Api {
     Api::of(Arc::new(Daemon::start(flags)))
@@ -152,12 +152,9 @@ async fn what_is_wrong_is_refused_by_name_and_not_kept() {
 #[tokio::test]
 async fn traces_go_when_their_time_is_over_and_stay_gone() {
     let api = fresh(&["--log-trace-retention-seconds=1", "--log-retention-sweep-ms=50"]);
-    record(&api, &json!({"transactionId": "m1", "partitionId": "1", "data": 1, "traceNames": "a"})).await;
     let begun = Instant::now();
-    while page(&api, "by-name/a").await["total"] != 0 {
-        assert!(begun.elapsed() < PATIENCE);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    record(&api, &json!({"transactionId": "m1", "partitionId": "1", "data": 1, "traceNames": "a"})).await;
+    wait::until(async || page(&api, "by-name/a").await["total"] == 0).await;
     assert!(begun.elapsed() > Duration::from_millis(800));
     api.daemon.kill();
     api.daemon.restart();

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use testkit::api::Api;
 use testkit::frames::{FRAMES, decode_records, push};
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Bytes of all segments and their indexes.
 fn segment_bytes(daemon: &Daemon) -> u64 {
@@ -228,11 +228,7 @@ async fn a_full_disk_refuses_pushes_alone_until_a_queue_is_deleted() {
     assert_eq!(api.dead_letters("kept", None).await.len(), 1);
 
     assert_eq!(api.delete("/api/v1/resources/queues/gone").await.status, 200);
-    let begun = Instant::now();
-    while api.post("/api/v1/push", &push).await.status != 201 {
-        assert!(begun.elapsed() < PATIENCE, "no push is taken after the deletion");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || api.post("/api/v1/push", &push).await.status == 201).await;
     assert_eq!(drain(&api, "all").await, expected(&kept));
 }
 
@@ -263,11 +259,7 @@ async fn a_full_disk_is_free_as_soon_as_nothing_counts() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(api.post("/api/v1/push", &large).await.status, 507, "the large ones are in every segment");
     assert_eq!(api.delete("/api/v1/resources/queues/large").await.status, 200);
-    let begun = Instant::now();
-    while api.post("/api/v1/push", &large).await.status != 201 {
-        assert!(begun.elapsed() < PATIENCE, "nothing is stored, and no push is taken");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until(async || api.post("/api/v1/push", &large).await.status == 201).await;
 }
 
 #[tokio::test]

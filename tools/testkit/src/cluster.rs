@@ -5,16 +5,17 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::api::Api;
+pub use crate::wait::eventually;
 use crate::{Daemon, SMALL_FILES, unique};
 
-const WAIT_MAX: Duration = Duration::from_secs(60);
+/// A busy machine can stall a leader for the default second, after which followers fail the requests that they forwarded.
+const ELECTION: &str = "--cluster-election-ms=3000";
 
 /// A certificate authority.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
@@ -71,6 +72,9 @@ impl Node {
         daemon.add_flag(&format!("--bind={ip}"));
         node_flags(&address, certificates.path()).iter().for_each(|flag| daemon.add_flag(flag));
         SMALL_FILES.iter().chain(flags).for_each(|flag| daemon.add_flag(flag));
+        if !flags.iter().any(|flag| flag.starts_with("--cluster-election-ms")) {
+            daemon.add_flag(ELECTION);
+        }
         Node { daemon, host, address, certificates }
     }
 
@@ -106,21 +110,6 @@ impl Node {
 pub async fn metric(api: &Api, series: &str) -> f64 {
     let page = api.get("/metrics/prometheus").await.text;
     page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0.0)
-}
-
-/// Repeats a check until it returns something.
-#[track_caller]
-pub fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
-    let (began, caller) = (Instant::now(), std::panic::Location::caller());
-    async move {
-        loop {
-            if let Some(found) = check().await {
-                return found;
-            }
-            assert!(began.elapsed() < WAIT_MAX, "the condition at {caller} was not met within {WAIT_MAX:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
 }
 
 pub struct Cluster {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::Daemon;
 use crate::api::{Answer, Message, Popped, Verdict};
 use crate::lane::Lane;
+use crate::{Daemon, wait};
 
 /// How long an attempt may call the provider, in most contracts here.
 pub const ATTEMPT_MAX: Duration = Duration::from_secs(1);
@@ -233,14 +233,12 @@ impl Desk {
 
     /// Waits until an operation is in this state by itself.
     pub async fn wait_for(&self, id: &str, state: &str) -> Value {
-        for _ in 0..1000 {
-            let operation = self.operation(id).await;
-            if operation["state"] == state {
-                return operation;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        panic!("never {state}: {}", self.operation(id).await);
+        wait::eventually(async || Some(self.operation(id).await).filter(|it| it["state"] == state)).await
+    }
+
+    /// Waits until the operation's attempt may no longer call the provider.
+    pub async fn wait_for_attempt_end(&self, id: &str) {
+        wait::until(async || self.operation(id).await["attempt"]["callBefore"].is_null()).await;
     }
 
     /// Acknowledges a message with a status and whatever else the item has.

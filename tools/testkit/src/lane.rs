@@ -83,9 +83,24 @@ impl Lane {
         self.pop_with(&[("batch", &batch.to_string())]).await
     }
 
+    /// Pops under a lease of this many seconds.
+    pub async fn pop_for(&self, batch: usize, seconds: u64) -> Popped {
+        self.pop_with(&[("batch", &batch.to_string()), ("leaseSeconds", &seconds.to_string())]).await
+    }
+
+    /// Starts the group's only long poll and waits until it is parked. Unless it is woken, the request times out and fails.
+    pub async fn park(&self) -> tokio::task::JoinHandle<Popped> {
+        let lane = self.clone();
+        let poll =
+            tokio::spawn(async move { lane.pop_with(&[("wait", "true"), ("timeout", "60000")]).await });
+        let path = format!("/api/v1/consumer-groups/{}/queues/{}/limits", self.group, self.queue);
+        crate::wait::until(async || self.api.get(&path).await.json()["waitingWorkers"] == 1).await;
+        poll
+    }
+
     /// Pops under the shortest lease and lets it end.
     pub async fn pop_and_let_expire(&self, batch: usize) -> Popped {
-        let popped = self.pop_with(&[("batch", &batch.to_string()), ("leaseSeconds", "1")]).await;
+        let popped = self.pop_for(batch, 1).await;
         tokio::time::sleep(LEASE_OVER).await;
         popped
     }

@@ -23,6 +23,7 @@ pub mod openapi;
 pub mod problems;
 pub mod provider;
 pub mod storm;
+pub mod wait;
 
 pub use daemon::{Daemon, SHARED, SMALL_FILES, run, unique};
 pub use executable::{combd_path, combload_path};

@@ -78,6 +78,13 @@ impl Storm {
         Storm { first, actors }
     }
 
+    /// Waits until more than `count` operations have had their effect.
+    pub async fn wait_for_effects(&self, count: usize) {
+        let Actor { seen, provider, .. } = &self.first;
+        let effects = || seen.lock().unwrap().iter().filter(|id| provider.count(id) > 0).count();
+        crate::wait::until(async || effects() > count).await;
+    }
+
     /// Stops the clients, settles all operations and checks them. Call it after the last fault. Returns the number of effects.
     pub async fn finish(mut self) -> usize {
         self.first.is_over.store(true, Ordering::SeqCst);

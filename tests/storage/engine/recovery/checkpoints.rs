@@ -242,7 +242,7 @@ fn a_checkpoint_that_fails_is_not_hurried_again_at_once() {
     driver.engine.poll(Some(Duration::ZERO));
     assert!(!driver.engine.is_checkpointing(), "its file could not be begun");
     while !hurry(&mut driver) {
-        assert!(failed.elapsed() < Duration::from_secs(10));
+        assert!(failed.elapsed() < Duration::from_secs(60));
         driver.engine.poll(Some(Duration::from_millis(20)));
     }
     assert!(failed.elapsed() >= Duration::from_secs(1), "{:?}", failed.elapsed());

@@ -3,6 +3,7 @@
 use super::*;
 use comb::engine::maintenance::{Job, Outcome};
 use comb::index::tiers::Builder;
+use testkit::wait;
 
 /// The picture of a log over several segments, most of them in front of the newest checkpoint, each with its index.
 fn fill_with_indexes(dir: &Path) -> Vec<String> {
@@ -13,23 +14,16 @@ fn fill_with_indexes(dir: &Path) -> Vec<String> {
         driver.push(group % 4 + 1, &[payload(group, 3000), payload(group, 3000)]);
         driver.push((group + 1) % 4 + 1, &[payload(group, 1000)]);
         driver.commit();
-        let last_stamp = driver.state.last_stamp;
-        let Driver { engine, state, .. } = &mut driver;
-        engine.checkpoint(state, last_stamp);
-        if group % 100 == 0 {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        driver.checkpoint_if_due();
     }
     let sealed = files(dir, "segments").len() - 2; // one is written, one is prepared
     assert!(sealed >= 3, "the test must roll segments");
-    for _ in 0..500 {
+    wait::block_until(|| {
         driver.tend_index();
         driver.engine.submit();
         driver.engine.poll(Some(Duration::from_millis(10)));
-        if indexes(dir).len() >= sealed {
-            break;
-        }
-    }
+        indexes(dir).len() >= sealed
+    });
     driver.crash()
 }
 

@@ -38,6 +38,7 @@ use comb::types::{
     FileNumber, LogId, LogTime, MessageId, Offset, PartitionId, QueueId, QueueOptions, Seq, WallTime,
 };
 use tempfile::TempDir;
+use testkit::wait;
 
 mod dropped;
 
@@ -293,6 +294,16 @@ impl Driver {
         seq
     }
 
+    /// Writes a checkpoint if one is due, and waits until it is complete.
+    fn checkpoint_if_due(&mut self) {
+        wait::block_until(|| {
+            self.engine.checkpoint(&self.state, self.state.last_stamp);
+            self.engine.submit();
+            self.engine.poll(Some(Duration::ZERO));
+            !self.engine.is_checkpointing()
+        });
+    }
+
     /// Looks up the rows of everything that is not in memory.
     fn with_cold_rows(mut self) -> Driver {
         let mut worker = worker(&self.dir, self.log);
@@ -524,14 +535,8 @@ fn recovery_begins_with_the_newest_checkpoint_and_survives_its_loss() {
     for group in 0..400 {
         driver.push(group % 4 + 1, &[payload(group, 700)]);
         driver.commit();
-        let last_stamp = driver.state.last_stamp;
-        let Driver { engine, state, .. } = &mut driver;
-        engine.checkpoint(state, last_stamp);
-        if group % 50 == 0 {
-            std::thread::sleep(Duration::from_millis(30));
-        }
+        driver.checkpoint_if_due();
     }
-    std::thread::sleep(Duration::from_millis(300));
     let before = driver.crash();
     assert_eq!(files(dir.path(), "checkpoints").len(), 2, "two are kept");
     assert!(!first.exists(), "cursor files below the older checkpoint go");

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use testkit::cluster::{Authority, Node};
 use testkit::desk::{Desk, text};
 use testkit::fixtures::children;
-use testkit::{Daemon, SMALL_FILES, combd_path};
+use testkit::{Daemon, SMALL_FILES, combd_path, wait};
 
 use crate::ctl::{Said, ctl_still};
 use crate::live::finish;
@@ -142,9 +142,7 @@ fn members_are_transferred_to_removed_and_added() {
 
     // The trial restarts the node, which then waits to be added.
     kill_process(trial.pid(2), Signal::KILL).unwrap();
-    while test_kill_process(trial.pid(2)).is_ok() {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::block_until(|| test_kill_process(trial.pid(2)).is_err());
     fs::remove_dir_all(home.join("comb-trial").join(text(&trial.nodes[2], "node"))).unwrap();
     trial.wait_for_problem(2, "waiting to be added");
     fails(home, &trial.on(2, &format!("cluster add {third}")), 2, "set --url to a member");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use testkit::desk::Desk;
 use testkit::keys::{FIRST_KEY_ID, KeyFile, SECRET, files_containing};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::{Said, ctl};
 use crate::live::Cli;
@@ -137,11 +137,5 @@ async fn a_key_is_needed_until_its_last_copy_is_gone() {
     lane.api.delete(&format!("/api/v1/dlq?queue={}", lane.queue)).await;
     assert_eq!(old_key(), json!(["needed", 1]));
     lane.configure(json!({"maxWaitTimeSeconds": 1})).await;
-    for _ in 0..150 {
-        if old_key() == json!(["unused", 0]) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(400)).await;
-    }
-    panic!("the key of an expired message is still needed");
+    wait::block_until(|| old_key() == json!(["unused", 0]));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use testkit::desk::{Desk, Job};
 use testkit::provider::Provider;
-use testkit::{Daemon, SHARED, SMALL_FILES};
+use testkit::{Daemon, SHARED, SMALL_FILES, wait};
 
 use crate::ctl::{Said, ctl, ctl_still};
 
@@ -86,10 +86,14 @@ async fn every_step_is_proven_after_a_kill_and_in_the_daemons_words() {
 #[tokio::test]
 async fn a_lease_that_ended_is_named_as_what_made_the_effect_unknown() {
     let daemon = Arc::new(Daemon::start(SHARED));
-    let desk = Desk::on(Arc::clone(&daemon), "unknown", json!({})).await;
-    desk.push("order-1", json!(1)).await;
-    let job = desk.reserve_for(1).await;
-    desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+    let (desk, job) = wait::in_time(async |seconds| {
+        let desk = Desk::on(Arc::clone(&daemon), "unknown", json!({})).await;
+        desk.push("order-1", json!(1)).await;
+        let job = desk.reserve_for(seconds).await;
+        desk.take(&job, "attempt", json!({"attemptId": "a"})).await;
+        (desk, job)
+    })
+    .await;
     desk.wait_for(job.id(), "effect_indeterminate").await;
     let said = statement(&desk, job.id()).await;
     daemon.terminate(Duration::from_secs(20));

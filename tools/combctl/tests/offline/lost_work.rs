@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::desk::Desk;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::ctl;
 use crate::setups::{lane_on, small, target, write};
@@ -105,12 +105,7 @@ async fn a_timer_that_was_pending_in_a_backup_is_indeterminate() {
     schedule(&desk, "new").await;
     desk.lane.configure(json!({"maxBacklog": false})).await;
     let pending = format!("/api/v1/timers/{}?mode=count", desk.lane.queue);
-    let fired = async {
-        while desk.lane.api.get(&pending).await.json()["count"] != 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(90), fired).await.unwrap();
+    wait::until(async || desk.lane.api.get(&pending).await.json()["count"] == 0).await;
     assert_eq!(unowned(&desk.partition("old")).await["state"], "effect_indeterminate");
     charge(&desk.partition("new")).await;
     desk.partition("after").push("order-2", json!(2)).await;

@@ -3,17 +3,17 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use comb::http::wire_time;
 use comb::io::Clock;
 use comb::types::WallTime;
 use serde_json::{Value, json};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::ctl;
-use crate::setups::{FIRST_SEGMENT, fill, fill_until, small, target};
+use crate::setups::{FIRST_SEGMENT, fill, fill_until, target};
 
 /// A time strictly between the requests before and after the call.
 pub(crate) async fn now() -> String {
@@ -38,7 +38,9 @@ fn restored(data: &Path, flag: &str, value: &str) -> Value {
 
 #[tokio::test]
 async fn acks_and_deletions_after_the_time_are_undone_across_restarts() {
-    let (daemon, lane) = small("undone");
+    // Without a window, the checkpoints that follow the deletion discard the history after five idle seconds.
+    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &["--log-recovery-window-seconds=1h"]].concat()));
+    let lane = Lane::on(Arc::clone(&daemon), "undone");
     lane.push(&["a", "b"]).await;
     let popped = lane.pop(1).await;
     daemon.kill();
@@ -98,11 +100,8 @@ async fn the_recovery_window_outlasts_checkpoints_reclaimed_segments_and_restart
     assert_eq!(restored(&data, "--to-seq", &last["log"]["lastSeq"].to_string())["queues"], last["queues"]);
 
     let daemon = Daemon::start_on(&data, &[SMALL_FILES, &["--log-recovery-window-seconds=1"]].concat());
-    let (data, begun) = (daemon.data(), Instant::now());
-    while fs::read_dir(data.join("history")).unwrap().next().is_some() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "an idle daemon keeps expired history");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let data = daemon.data();
+    wait::until(async || fs::read_dir(data.join("history")).unwrap().next().is_none()).await;
     daemon.kill();
     let (_home, path) = target();
     let rejected = ctl(&data, &["restore", path.to_str().unwrap(), "--to-time", &early]);

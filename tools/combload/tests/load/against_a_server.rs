@@ -15,6 +15,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use testkit::wait;
 use tokio::net::TcpListener;
 
 /// How the server misbehaves.
@@ -433,12 +434,7 @@ fn the_bare_server_takes_pushes() {
         .spawn()
         .unwrap();
     let address = format!("127.0.0.1:{port}");
-    for _ in 0..200 {
-        if std::net::TcpStream::connect(&address).is_ok() {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::block_until(|| std::net::TcpStream::connect(&address).is_ok());
     let (output, line) = combload(&address, &short_push(&["--target-204"]));
     server.kill().unwrap();
     server.wait().unwrap();

@@ -3,12 +3,11 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::{SMALL_FILES, combd_path};
+use testkit::{SMALL_FILES, combd_path, wait};
 
 /// A name that needs quoting in a shell and in HTML.
 const DISK: &str = "<i>a 'disk' $x*";
@@ -70,14 +69,6 @@ impl Host {
     }
 }
 
-fn wait_until(condition: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(120), "timed out");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 #[test]
 fn a_benchmark_ignores_the_environment_and_leaves_only_its_report() {
     let host = Host::new("env >environment");
@@ -112,11 +103,11 @@ fn no_signal_leaves_a_daemon_or_files_behind() {
         // Without its log, the benchmark keeps waiting for the running daemon.
         let host = Host::new("exec >/dev/null 2>&1");
         let mut child = host.bench("--seconds=0.01").spawn().unwrap();
-        wait_until(|| host.entries().any(|entry| entry.join("data/SUPERBLOCK").exists()));
+        wait::block_until(|| host.entries().any(|entry| entry.join("data/SUPERBLOCK").exists()));
         kill_process(Pid::from_child(&child), signal).unwrap();
         assert!(!child.wait().unwrap().success());
         if signal == Signal::KILL {
-            wait_until(|| host.is_clean());
+            wait::block_until(|| host.is_clean());
         }
         assert!(host.is_clean() && !host.path("report.html").exists());
     }

@@ -1,7 +1,7 @@
 //! Clients that push, pop, acknowledge and pause until the daemon goes away, and write down every call.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -35,6 +35,7 @@ const CLUSTER_PACE: Duration = Duration::from_millis(150);
 /// A running load.
 pub struct Load {
     ending: Arc<AtomicBool>,
+    pushed: Arc<AtomicU64>,
     clients: Vec<JoinHandle<()>>,
 }
 
@@ -43,6 +44,7 @@ struct Client {
     api: Api,
     history: History,
     ending: Arc<AtomicBool>,
+    pushed: Arc<AtomicU64>,
     chance: Chance,
     name: String,
     /// The node may fail at any time.
@@ -52,11 +54,12 @@ struct Client {
 impl Load {
     /// `round` makes the names of producers unique in a history.
     pub fn start(api: &Api, history: &History, round: u64, chance: &mut Chance) -> Load {
-        let ending = Arc::new(AtomicBool::new(false));
+        let (ending, pushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let mut client = |name: String| Client {
             api: api.clone(),
             history: history.clone(),
             ending: Arc::clone(&ending),
+            pushed: Arc::clone(&pushed),
             chance: chance.split(),
             name,
             is_in_cluster: false,
@@ -70,23 +73,24 @@ impl Load {
                 clients.push(tokio::spawn(client(group.to_owned()).consume()));
             }
         }
-        Load { ending, clients }
+        Load { ending, pushed, clients }
     }
 
     /// A light load that continues through failures until `expect_the_end`. After a failure, a client picks a node at random.
     pub fn start_on_cluster(nodes: &[Api], history: &History, round: u64, chance: &mut Chance) -> Load {
-        let ending = Arc::new(AtomicBool::new(false));
+        let (ending, pushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let groups = [None].into_iter().chain(GROUPS.map(Some));
         let clients = groups.flat_map(|group| (0..CLUSTER_CLIENTS).map(move |number| (group, number)));
         let clients = clients.map(|(group, number)| {
-            let (nodes, history, ending, mut chance) =
-                (nodes.to_vec(), history.clone(), ending.clone(), chance.split());
+            let (nodes, history, ending, pushed, mut chance) =
+                (nodes.to_vec(), history.clone(), ending.clone(), pushed.clone(), chance.split());
             tokio::spawn(async move {
                 for session in (0_u64..).take_while(|_| !ending.load(Ordering::SeqCst)) {
                     let client = Client {
                         api: nodes[chance.index(nodes.len())].clone(),
                         history: history.clone(),
                         ending: ending.clone(),
+                        pushed: pushed.clone(),
                         chance: chance.split(),
                         // A failed push can commit after later ones, so those need another producer.
                         name: group.map_or_else(|| format!("{round}-{number}-{session}"), str::to_owned),
@@ -96,7 +100,12 @@ impl Load {
                 }
             })
         });
-        Load { clients: clients.collect(), ending }
+        Load { clients: clients.collect(), ending, pushed }
+    }
+
+    /// Waits until the daemon has confirmed more than `count` new messages of this load.
+    pub async fn wait_for_messages(&self, count: u64) {
+        crate::wait::until(async || self.pushed.load(Ordering::Relaxed) > count).await;
     }
 
     /// From now on an answer may stay out. Before, that is a failure.
@@ -161,6 +170,7 @@ impl Client {
                 return;
             }
             answered.extend(fresh);
+            self.pushed.fetch_add(count, Ordering::Relaxed);
         }
     }
 

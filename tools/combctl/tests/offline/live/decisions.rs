@@ -1,7 +1,7 @@
 //! Decisions for many operations at once.
 
 use serde_json::json;
-use testkit::desk::{ATTEMPT_MAX, Desk, Job};
+use testkit::desk::{Desk, Job};
 
 use super::Cli;
 
@@ -26,7 +26,9 @@ async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
 #[tokio::test]
 async fn a_filter_selects_the_operations_of_a_decision() {
     let (desk, cli, jobs) = indeterminate("filtered", 131).await;
-    tokio::time::sleep(ATTEMPT_MAX).await;
+    for job in &jobs {
+        desk.wait_for_attempt_end(job.id()).await;
+    }
     let reconcile = "operations reconcile --by on-call --outcome did-not-happen";
     cli.fails(&format!("{reconcile} --yes"), 2, "select the operations");
     cli.fails(&format!("{reconcile} -q Q {} --yes", jobs[0].id()), 2, "cannot be used");

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::keys::{KeyFile, SECRET, files_containing, key};
 use testkit::lane::Lane;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, wait};
 use uuid::Uuid;
 
 use super::{Cli, finish};
@@ -194,11 +194,7 @@ fn a_rewind_to_messages_that_expired_in_comb_is_reported() {
     let source = Source::new(Lane::on(daemon.into(), "rewind"), options);
     source.retain("p", 0..3, 3);
     source.migrate(&[], 0);
-    let has_expired = |_| {
-        thread::sleep(std::time::Duration::from_millis(200));
-        source.cli.json("queues show Q")["totals"]["total"] == 0
-    };
-    assert!((0..300).any(has_expired));
+    wait::block_until(|| source.cli.json("queues show Q")["totals"]["total"] == 0);
     source.retain("p", 0..4, 1);
     let omitted = &source.migrate(&[], 1).json()["notCarriedOver"][0];
     assert_eq!(json!([omitted["kind"], omitted["count"]]), json!(["expiredInComb", 2]));

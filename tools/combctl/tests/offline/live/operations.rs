@@ -3,6 +3,7 @@
 use serde_json::json;
 use testkit::desk::Desk;
 use testkit::lane::Lane;
+use testkit::wait;
 
 use super::Cli;
 
@@ -97,11 +98,7 @@ async fn open_and_archived_operations_are_found_filtered_and_exported() {
     desk.ack(&failed, "dlq").await;
     desk.reserve().await;
     let cli = Cli::of(&desk.lane);
-    let is_archived = (0..300).any(|_| {
-        std::thread::sleep(std::time::Duration::from_millis(100));
-        cli.rows("operations list -q Q").len() == 1
-    });
-    assert!(is_archived);
+    wait::block_until(|| cli.rows("operations list -q Q").len() == 1);
     for (command, expected) in [
         ("find 4711", "4711"),
         ("find failed", "4712"),

@@ -68,6 +68,9 @@ async fn a_power_cut_under_load_loses_nothing_that_was_answered() {
         let (daemon, api, mut check) = start(&disk, backend).await;
         for round in 0..rounds {
             let load = Load::start(&api, check.history(), round, &mut chance);
+            if round == 0 {
+                load.wait_for_messages(100).await;
+            }
             tokio::time::sleep(Duration::from_millis(chance.between(50, 1200))).await;
             load.expect_the_end();
             // Every third time only the process dies, and what it had written without a sync is served by the next.
@@ -105,7 +108,7 @@ async fn a_disk_that_fails_under_any_back_end_ends_the_daemon_and_loses_nothing(
             .zip([Faults { write_one_in: 1, ..Faults::none() }, Faults { sync_one_in: 1, ..Faults::none() }])
         {
             let load = Load::start(&api, check.history(), round, &mut chance);
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            load.wait_for_messages(300).await;
             load.expect_the_end();
             disk.sim.set_faults(faults);
             let ending = Arc::clone(&daemon);
@@ -129,7 +132,7 @@ async fn a_disk_that_confirms_and_forgets_is_found_out() {
     let mut before = Vec::new();
     for round in 0..2 {
         let load = Load::start(&api, check.history(), round, &mut chance);
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        load.wait_for_messages(300).await;
         load.expect_the_end();
         daemon.kill();
         load.join().await;
