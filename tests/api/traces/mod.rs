@@ -7,9 +7,6 @@ use serde_json::{Value, json};
 use testkit::api::{Answer, Api};
 use testkit::{Daemon, SMALL_FILES, unique, wait};
 
-/// Longer than anything a test waits for.
-const PATIENCE: Duration = Duration::from_secs(120);
-
 fn fresh(flags: &[&str]) -> Api {
     Api::of(Arc::new(Daemon::start(flags)))
 }
