@@ -61,9 +61,11 @@ async fn acks_and_deletions_after_the_time_are_undone_across_restarts() {
     daemon.terminate(Duration::from_secs(20));
     check();
 
+    // A backup reaches back to its last commit, which can be the later removal of a segment.
+    let after_stop = now().await;
     let (_home, backup) = target();
     assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
-    assert_eq!(restored(&backup, "--to-time", &after_deletion)["queues"], json!([]));
+    assert_eq!(restored(&backup, "--to-time", &after_stop)["queues"], json!([]));
     let too_early =
         ctl(&backup, &["restore", backup.with_extension("new").to_str().unwrap(), "--to-time", &after_ack]);
     assert!(too_early.status == 2 && too_early.error.contains("reach back to"), "{too_early:?}");
