@@ -1,8 +1,4 @@
-"""Keeps the relay from failing Django's transactions on SQLite.
-
-By default, Django begins a transaction without a lock. If it reads and then writes while the relay is deleting rows,
-SQLite fails it at once with "database is locked". A transaction that takes the write lock at its start waits instead.
-"""
+"""Makes Django's default transactions on SQLite hold the lock that the relay's writes wait for."""
 
 import contextlib
 import functools
@@ -11,24 +7,33 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-_FIND_OUTBOX = "SELECT 1 FROM sqlite_master WHERE sql LIKE '%partition_key%trace_context%retry_at%' LIMIT 1"
+from ._lock import locked
 
 
-def _begin_immediately(execute: Callable[..., Any], sql: str, values: Any, many: bool, context: dict[str, Any]) -> Any:
-    # With an explicit `transaction_mode`, the statement names the mode and stays as it is.
-    if sql == "BEGIN":
-        # A transaction that cannot get the lock begins without it, because it may only read.
-        unavailable = importlib.import_module("django.db").OperationalError
-        with contextlib.suppress(unavailable), context["connection"].wrap_database_errors:
-            if context["connection"].connection.execute(_FIND_OUTBOX).fetchall():
-                return execute("BEGIN IMMEDIATE", values, many, context)
-    return execute(sql, values, many, context)
+class _Guard:
+    """The execute wrapper of one connection."""
+
+    def __init__(self) -> None:
+        self._lock = contextlib.ExitStack()
+
+    def __call__(self, execute: Callable[..., Any], sql: str, values: Any, many: bool, context: dict[str, Any]) -> Any:
+        result = execute(sql, values, many, context)
+        if sql in ("BEGIN", "BEGIN DEFERRED"):
+            self._lock.enter_context(locked(context["connection"].connection, by_relay=False))
+        return result
+
+    def end(self, method: Callable[[], None]) -> None:
+        with self._lock:
+            method()
 
 
 def _protect(connection: Any, **_: object) -> None:
-    if connection.vendor == "sqlite" and _begin_immediately not in connection.execute_wrappers:
+    if connection.vendor == "sqlite" and not any(isinstance(each, _Guard) for each in connection.execute_wrappers):
         # Django removes the application's temporary wrappers from the end of this list.
-        connection.execute_wrappers.insert(0, _begin_immediately)
+        connection.execute_wrappers.insert(0, guard := _Guard())
+        # It has no hook for the end of a transaction.
+        for name in ("commit", "rollback", "close"):
+            setattr(connection, name, functools.partial(guard.end, getattr(connection, name)))
 
 
 @functools.cache

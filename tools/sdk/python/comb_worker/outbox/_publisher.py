@@ -18,6 +18,8 @@ from ._table import Row, Table
 
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
+# While other rows are ready, they get this multiple of the time that a failed retry took.
+READY_SHARE = 20
 NEVER_SECONDS = 50 * 365 * 24 * 3600
 # What decoding and encoding raise for a row that was edited by hand.
 _INVALID_ROW = (ValueError, TypeError, RecursionError)
@@ -73,21 +75,25 @@ class Publisher:
         """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
         # Separate, so that neither retries nor new rows can starve the other.
         self._paused_retries, self._paused_rows = _Pauses(), _Pauses()
+        self._retry_at = 0.0
         self.overtaken = False
         """The last step found that another relay is active."""
 
     async def step(self) -> bool:
-        """Retries one rejected row and publishes one batch. Returns false if there was neither."""
+        """Publishes one batch and retries one rejected row. Returns false if there was neither."""
         self.overtaken = False
         try:
             if self._version is None:
                 await self._recover()
-            if due := await self._table.due(self._paused_retries.current()):
-                await self._publish(due, self._paused_retries)
             if rows := await self._table.ready(self._limit, self._paused_rows.current()):
                 # Halving finds the row that the daemon rejects, or the size that it accepts.
                 stored = await self._publish(rows, self._paused_rows)
                 self._limit = min(2 * self._limit, self._batch) if stored else max(1, len(rows) // 2)
+            if (started := time.monotonic()) < self._retry_at and rows:
+                return True
+            due = await self._table.due(self._paused_retries.current())
+            if not (due and await self._publish(due, self._paused_retries)):
+                self._retry_at = started + min(READY_SHARE * (time.monotonic() - started), MAX_RETRY_SECONDS)
             return bool(due or rows)
         except _Overtaken:
             self._version, self.overtaken = None, True

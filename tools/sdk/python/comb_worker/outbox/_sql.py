@@ -108,25 +108,32 @@ class Statements:
             # PostgreSQL plans NOT EXISTS as a join, which can read and sort the whole backlog for each batch.
             same = "queue = candidate.queue AND partition_key = candidate.partition_key"
             unblocked = f"EXISTS (SELECT 1 {blockers} AND {same}) IS NOT TRUE"
+            # Statistics from a time when most rows were rejected must not make it expect few candidates.
+            unrejected = "coalesce(error IS NULL, true)"
         else:
             # With EXISTS, SQLite would read the rows that are set aside once for each candidate.
             place = "length(queue) || ' ' || queue || partition_key"
             unblocked = f"{place} NOT IN (SELECT {place} {blockers})"
-        # Statistics from a time when most rows were rejected must not make PostgreSQL expect few candidates.
-        return f"""
-            SELECT {_ROW} FROM (
-                SELECT *, sum({size}) OVER (ORDER BY id) - {size} AS bytes_before FROM (
-                    SELECT {_ROW} FROM {self._table} AS candidate
-                    WHERE coalesce(error IS NULL, true) AND {self._unpaused(paused_queues)} AND {unblocked}
+            # The index spares it from reading through a large payload to reach `error`.
+            unrejected = f"id NOT IN (SELECT id FROM {self._table} WHERE error IS NOT NULL)"
+        # Only ids and sizes are sorted, because payloads can be large.
+        ids = f"""
+            SELECT id FROM (
+                SELECT id, sum(size) OVER (ORDER BY id) - size AS bytes_before FROM (
+                    SELECT id, {size} AS size FROM {self._table} AS candidate
+                    WHERE {unrejected} AND {self._unpaused(paused_queues)} AND {unblocked}
                     ORDER BY id LIMIT {limit}
                 ) AS oldest
-            ) AS measured WHERE bytes_before < {BATCH_BYTES} ORDER BY id"""
+            ) AS measured WHERE bytes_before < {BATCH_BYTES}"""
+        chosen = f"= ANY (ARRAY({ids}))" if self._postgres else f"IN ({ids})"
+        return f"SELECT {_ROW} FROM {self._table} WHERE id {chosen} ORDER BY id"
 
     def due(self, paused_queues: int) -> str:
         """The rejected row whose retry is most overdue."""
         return (
-            f"SELECT {_ROW} FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} "
-            f"AND (retry_at IS NULL OR retry_at <= {self._now}) ORDER BY retry_at, id LIMIT 1"
+            f"SELECT {_ROW} FROM {self._table} WHERE id = ("
+            f"SELECT id FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} "
+            f"AND (retry_at IS NULL OR retry_at <= {self._now}) ORDER BY retry_at, id LIMIT 1)"
         )
 
     def reject(self, seconds: int) -> str:

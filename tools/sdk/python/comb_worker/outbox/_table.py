@@ -11,6 +11,7 @@ from .._messages import Json
 from .._threads import Job, Threads
 from ._connect import Opener, autocommitting
 from ._drivers import Driver, Rows, Values
+from ._lock import locked
 from ._sql import Statements
 
 CLOSE_SECONDS = 2
@@ -104,7 +105,10 @@ class Table:
         def blocking() -> Rows:
             try:
                 self._driver = self._driver or autocommitting(self._opener(self._resources))
-                return self._driver.execute(statement(Statements(self._driver.dialect, self.name)), values)
+                sql = statement(Statements(self._driver.dialect, self.name))
+                locks = self._driver.dialect == "sqlite" and not sql.lstrip().startswith("SELECT")
+                with locked(self._driver.connection, by_relay=True) if locks else contextlib.nullcontext():
+                    return self._driver.execute(sql, values)
             except ConfigurationError:
                 raise
             except Exception as error:
