@@ -15,12 +15,16 @@ MAX_PROBE_SECONDS = 12
 # After a successful probe, pops stay at its position for this long, because the front may still be bad.
 STAY_SECONDS = 5
 MAX_REMEMBERED = 10_000
-# If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
-# quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+# The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
+# healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
 FIRST_PROBES = 3
-SEARCH_FACTOR = 6
+# The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
+SEARCH_FACTORS, MANUAL_SEARCH_FACTORS = (64, 6), (6, 2)
+# Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
+FOLLOW_REPEATS_SECONDS = 10
 SEARCH_SECONDS = 0.25
 # A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+# If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
 # The configured limit applies again after a minute without a newly failed operation.
 MAX_TOLERANCE = 8
 
@@ -43,10 +47,11 @@ class Breaker:
         self._queue, self._limit = queue, limit
         # One message that keeps failing says nothing about the others, so each operation counts once.
         self._failed: dict[str, None] = {}
-        self._count = self._probes = self._position = 0
+        self._count = self._probes = self._position = self._spare = 0
         self._probing = self._searching = False
         self._tolerance, self._tolerant_until = 1, 0.0
         self._delay = self._probe_at = self._repeat_at = self._pop_at = self._stay_until = 0.0
+        self._followed, self._depth, self._follows_next, self._repeats_until = "", 0, False, 0.0
 
     @property
     def is_open(self) -> bool:
@@ -60,18 +65,21 @@ class Breaker:
     def _blocks(self, until: float) -> bool:
         return self.is_open and (self._probing or time.monotonic() < until)
 
-    async def wait(self) -> None:
-        """Returns when a message may be popped."""
+    async def wait(self) -> str | None:
+        """Returns when a message may be popped, with the partition if the probe needs a certain one."""
         while self._blocks(max(self._probe_at, self._pop_at)):
             await asyncio.sleep(0.1)
-        now = time.monotonic()
-        is_quick = self._searching and now < self._probe_at + self._delay
+        now, follows, self._follows_next = time.monotonic(), self._follows_next, False
+        is_quick = self._searching and now < self._probe_at + self._delay and not follows
         self._pop_at = now + (SEARCH_SECONDS if is_quick else max(1, self._delay / MAX_PROBE_SECONDS))
+        return self._followed if follows else None
 
     @contextlib.contextmanager
-    def admission(self, operation: str) -> Iterator[bool]:
+    def admission(self, operation: str, partition: str) -> Iterator[bool]:
         """Yields whether the handler may be called. Repeats wait longer, because each uses up a failure budget."""
         if not self.is_open or self._blocks(self._repeat_at if operation in self._failed else self._probe_at):
+            if self._depth and partition == self._followed and operation not in self._failed:
+                self._follows_next = True  # another probe came in between
             yield not self.is_open
             return
         self._probing = True
@@ -84,10 +92,11 @@ class Breaker:
         if self.is_open:
             log.warning("resuming the effect on %r: an outcome is known again", self._queue)
             self._stay_until = time.monotonic() + STAY_SECONDS
-            self._tolerance = min(2 * self._tolerance, MAX_TOLERANCE)
-        self._delay = self._count = self._probes = 0
+            self._tolerance = max(min(2 * self._tolerance, MAX_TOLERANCE), self._spare)
+        self._delay = self._count = self._probes = self._depth = 0
+        self._follows_next = False
 
-    def unknown(self, operation: str, resolves_itself: bool) -> None:
+    def unknown(self, operation: str, partition: str, resolves_itself: bool) -> None:
         now, was_open, is_new = time.monotonic(), self.is_open, operation not in self._failed
         if is_new:
             if now > self._tolerant_until:
@@ -96,16 +105,28 @@ class Breaker:
         self._failed[operation] = None
         if len(self._failed) > MAX_REMEMBERED:
             del self._failed[next(iter(self._failed))]
-        if self.is_open and (self._probing or not was_open):
-            may_search = 0 <= self._probes - FIRST_PROBES < SEARCH_FACTOR * self._limit
-            self._searching = resolves_itself and is_new and may_search
-            if not self._searching:
-                self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
-            delay = SEARCH_SECONDS if self._searching else min(self._delay, MAX_PROBE_SECONDS)
-            self._probe_at, self._repeat_at = now + delay, now + self._delay
-            self._position, self._probes = _position(self._probes, self._searching), self._probes + 1
-            log.error(
-                "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s",
-                self._queue,
-                delay,
-            )
+        if not self.is_open or (was_open and not self._probing):
+            return
+        if not was_open and self._tolerance > 1:  # the handler works, so the search starts at once
+            self._probes, self._delay = FIRST_PROBES, 1
+        depth, width = SEARCH_FACTORS if resolves_itself else MANUAL_SEARCH_FACTORS
+        if self._probes == FIRST_PROBES and is_new:
+            self._followed, self._depth, self._probes = partition, depth * self._limit, self._probes + 1
+            self._repeats_until = now + FOLLOW_REPEATS_SECONDS
+        if self._depth and partition == self._followed and (is_new or now < self._repeats_until):
+            self._depth, self._follows_next = self._depth - 1, True
+            self._probe_at = self._repeat_at = self._pop_at = now
+            self._position, self._spare = 100, self._depth // self._limit
+            return
+        self._spare = 0
+        self._searching = is_new and 0 <= self._probes - FIRST_PROBES < width * self._limit
+        if not self._searching:
+            self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
+        delay = SEARCH_SECONDS if self._searching else min(self._delay, MAX_PROBE_SECONDS)
+        self._probe_at, self._repeat_at = now + delay, now + self._delay
+        self._position, self._probes = _position(self._probes, self._searching), self._probes + 1
+        log.error(
+            "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s",
+            self._queue,
+            delay,
+        )

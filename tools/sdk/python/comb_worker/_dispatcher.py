@@ -123,10 +123,12 @@ class Dispatcher:
             for _, batch in self._finished:
                 count, messages = count + 1, messages + len(batch.messages)
                 # The daemon takes several failures in one request for a failed batch, and would allow extra retries.
-                has_failed = batch.acks[-1]["status"] == "failed"
+                has_failed = any(ack["status"] == "failed" for ack in batch.acks[-1:])
                 if is_full := has_failed or messages >= self._options.batch or count == MAX_PARTITIONS:
                     break
-            partitions = self._capacity(now, count, messages) if self._session.intake.is_open else 0
+            # A suspect may have sent its acks already, and a pop without acks would be a long poll.
+            may_pop = self._session.intake.is_open and self._finished[0][1].acks
+            partitions = self._capacity(now, count, messages) if may_pop else 0
             may_grow = self._reports or self._waiting or (self._running and not partitions)
             if may_grow and not is_full and now < self._finished[0][0]:
                 return

@@ -15,6 +15,7 @@ from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._reconciler import INVALID_RESULT, Lookup, Reconciler
 from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
+from ._suspension import suspension
 from ._threads import Job
 from ._transport import log, segment
 from ._window import Window
@@ -141,10 +142,14 @@ class EffectRunner(Subscription):
     def pop_path(self) -> str:
         return f"{self.path}&probe={self._breaker.position}"
 
-    async def wait_to_pop(self) -> None:
-        await self._breaker.wait()
+    async def wait_to_pop(self) -> str:
+        partition = await self._breaker.wait()
+        return self.pop_path() if partition is None else self.partition_path(partition)
 
     def reported(self, batch: Batch) -> None:
+        # A search has many unknown outcomes, and each wake-up lists all of them.
+        if self._breaker.is_open:
+            return
         if self._reconciler and (batch.crashed or any(step["step"] == "unknown" for step in batch.steps)):
             self._reconciler.wake.set()
 
@@ -215,6 +220,11 @@ class EffectRunner(Subscription):
         function = self._effect._confirmed
         is_due = record.get("localCommitRequired") or (function and record["state"] != "acknowledged")
         if is_due and "localCommittedAt" not in record:
+            if batch.steps:  # a crash in this step must not count against the previous message
+                await _flush(session, batch)
+            if ack := await suspension(session, message, record, self._terms.contract, self.options.lease):
+                batch.acks.append(ack)
+                return False
             try:
                 if not function:
                     raise ConfigurationError("the operation requires a local commit; register a confirmed step")
@@ -237,7 +247,7 @@ class EffectRunner(Subscription):
 
     async def _attempt(self, session: Session, batch: Batch, message: Message, data: object) -> bool:
         """Calls the handler if that is allowed. Returns whether the batch's last step confirms the effect."""
-        with self._breaker.admission(message.operation["id"]) as admitted:
+        with self._breaker.admission(message.operation["id"], message.partition) as admitted:
             if not admitted:
                 return False
             window = await self._open_attempt(session, batch, message)
@@ -379,7 +389,8 @@ class EffectRunner(Subscription):
 
     def _record_unknown(self, batch: Batch, message: Message, reason: str) -> None:
         operation, contract = message.operation, self._terms.contract
-        self._breaker.unknown(operation["id"], self._requirements.repeatable or self._reconciler is not None)
+        resolves_itself = self._requirements.repeatable or self._reconciler is not None
+        self._breaker.unknown(operation["id"], message.partition, resolves_itself)
         if self._requirements.repeatable:
             batch.acks.append(self.nack(message, Failure(reason)))
             return

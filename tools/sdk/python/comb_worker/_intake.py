@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, TypeVar
 
 from ._errors import CombError
@@ -18,10 +18,10 @@ from ._transport import Transport
 T = TypeVar("T")
 
 POLL_SECONDS = 20
-# A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
-ALONE_SECONDS = 10
-# After a suspect that ran at least this long, other messages get as much time before the next suspect.
-SLOW_SECONDS = 1
+# A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
+BRIEF_SECONDS = 1
+# The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
+DRAIN_SECONDS = 10
 # The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 DISCONNECT_SECONDS = 0.05
 RETURN_SECONDS = 3
@@ -44,10 +44,12 @@ class Intake:
         self._polls: set[str] = set()
         """The ids of the polls whose response has not been read."""
         self._closed = asyncio.Event()
-        self.has_suspect = False
-        self.next_suspect_at = 0.0
+        self._closed_at = self._next_suspect_at = 0.0
+        self._turn = 0
+        self._empty_seconds = DRAIN_SECONDS
         self.held = 0
         """The batches that were received and are not reported yet."""
+        self.held_effects = 0
 
     @property
     def is_open(self) -> bool:
@@ -77,22 +79,40 @@ class Intake:
             await asyncio.sleep(DISCONNECT_SECONDS)
             await asyncio.gather(*map(give_back, self._polls))
 
+    @property
+    def takes_suspect(self) -> bool:
+        return self.is_open and time.monotonic() >= self._next_suspect_at
+
     @contextlib.asynccontextmanager
-    async def alone(self) -> AsyncIterator[None]:
-        """Empties the worker for the caller's batch. There must be no other suspect."""
-        self.has_suspect, timer, deadline = True, None, time.monotonic() + ALONE_SECONDS
+    async def closed(self) -> AsyncIterator[None]:
+        """Gives a suspect its turn. Other messages then get as much time as they have lost, before the next suspect."""
+        self._turn = turn = self._turn + 1
+        self._closed_at = time.monotonic()
         self._closed.set()
         try:
             await self.return_polls()
-            while self.held > 1 and time.monotonic() < deadline and not self._stopping.is_set():
-                await asyncio.sleep(0.01)
-            timer = asyncio.get_running_loop().call_later(ALONE_SECONDS, self._closed.clear)
-            started = time.monotonic()
             yield
-            if (seconds := time.monotonic() - started) >= SLOW_SECONDS:
-                self.next_suspect_at = time.monotonic() + min(seconds, ALONE_SECONDS)
         finally:
-            if timer:
-                timer.cancel()
-            self.has_suspect = False
-            self._closed.clear()
+            if turn == self._turn:
+                lost = time.monotonic() - self._closed_at
+                self.reopen(lost if self._closed.is_set() and lost >= BRIEF_SECONDS else 0)
+
+    def reopen(self, next_suspect_in: float) -> None:
+        self._next_suspect_at = time.monotonic() + next_suspect_in
+        self._closed.clear()
+
+    async def _wait(self, condition: Callable[[], bool], seconds: float) -> bool:
+        while not condition() and time.monotonic() < self._closed_at + seconds and not self._stopping.is_set():
+            await asyncio.sleep(0.01)
+        return condition()
+
+    async def drain(self, own_effects: int) -> None:
+        """Waits a limited time for the other batches."""
+        await self._wait(lambda: self.held <= 1, BRIEF_SECONDS)
+        await self._wait(lambda: self.held_effects <= own_effects, DRAIN_SECONDS)
+
+    async def empty(self) -> bool:
+        """Whether all other batches end in time. One may need another message, so the wait is limited, but grows."""
+        is_empty = await self._wait(lambda: self.held <= 1, self._empty_seconds)
+        self._empty_seconds = DRAIN_SECONDS if is_empty else 2 * self._empty_seconds
+        return is_empty

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ._calls import Call, Overdue, call, late_result
 from ._client import pop_query
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
-from ._intake import POLL_SECONDS, Intake, until
+from ._intake import BRIEF_SECONDS, POLL_SECONDS, Intake, until
 from ._messages import Json, Message, ack_item
 from ._threads import Threads
 from ._tracing import handling
@@ -204,8 +204,14 @@ class Subscription(ABC):
     def pop_path(self) -> str:
         return self.path
 
-    async def wait_to_pop(self) -> None:  # noqa: B027
-        """Delays the next pop while the subscription is paused."""
+    def partition_path(self, partition: str) -> str:
+        """The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any."""
+        path = self.path.replace(f"&timeout={POLL_SECONDS * 1000}", f"&timeout={BRIEF_SECONDS * 1000}")
+        return path if partition in ("", ".", "..") else path.replace("?", f"/partition/{segment(partition)}?", 1)
+
+    async def wait_to_pop(self) -> str:
+        """Delays the next poll while the subscription is paused, and returns its path."""
+        return self.path
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         return [self._serve(session) for _ in range(self.options.concurrency)]
@@ -225,8 +231,7 @@ class Subscription(ABC):
         """Processes one partition at a time, under a lease of its own."""
 
         async def poll() -> Any:
-            await self.wait_to_pop()
-            return await session.intake.poll(self.pop_path())
+            return await session.intake.poll(await self.wait_to_pop())
 
         while not session.stopping.is_set():
             response = await session.until_stopped(poll())
@@ -234,6 +239,7 @@ class Subscription(ABC):
                 batch = Batch(messages, lease=Lease.of(response))
                 self.batches_started += 1
                 session.intake.held += 1
+                session.intake.held_effects += 1
                 try:
                     response = await self._process(session, batch)
                     if batch.overdue:
@@ -243,6 +249,7 @@ class Subscription(ABC):
                 finally:
                     self.batches_ended += 1
                     session.intake.held -= 1
+                    session.intake.held_effects -= 1
                     if batch.overdue:
                         batch.overdue.cancel()
 
@@ -262,21 +269,60 @@ class Subscription(ABC):
         first, intake = batch.messages[0], session.intake
         if not (batch.lease.is_suspect and intake.is_open):
             await self._handle_each(session, batch, lambda: intake.is_open)
-        elif intake.has_suspect or time.monotonic() < intake.next_suspect_at:
+        elif not intake.takes_suspect:
             batch.hand_back(first, delay=1)
         else:
             log.warning("running %r of %r alone, because its leases keep expiring", first.transaction_id, first.queue)
-            async with intake.alone():
-                await self._handle_each(session, batch, lambda: not session.stopping.is_set())
+            async with intake.closed():
+                await self._handle_suspect(session, batch)
+
+    async def _handle_suspect(self, session: Session, batch: Batch) -> None:
+        intake = session.intake
+        if not self.reserves and await self._is_near_limit(session, batch.messages[0]):
+            await self._handle_in_empty_worker(session, batch)
+            return
+        await intake.drain(own_effects=int(self.reserves))
+        with contextlib.ExitStack() as timers:
+            if not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
+                loop = asyncio.get_running_loop()
+                timers.callback(loop.call_later(BRIEF_SECONDS, intake.reopen, self.options.lease).cancel)
+            await self._handle_each(session, batch, lambda: not session.stopping.is_set())
+
+    async def _is_near_limit(self, session: Session, message: Message) -> bool:
+        """Whether this may be its last delivery. `delivery_attempt` omits one that it shared with earlier messages."""
+        try:
+            queue = await session.request("POST", "/api/v1/configure/preview", {"queue": message.queue, "options": {}})
+        except Rejected:
+            return True
+        return bool(message.delivery_attempt + 1 >= queue["options"].get("maxDeliveries", math.inf))
+
+    async def _handle_in_empty_worker(self, session: Session, batch: Batch) -> None:
+        """Any other handler may kill the process, so the batch is not leased while one runs."""
+        with contextlib.ExitStack() as renewals:
+            if session.intake.held > 1:
+                batch.hand_back(first := batch.messages[0])
+                batch.lease.is_ending = True
+                await self._send_acks(session, batch)
+                if not await session.intake.empty():
+                    return
+                response = await session.request("POST", self.partition_path(first.partition), {})
+                if not (messages := Message.parse_all(response["pop"], first.queue)):
+                    return
+                batch = Batch(messages, lease=Lease.of(response))
+                renewals.callback(asyncio.create_task(self.renew(session, batch.lease)).cancel)
+            await self._handle_each(session, batch, lambda: not session.stopping.is_set())
+            await self._send_acks(session, batch)
+
+    async def _send_acks(self, session: Session, batch: Batch) -> None:
+        self.check_report(await session.request("POST", self.path, {"acknowledgments": batch.acks, "pop": False}))
+        batch.acks = []
 
     async def _handle_each(self, session: Session, batch: Batch, may_continue: Callable[[], bool]) -> None:
         try:
             for message in batch.messages:
                 if batch.lease.is_suspect and batch.acks and not self.reserves:
                     # The next message may kill the process again, which must not repeat the finished ones.
-                    body = {"acknowledgments": batch.acks, "pop": False}
-                    self.check_report(await session.request("POST", self.path, body))
-                    batch.acks = []
+                    await self._send_acks(session, batch)
                 if not may_continue() or batch.lease.is_ending:
                     batch.hand_back(message)
                     break
@@ -312,6 +358,8 @@ class Subscription(ABC):
             stalled = False
             while True:
                 await asyncio.sleep(seconds / (12 if stalled else 3))
+                if lease.is_ending:
+                    return
                 heartbeat, lease.heartbeat = lease.heartbeat, None
                 if heartbeat:
                     await session.steps([heartbeat])

@@ -37,6 +37,9 @@ EXPECTED_FIELDS = [
     ("/api/v1/lease/", "/permit", "granted"),
     ("/api/v1/transaction", "", "success"),
 ]
+# Routes that never report a missing resource, and routes with errors that have only `success` and `error` in common.
+ALWAYS_FOUND = ("ack", "push", "lease/", "operations/batch", "operations?", "transaction")
+ERRORS_WITHOUT_CODE = ("dlq", "messages", "consumer-groups", "/streams/")
 # A proxy that responds with one of these rejects the request's size, which a resend cannot change.
 TOO_LARGE = (413, 414, 431)
 
@@ -72,11 +75,22 @@ def _rejection(status: int, body: bytes) -> Rejected:
         return Rejected(status, "error", f"unexpected response {body[:100]!r}; check that the URL leads to Comb")
 
 
+def _is_comb_error(path: str, status: int, fields: dict[str, Any]) -> bool:
+    route, code = path.removeprefix("/api/v1/"), fields.get("code")
+    if status == 404 and route.startswith(ALWAYS_FOUND):
+        return code == "no_such_route"
+    if isinstance(code, str):
+        return code.islower()
+    if route.startswith(ERRORS_WITHOUT_CODE):
+        return "success" in fields
+    return status != 404 and ("messages" in fields or ("reason" in fields and "detail" in fields))
+
+
 def _is_from_comb(path: str, status: int, document: object) -> bool:
     """Tells the daemon's JSON from that of a proxy or of another service."""
     fields = document if isinstance(document, dict) else {}
     if status >= 300:
-        return "error" in fields and (isinstance(fields.get("code"), str) or "success" in fields or "reason" in fields)
+        return "error" in fields and _is_comb_error(path, status, fields)
     if path == "/api/v1/push":
         return status == 201
     return all(name in fields for start, end, name in EXPECTED_FIELDS if path.startswith(start) and path.endswith(end))

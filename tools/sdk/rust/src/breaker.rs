@@ -14,12 +14,17 @@ const MAX_PROBE_SECONDS: u32 = 12;
 /// After a successful probe, pops stay at its position for this long, because the front may still be bad.
 const STAY: Duration = Duration::from_secs(5);
 const MAX_REMEMBERED: usize = 10_000;
-/// If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
-/// quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+/// The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
+/// healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
 const FIRST_PROBES: usize = 3;
-const SEARCH_FACTOR: usize = 6;
+/// The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
+const SEARCH_FACTORS: (usize, usize) = (64, 6);
+const MANUAL_SEARCH_FACTORS: (usize, usize) = (6, 2);
+/// Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
+const FOLLOW_REPEATS: Duration = Duration::from_secs(10);
 const SEARCH_DELAY: Duration = Duration::from_millis(250);
 /// A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+/// If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
 /// The configured limit applies again after a minute without a newly failed operation.
 const MAX_TOLERANCE: usize = 8;
 
@@ -54,6 +59,11 @@ struct State {
     repeat_at: Instant,
     pop_at: Instant,
     stay_until: Instant,
+    followed: String,
+    depth: usize,
+    spare: usize,
+    follows_next: bool,
+    repeats_until: Instant,
 }
 
 impl State {
@@ -63,6 +73,14 @@ impl State {
 
     fn has_failed(&self, operation: &str) -> bool {
         self.failed.iter().any(|id| id == operation)
+    }
+
+    fn take_pop(&mut self) -> Option<String> {
+        let (now, follows) = (Instant::now(), std::mem::take(&mut self.follows_next));
+        let is_quick = self.searching && now < self.probe_at + self.delay && !follows;
+        self.pop_at =
+            now + if is_quick { SEARCH_DELAY } else { FIRST_DELAY.max(self.delay / MAX_PROBE_SECONDS) };
+        follows.then(|| self.followed.clone())
     }
 
     fn blocks(&self, until: Instant) -> bool {
@@ -94,6 +112,11 @@ impl Breaker {
             repeat_at: now,
             pop_at: now,
             stay_until: now,
+            followed: String::new(),
+            depth: 0,
+            spare: 0,
+            follows_next: false,
+            repeats_until: now,
         };
         Breaker { queue, state: Mutex::new(state) }
     }
@@ -112,29 +135,26 @@ impl Breaker {
         if state.is_open() || Instant::now() < state.stay_until { state.position } else { 0 }
     }
 
-    /// Returns when a message may be popped.
-    pub(crate) async fn wait(&self) {
-        while !self.take_pop() {
+    /// Returns when a message may be popped, with the partition if the probe needs a certain one.
+    pub(crate) async fn wait(&self) -> Option<String> {
+        loop {
+            {
+                let mut state = self.state();
+                if !state.blocks(state.probe_at.max(state.pop_at)) {
+                    return state.take_pop();
+                }
+            }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn take_pop(&self) -> bool {
-        let mut state = self.state();
-        let may_pop = !state.blocks(state.probe_at.max(state.pop_at));
-        if may_pop {
-            let now = Instant::now();
-            let is_quick = state.searching && now < state.probe_at + state.delay;
-            state.pop_at =
-                now + if is_quick { SEARCH_DELAY } else { FIRST_DELAY.max(state.delay / MAX_PROBE_SECONDS) };
-        }
-        may_pop
-    }
-
     /// Repeats wait longer, because each uses up a failure budget.
-    pub(crate) fn admit(&self, operation: &str) -> Option<Admission<'_>> {
+    pub(crate) fn admit(&self, operation: &str, partition: &str) -> Option<Admission<'_>> {
         let mut state = self.state();
         if state.blocks(state.probe_at) || (state.blocks(state.repeat_at) && state.has_failed(operation)) {
+            // Another probe came in between.
+            state.follows_next |=
+                state.depth > 0 && partition == state.followed && !state.has_failed(operation);
             return None;
         }
         let is_probe = state.is_open();
@@ -147,12 +167,13 @@ impl Breaker {
         if state.is_open() {
             tracing::warn!(queue = self.queue, "resuming the effect: an outcome is known again");
             state.stay_until = Instant::now() + STAY;
-            state.tolerance = MAX_TOLERANCE.min(2 * state.tolerance);
+            state.tolerance = MAX_TOLERANCE.min(2 * state.tolerance).max(state.spare);
         }
         (state.count, state.probes, state.delay) = (0, 0, Duration::ZERO);
+        (state.depth, state.follows_next) = (0, false);
     }
 
-    pub(crate) fn unknown(&self, operation: &str, resolves_itself: bool) {
+    pub(crate) fn unknown(&self, operation: &str, partition: &str, resolves_itself: bool) {
         let mut state = self.state();
         let (now, was_open, is_new) = (Instant::now(), state.is_open(), !state.has_failed(operation));
         if is_new {
@@ -165,8 +186,24 @@ impl Breaker {
             state.failed.truncate(MAX_REMEMBERED);
         }
         if state.is_open() && (state.probing || !was_open) {
-            let search = FIRST_PROBES..FIRST_PROBES + SEARCH_FACTOR * state.limit;
-            state.searching = resolves_itself && is_new && search.contains(&state.probes);
+            // The handler works, so the search starts at once.
+            if !was_open && state.tolerance > 1 {
+                (state.probes, state.delay) = (FIRST_PROBES, FIRST_DELAY);
+            }
+            let (depth, width) = if resolves_itself { SEARCH_FACTORS } else { MANUAL_SEARCH_FACTORS };
+            if state.probes == FIRST_PROBES && is_new {
+                (state.followed, state.depth) = (partition.to_owned(), depth * state.limit);
+                (state.repeats_until, state.probes) = (now + FOLLOW_REPEATS, state.probes + 1);
+            }
+            if state.depth > 0 && partition == state.followed && (is_new || now < state.repeats_until) {
+                (state.depth, state.follows_next, state.position) = (state.depth - 1, true, 100);
+                (state.probe_at, state.repeat_at, state.pop_at) = (now, now, now);
+                state.spare = state.depth / state.limit;
+                return;
+            }
+            state.spare = 0;
+            let search = FIRST_PROBES..FIRST_PROBES + width * state.limit;
+            state.searching = is_new && search.contains(&state.probes);
             let delay = if state.searching {
                 SEARCH_DELAY
             } else {

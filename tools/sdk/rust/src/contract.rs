@@ -229,6 +229,7 @@ impl Requirements {
             version: stored.version,
             attempt_seconds: self.window(self.grace().min(spare)).min(window),
             retries_within_window: flag("/retryWithinProviderWindow"),
+            failure_budget: usize::try_from(number("/terminal/afterAttempts")).unwrap_or(usize::MAX),
             source: self.source.clone(),
             max_value_bytes: usize::try_from(number("/privacy/maxValueBytes")).unwrap_or(usize::MAX),
             owner: text("/indeterminate/owner").to_owned(),
@@ -263,6 +264,7 @@ pub(crate) struct Terms {
     /// The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract.
     pub(crate) attempt_seconds: u64,
     pub(crate) retries_within_window: bool,
+    pub(crate) failure_budget: usize,
     source: Option<String>,
     max_value_bytes: usize,
     pub(crate) owner: String,

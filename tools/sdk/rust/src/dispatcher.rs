@@ -168,8 +168,9 @@ impl Dispatcher {
                 let has_failed = matches!(held.acks.last(), Some(Ack { status: Status::Failed, .. }));
                 is_full = has_failed || messages >= self.batch || count == MAX_PARTITIONS;
             }
-            let partitions =
-                if self.session.intake.is_open() { self.capacity(now, count, messages) } else { 0 };
+            // A suspect may have sent its acks already, and a pop without acks would be a long poll.
+            let may_pop = self.session.intake.is_open() && !first.acks.is_empty();
+            let partitions = if may_pop { self.capacity(now, count, messages) } else { 0 };
             let may_grow =
                 self.reports > 0 || !self.waiting.is_empty() || (self.running > 0 && partitions == 0);
             if may_grow && !is_full && now < first.deadline {

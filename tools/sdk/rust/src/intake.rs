@@ -4,7 +4,6 @@
 //! so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
 use std::collections::HashSet;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,10 +18,10 @@ use uuid::Uuid;
 use crate::error::Error;
 use crate::subscription::{Response, Session};
 
-/// A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
-const ALONE: Duration = Duration::from_secs(10);
-/// After a suspect that ran at least this long, other messages get as much time before the next suspect.
-const SLOW: Duration = Duration::from_secs(1);
+/// A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
+pub(crate) const BRIEF: Duration = Duration::from_secs(1);
+/// The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
+const DRAIN: Duration = Duration::from_secs(10);
 /// The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT: Duration = Duration::from_millis(50);
 const RETURN_WITHIN: Duration = Duration::from_secs(3);
@@ -32,14 +31,28 @@ pub(crate) struct Intake {
     /// The ids of the polls whose response has not been read.
     polls: Mutex<HashSet<Uuid>>,
     closed: watch::Sender<bool>,
-    /// Locked while a suspect runs. It holds the earliest start of the next one.
-    pub(crate) suspect: tokio::sync::Mutex<Option<Instant>>,
+    /// Locked during the turn of a suspect.
+    suspects: tokio::sync::Mutex<Suspects>,
     held: Hold,
+    pub(crate) held_effects: Hold,
+}
+
+#[derive(Default)]
+struct Suspects {
+    next_at: Option<Instant>,
+    /// The last wait for an empty worker, if it was too short.
+    failed_wait: Duration,
 }
 
 /// Keeps a suspect waiting. Each lease has one, and so has each request that can bring a lease.
 #[derive(Clone, Default)]
 pub(crate) struct Hold(Arc<()>);
+
+impl Hold {
+    fn clones(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
 
 #[derive(Deserialize)]
 struct AbandonedPoll {
@@ -89,32 +102,61 @@ impl Intake {
         });
         let _ = timeout(RETURN_WITHIN, join_all(returns)).await;
     }
+}
 
-    /// Empties the worker for the caller's batch. The caller has locked `suspect`.
-    pub(crate) async fn alone<T>(
-        &self,
-        session: &Session,
-        next_at: &mut Option<Instant>,
-        work: impl Future<Output = T>,
-    ) -> T {
-        self.closed.send_replace(true);
-        let emptied = async {
-            self.return_polls(session).await;
-            // The two that remain are `held` itself and the suspect's.
-            while Arc::strong_count(&self.held.0) > 2 && !session.is_stopping() {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let _ = timeout(ALONE, emptied).await;
-        let (mut work, started) = (pin!(work), Instant::now());
-        let result = timeout(ALONE, &mut work).await;
-        self.closed.send_replace(false);
-        let result = match result {
-            Ok(result) => result,
-            Err(_) => work.await,
-        };
-        let took = started.elapsed();
-        *next_at = (took >= SLOW).then(|| Instant::now() + took.min(ALONE));
-        result
+/// The turn of a suspect. Other messages then get as much time as they have lost, before the next suspect.
+pub(crate) struct Turn<'a> {
+    session: &'a Session,
+    suspects: tokio::sync::MutexGuard<'a, Suspects>,
+    closed_at: Instant,
+}
+
+impl<'a> Turn<'a> {
+    /// Closes the intake, unless the suspect has to wait.
+    pub(crate) async fn take(session: &'a Session) -> Option<Turn<'a>> {
+        let closed_at = Instant::now();
+        let suspects = session.intake.suspects.try_lock().ok().filter(|it| it.next_at <= Some(closed_at))?;
+        let turn = Turn { session, suspects, closed_at };
+        session.intake.closed.send_replace(true);
+        session.intake.return_polls(session).await;
+        Some(turn)
+    }
+
+    pub(crate) fn reopen(&self) {
+        self.session.intake.closed.send_replace(false);
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.session.intake.held.clones() <= 1
+    }
+
+    async fn wait(&self, condition: impl Fn() -> bool, limit: Duration) -> bool {
+        while !condition() && self.closed_at.elapsed() < limit && !self.session.is_stopping() {
+            sleep(Duration::from_millis(10)).await;
+        }
+        condition()
+    }
+
+    /// Waits a limited time for the other batches.
+    pub(crate) async fn drain(&self, own_effects: usize) {
+        self.wait(|| self.is_alone(), BRIEF).await;
+        self.wait(|| self.session.intake.held_effects.clones() <= own_effects, DRAIN).await;
+    }
+
+    /// Whether all other batches end in time. One may need another message, so the wait is limited, but grows.
+    pub(crate) async fn empty(&mut self) -> bool {
+        let limit = DRAIN.max(self.suspects.failed_wait.saturating_mul(2));
+        let is_empty = self.wait(|| self.is_alone(), limit).await;
+        self.suspects.failed_wait = if is_empty { Duration::ZERO } else { limit };
+        is_empty
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let lost = self.closed_at.elapsed();
+        self.suspects.next_at =
+            (!self.session.intake.is_open() && lost >= BRIEF).then(|| Instant::now() + lost);
+        self.reopen();
     }
 }

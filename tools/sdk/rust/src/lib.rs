@@ -60,6 +60,7 @@ mod reconciler;
 mod runner;
 mod schedule;
 mod subscription;
+mod suspension;
 mod telemetry;
 pub mod testing;
 mod transport;

@@ -254,6 +254,7 @@ pub(crate) struct Operation {
     pub(crate) anomalies: Vec<Evidence>,
     pub(crate) decided_by: Option<String>,
     pub(crate) local_commit_required: bool,
+    pub(crate) local_commit_failures: usize,
     pub(crate) local_committed_at: Option<String>,
     pub(crate) reserved_at: String,
     pub(crate) effect_at: String,
@@ -264,6 +265,7 @@ pub(crate) struct Operation {
 #[derive(Deserialize)]
 pub(crate) struct Event {
     pub(crate) event: String,
+    pub(crate) reason: Option<String>,
 }
 
 impl Operation {

@@ -17,6 +17,7 @@ use crate::ledger::Ledger;
 use crate::message::{Action, Delivery, Operation, Status, time_between};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
 use crate::subscription::{self, Batch, Flow, Handler, Session, Subscription, Tasks};
+use crate::suspension::suspension;
 use crate::telemetry::Span;
 
 const CONTENTION_DELAY: Duration = Duration::from_millis(500);
@@ -182,7 +183,9 @@ impl EffectRunner {
         operation: &Operation,
         work: BoxFuture<'static, CallResult>,
     ) -> Result<Flow, Error> {
-        let Some(_admission) = self.breaker.admit(&operation.id) else { return Ok(Flow::EndBatch) };
+        let Some(_admission) = self.breaker.admit(&operation.id, &message.partition) else {
+            return Ok(Flow::EndBatch);
+        };
         let Some(mut call) = self.open_attempt(session, batch, message, operation).await? else {
             return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
         };
@@ -310,7 +313,7 @@ impl EffectRunner {
             ?error,
             "the outcome is unknown"
         );
-        self.breaker.unknown(&operation.id, !attempted || self.effect.lookup.is_some());
+        self.breaker.unknown(&operation.id, &message.partition, !attempted || self.effect.lookup.is_some());
         if !attempted {
             return batch.end_with(options.nack(message, &Failure::new(reason)));
         }
@@ -341,6 +344,16 @@ impl Handler for EffectRunner {
         match operation.state.as_str() {
             _ if batch.confirmed.contains(&operation.id) => return Ok(Flow::Completed),
             _ if operation.is_confirmed() => {
+                if operation.local_commit_required && operation.local_committed_at.is_none() {
+                    // A crash in this step must not count against the previous message.
+                    if !batch.steps.is_empty() {
+                        batch.flush(session).await?;
+                    }
+                    let lease = self.subscription().options.lease;
+                    if let Some(ack) = suspension(session, message, operation, &self.terms, lease).await? {
+                        return Ok(batch.end_with(ack));
+                    }
+                }
                 return Ok(self.commit(session, batch, message, operation).await);
             }
             state @ ("conflicting" | "terminal_failure") => {
@@ -400,6 +413,10 @@ impl Handler for EffectRunner {
     }
 
     fn reported(&self, batch: &Batch) {
+        // A search has many unknown outcomes, and each wake-up lists all of them.
+        if self.breaker.is_open() {
+            return;
+        }
         if batch.has_crashed || batch.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. })) {
             self.unknown_recorded.notify_one();
         }

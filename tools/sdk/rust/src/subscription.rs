@@ -8,15 +8,15 @@ use std::time::Duration;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::breaker::Breaker;
 use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
-use crate::intake::{Hold, Intake};
+use crate::intake::{BRIEF, Hold, Intake, Turn};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::transport::{Rejection, Transport, escape, segment};
 
@@ -342,8 +342,10 @@ pub(crate) fn spawn<H: Handler>(handler: &Arc<H>, session: &Session, tasks: &mut
 async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Error> {
     let path = format!("{}&reserve={}", handler.subscription().path()?, H::RESERVES);
     let poll = || async {
-        if let Some(breaker) = handler.breaker() {
-            breaker.wait().await;
+        if let Some(breaker) = handler.breaker()
+            && let Some(partition) = breaker.wait().await
+        {
+            return session.intake.poll(&session, &partition_path(&path, &partition)).await;
         }
         session.intake.poll(&session, &probe_path(&*handler, &path)).await
     };
@@ -368,6 +370,12 @@ fn probe_path(handler: &impl Handler, path: &str) -> String {
     format!("{path}&probe={}", handler.breaker().map_or(0, Breaker::position))
 }
 
+/// The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any.
+fn partition_path(path: &str, partition: &str) -> String {
+    let path = path.replace(&format!("&timeout={POLL_MS}"), &format!("&timeout={}", BRIEF.as_millis()));
+    segment(partition).map(|name| path.replacen('?', &format!("/partition/{name}?"), 1)).unwrap_or(path)
+}
+
 pub(crate) async fn handle_all<H: Handler>(
     handler: &H,
     session: &Session,
@@ -379,8 +387,7 @@ pub(crate) async fn handle_all<H: Handler>(
     let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
         return handle_each(handler, session, lease, batch, messages).await;
     };
-    let turn = session.intake.suspect.try_lock().ok();
-    let Some(mut next_at) = turn.filter(|at| **at <= Some(Instant::now())) else {
+    let Some(mut turn) = Box::pin(Turn::take(session)).await else {
         batch.acks.push(first.hand_back().delay(Some(Duration::from_secs(session.takes_messages().into()))));
         return Ok(());
     };
@@ -389,12 +396,68 @@ pub(crate) async fn handle_all<H: Handler>(
         transaction_id = first.original_id(),
         "running a message alone, because its leases keep expiring"
     );
-    Box::pin(session.intake.alone(
-        session,
-        &mut next_at,
-        handle_each(handler, session, lease, batch, messages),
-    ))
-    .await
+    if !H::RESERVES && Box::pin(is_near_limit(session, first)).await {
+        return Box::pin(handle_in_empty_worker(handler, session, &mut turn, lease, messages)).await;
+    }
+    turn.drain(H::RESERVES.into()).await;
+    let mut work = Box::pin(handle_each(handler, session, lease, batch, messages));
+    // Each crash costs an effect a failure, and its timeout limits the wait.
+    if !H::RESERVES {
+        for limit in [BRIEF, handler.subscription().options.lease] {
+            match timeout(limit, &mut work).await {
+                Ok(result) => return result,
+                Err(_) => turn.reopen(),
+            }
+        }
+        drop(turn);
+    }
+    work.await
+}
+
+/// Whether this may be its last delivery. `delivery_attempt` omits one that it shared with earlier messages.
+async fn is_near_limit(session: &Session, message: &Delivery) -> bool {
+    let body = json!({"queue": message.queue, "options": {}});
+    let Ok(queue) = session.request::<Value>(Method::POST, "/api/v1/configure/preview", body).await else {
+        return true;
+    };
+    let limit = queue.pointer("/options/maxDeliveries").and_then(Value::as_u64);
+    limit.is_some_and(|limit| u64::from(message.delivery_attempt) + 1 >= limit)
+}
+
+/// Any other handler may kill the process, so the batch is not leased while one runs.
+async fn handle_in_empty_worker(
+    handler: &impl Handler,
+    session: &Session,
+    turn: &mut Turn<'_>,
+    lease: &Lease,
+    messages: &[Delivery],
+) -> Result<(), Error> {
+    let (subscription, mut batch) = (handler.subscription(), Batch::default());
+    let mut again = None;
+    if let Some(first) = messages.first().filter(|_| !turn.is_alone()) {
+        batch.acks.push(first.hand_back());
+        lease.renewal.abort();
+        send_acks(session, subscription, &mut batch).await?;
+        if !turn.empty().await {
+            return Ok(());
+        }
+        let mut popped =
+            session.pop(&partition_path(&subscription.path()?, &first.partition), json!({})).await?;
+        let messages = popped.take_messages(subscription);
+        let Some(first) = messages.first() else { return Ok(()) };
+        again =
+            Some((Lease::keep(session, subscription, &mut popped, first, batch.heartbeat.clone()), messages));
+    }
+    let (lease, messages) = again.as_ref().map_or((lease, messages), |(lease, all)| (lease, all.as_slice()));
+    batch.permit_due = lease.permit_due;
+    handle_each(handler, session, lease, &mut batch, messages).await?;
+    send_acks(session, subscription, &mut batch).await
+}
+
+async fn send_acks(session: &Session, subscription: &Subscription, batch: &mut Batch) -> Result<(), Error> {
+    let body = json!({"acknowledgments": std::mem::take(&mut batch.acks), "pop": false});
+    let path = format!("{}&retryPerMessage=true", subscription.path()?);
+    Box::pin(session.pop(&path, body)).await?.check(subscription).map(drop)
 }
 
 async fn handle_each<H: Handler>(
@@ -407,10 +470,7 @@ async fn handle_each<H: Handler>(
     for message in messages {
         if lease.is_suspect && !batch.acks.is_empty() && !H::RESERVES {
             // The next message may kill the process again, which must not repeat the finished ones.
-            let body = json!({"acknowledgments": std::mem::take(&mut batch.acks), "pop": false});
-            Box::pin(session.pop(&handler.subscription().path()?, body))
-                .await?
-                .check(handler.subscription())?;
+            send_acks(session, handler.subscription(), batch).await?;
         }
         if session.is_stopping()
             || !(lease.is_suspect || session.intake.is_open())
@@ -442,7 +502,7 @@ async fn process<H: Handler>(
     first: &Delivery,
     messages: &[Delivery],
 ) -> Result<Response, Error> {
-    let mut batch = Batch::default();
+    let (mut batch, _effect) = (Batch::default(), session.intake.held_effects.clone());
     let lease = Lease::keep(session, handler.subscription(), popped, first, batch.heartbeat.clone());
     handle_all(handler, session, &lease, &mut batch, messages).await?;
     let body = json!({

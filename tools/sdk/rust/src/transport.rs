@@ -30,6 +30,10 @@ const EXPECTED_FIELDS: [(&str, &str, &str); 6] = [
     ("/api/v1/lease/", "/permit", "granted"),
     ("/api/v1/transaction", "", "success"),
 ];
+/// Routes that never report a missing resource.
+const ALWAYS_FOUND: [&str; 6] = ["ack", "push", "lease/", "operations/batch", "operations?", "transaction"];
+/// Routes with errors that have only `success` and `error` in common.
+const ERRORS_WITHOUT_CODE: [&str; 4] = ["dlq", "messages", "consumer-groups", "/streams/"];
 /// A proxy that responds with one of these rejects the request's size, which a resend cannot change.
 const TOO_LARGE: [u16; 3] = [413, 414, 431];
 
@@ -74,11 +78,16 @@ pub(crate) fn unexpected(status: u16, error: &serde_json::Error) -> Error {
 fn is_from_comb(path: &str, status: u16, body: &[u8]) -> bool {
     let Ok(document) = serde_json::from_slice::<Value>(body) else { return false };
     let has = |name: &str| document.get(name).is_some();
+    let (route, code) = (path.trim_start_matches("/api/v1/"), document.get("code").and_then(Value::as_str));
+    let is_under = |starts: &[&str]| starts.iter().any(|start| route.starts_with(start));
     match status {
-        300.. => {
-            has("error")
-                && (document.get("code").is_some_and(Value::is_string) || has("success") || has("reason"))
-        }
+        300.. if !has("error") => false,
+        404 if is_under(&ALWAYS_FOUND) => code == Some("no_such_route"),
+        300.. => match code {
+            Some(code) => code.starts_with(char::is_lowercase) && !code.contains(char::is_uppercase),
+            None if is_under(&ERRORS_WITHOUT_CODE) => has("success"),
+            None => status != 404 && (has("messages") || (has("reason") && has("detail"))),
+        },
         _ if path == "/api/v1/push" => status == 201,
         _ => EXPECTED_FIELDS
             .iter()

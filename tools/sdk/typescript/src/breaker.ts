@@ -9,12 +9,17 @@ const MAX_PROBE_SECONDS = 12;
 // After a successful probe, pops stay at its position for this long, because the front may still be bad.
 const STAY_SECONDS = 5;
 const MAX_REMEMBERED = 10_000;
-// If unknown outcomes resolve without an operator, the first probes are followed by a search: a limited number of
-// quick probes, spread evenly over the backlog. It also gets through a run of bad messages within a partition.
+// The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
+// healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
 const FIRST_PROBES = 3;
-const SEARCH_FACTOR = 6;
+// The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
+const SEARCH_FACTORS = { depth: 64, width: 6 };
+const MANUAL_SEARCH_FACTORS = { depth: 6, width: 2 };
+// Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
+const FOLLOW_REPEATS_SECONDS = 10;
 const SEARCH_SECONDS = 0.25;
 // A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
+// If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
 // The configured limit applies again after a minute without a newly failed operation.
 const MAX_TOLERANCE = 8;
 const TOLERANT_SECONDS = 60;
@@ -41,6 +46,11 @@ export class Breaker {
   #repeatAt = 0;
   #popAt = 0;
   #stayUntil = 0;
+  #followed = "";
+  #depth = 0;
+  #spare = 0;
+  #followsNext = false;
+  #repeatsUntil = 0;
 
   constructor(
     private readonly session: Session,
@@ -61,18 +71,25 @@ export class Breaker {
     return this.isOpen && (this.#probing || now() < until);
   }
 
-  /** Returns when a message may be popped. */
-  async wait(): Promise<void> {
+  /** Returns when a message may be popped, with the partition if the probe needs a certain one. */
+  async wait(): Promise<string | undefined> {
     while (this.#blocks(Math.max(this.#probeAt, this.#popAt))) await this.session.sleep(0.1);
-    const isQuick = this.#searching && now() < this.#probeAt + this.#delay;
+    const follows = this.#followsNext;
+    this.#followsNext = false;
+    const isQuick = !follows && this.#searching && now() < this.#probeAt + this.#delay;
     this.#popAt = now() + (isQuick ? SEARCH_SECONDS : Math.max(1, this.#delay / MAX_PROBE_SECONDS));
+    return follows ? this.#followed : undefined;
   }
 
   /** Runs `attempt` if the handler may be called, and returns false otherwise. */
-  async admit(operation: string, attempt: () => Promise<boolean>): Promise<boolean> {
+  async admit(operation: string, partition: string, attempt: () => Promise<boolean>): Promise<boolean> {
     if (!this.isOpen) return attempt();
     // Repeats wait longer, because each uses up a failure budget.
-    if (this.#blocks(this.#failed.has(operation) ? this.#repeatAt : this.#probeAt)) return false;
+    if (this.#blocks(this.#failed.has(operation) ? this.#repeatAt : this.#probeAt)) {
+      // Another probe came in between.
+      if (this.#depth && partition === this.#followed && !this.#failed.has(operation)) this.#followsNext = true;
+      return false;
+    }
     this.#probing = true;
     return attempt().finally(() => (this.#probing = false));
   }
@@ -81,12 +98,13 @@ export class Breaker {
     if (this.isOpen) {
       this.session.log.warn(`resuming the effect on ${show(this.queue)}: an outcome is known again`);
       this.#stayUntil = now() + STAY_SECONDS;
-      this.#tolerance = Math.min(2 * this.#tolerance, MAX_TOLERANCE);
+      this.#tolerance = Math.max(Math.min(2 * this.#tolerance, MAX_TOLERANCE), this.#spare);
     }
-    this.#delay = this.#count = this.#probes = 0;
+    this.#delay = this.#count = this.#probes = this.#depth = 0;
+    this.#followsNext = false;
   }
 
-  unknown(operation: string, resolvesItself: boolean): void {
+  unknown(operation: string, partition: string, resolvesItself: boolean): void {
     const wasOpen = this.isOpen;
     const isNew = !this.#failed.has(operation);
     if (isNew) {
@@ -97,8 +115,26 @@ export class Breaker {
     this.#failed.add(operation);
     if (this.#failed.size > MAX_REMEMBERED) this.#failed.delete(this.#failed.values().next().value!);
     if (!this.isOpen || (wasOpen && !this.#probing)) return;
+    // The handler works, so the search starts at once.
+    if (!wasOpen && this.#tolerance > 1) [this.#probes, this.#delay] = [FIRST_PROBES, 1];
+    const { depth, width } = resolvesItself ? SEARCH_FACTORS : MANUAL_SEARCH_FACTORS;
+    if (this.#probes === FIRST_PROBES && isNew) {
+      this.#followed = partition;
+      this.#depth = depth * this.limit;
+      this.#repeatsUntil = now() + FOLLOW_REPEATS_SECONDS;
+      this.#probes++;
+    }
+    if (this.#depth && partition === this.#followed && (isNew || now() < this.#repeatsUntil)) {
+      this.#depth--;
+      this.#followsNext = true;
+      this.#probeAt = this.#repeatAt = this.#popAt = now();
+      this.#position = 100;
+      this.#spare = Math.floor(this.#depth / this.limit);
+      return;
+    }
+    this.#spare = 0;
     const searched = this.#probes - FIRST_PROBES;
-    this.#searching = resolvesItself && isNew && searched >= 0 && searched < SEARCH_FACTOR * this.limit;
+    this.#searching = isNew && searched >= 0 && searched < width * this.limit;
     if (!this.#searching) this.#delay = nextDelay(this.#delay);
     const delay = this.#searching ? SEARCH_SECONDS : Math.min(this.#delay, MAX_PROBE_SECONDS);
     this.#probeAt = now() + delay;

@@ -112,7 +112,9 @@ export class Dispatcher {
         const hasFailed = held.batch.acks.at(-1)?.status === "failed";
         isFull = hasFailed || messages >= this.consumer.batchSize || count === MAX_PARTITIONS;
       }
-      const partitions = this.run.intake.isOpen ? this.#capacity(time, count, messages) : 0;
+      // A suspect may have sent its acks already, and a pop without acks would be a long poll.
+      const mayPop = this.run.intake.isOpen && this.#finished[0]?.batch.acks.length;
+      const partitions = mayPop ? this.#capacity(time, count, messages) : 0;
       const mayGrow = this.#active.reports || this.#waiting.length || (this.#active.handlers && !partitions);
       if (mayGrow && !isFull && time < this.#finished[0].deadline) return;
       this.#partitions -= count;

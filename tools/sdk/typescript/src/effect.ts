@@ -11,6 +11,7 @@ import { type EffectOptions } from "./options.js";
 import { INVALID_RESULT, Reconciler } from "./reconciler.js";
 import { rethrowInterruption, type Run } from "./session.js";
 import { type Batch, Subscription } from "./subscription.js";
+import { suspension } from "./suspension.js";
 import { type Terms } from "./terms.js";
 import { now } from "./time.js";
 import { Window } from "./window.js";
@@ -66,6 +67,8 @@ export class Effect extends Subscription<EffectOptions> {
   }
 
   protected override reported(batch: Batch): void {
+    // A search has many unknown outcomes, and each wake-up lists all of them.
+    if (this.breaker.isOpen) return;
     if (batch.crashed || batch.steps.some(({ step }) => step === "unknown")) this.reconciler?.wake();
   }
 
@@ -110,7 +113,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
     }
 
-    if (!(await this.breaker.admit(id, () => this.#attempt(batch, message, data)))) return false;
+    if (!(await this.breaker.admit(id, message.partition, () => this.#attempt(batch, message, data)))) return false;
     if (!reconciler && !this.ledger.commits) {
       batch.confirmed.add(id);
       return true;
@@ -127,6 +130,13 @@ export class Effect extends Subscription<EffectOptions> {
     const { session, options } = this;
     const isDue = record.localCommitRequired || (options.confirmed && record.state !== "acknowledged");
     if (isDue && !record.localCommittedAt) {
+      // A crash in this step must not count against the previous message.
+      if (batch.steps.length) await batch.flush(session);
+      const ack = await suspension(session, message, record, this.terms, options.leaseSeconds);
+      if (ack) {
+        batch.acks.push(ack);
+        return false;
+      }
       try {
         if (!options.confirmed)
           throw new ConfigurationError("the operation requires a local commit; add a confirmed step");
@@ -283,7 +293,8 @@ export class Effect extends Subscription<EffectOptions> {
   #recordUnknown(batch: Batch, message: Delivery, reason: string): false {
     const { operation } = message;
     const { contract } = this.terms;
-    this.breaker.unknown(operation.id, Boolean(this.options.repeatable) || this.reconciler !== undefined);
+    const resolvesItself = Boolean(this.options.repeatable) || this.reconciler !== undefined;
+    this.breaker.unknown(operation.id, message.partition, resolvesItself);
     if (this.options.repeatable) {
       batch.acks.push(this.nack(message, new Failure(reason)));
       return false;

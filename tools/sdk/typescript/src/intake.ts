@@ -10,10 +10,10 @@ import { now, onAbort, sharedController, sleep } from "./time.js";
 import { type Transport } from "./transport.js";
 
 export const POLL_SECONDS = 20;
-// A suspect waits this long for the other handlers, and they wait this long for it, so that a slow one stalls nothing.
-const ALONE_SECONDS = 10;
-// After a suspect that ran at least this long, other messages get as much time before the next suspect.
-const SLOW_SECONDS = 1;
+// A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
+export const BRIEF_SECONDS = 1;
+// The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
+const DRAIN_SECONDS = 10;
 // The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT_SECONDS = 0.05;
 const RETURN_SECONDS = 3;
@@ -22,10 +22,13 @@ export class Intake {
   /** The ids of the polls whose response has not been read. */
   readonly #polls = new Set<string>();
   #closed = sharedController();
-  hasSuspect = false;
-  nextSuspectAt = 0;
+  #closedAt = 0;
+  #nextSuspectAt = 0;
+  #turn = 0;
+  #emptySeconds = DRAIN_SECONDS;
   /** The batches that were received and are not reported yet. */
   held = 0;
+  heldEffects = 0;
 
   constructor(
     private readonly transport: Transport,
@@ -38,7 +41,12 @@ export class Intake {
     return !this.#closed.signal.aborted;
   }
 
-  #reopen(): void {
+  get takesSuspect(): boolean {
+    return this.isOpen && now() >= this.#nextSuspectAt;
+  }
+
+  reopen(nextSuspectIn: number): void {
+    this.#nextSuspectAt = now() + nextSuspectIn;
     if (!this.isOpen && !this.stopping.aborted) this.#closed = sharedController();
   }
 
@@ -71,23 +79,35 @@ export class Intake {
     this.#polls.clear();
   }
 
-  /** Empties the worker for the caller's batch. There must be no other suspect. */
-  async alone(work: () => Promise<void>): Promise<void> {
-    const deadline = now() + ALONE_SECONDS;
-    this.hasSuspect = true;
+  /** Gives a suspect its turn. Other messages then get as much time as they have lost, before the next suspect. */
+  async whileClosed(work: () => Promise<void>): Promise<void> {
+    const turn = ++this.#turn;
+    this.#closedAt = now();
     this.#closed.abort();
-    await this.returnPolls();
-    while (this.held > 1 && now() < deadline && !this.stopping.aborted) await sleep(0.01);
-    const timer = setTimeout(() => this.#reopen(), ALONE_SECONDS * 1000);
     try {
-      const started = now();
+      await this.returnPolls();
       await work();
-      const seconds = now() - started;
-      if (seconds >= SLOW_SECONDS) this.nextSuspectAt = now() + Math.min(seconds, ALONE_SECONDS);
     } finally {
-      clearTimeout(timer);
-      this.hasSuspect = false;
-      this.#reopen();
+      const lost = now() - this.#closedAt;
+      if (turn === this.#turn) this.reopen(!this.isOpen && lost >= BRIEF_SECONDS ? lost : 0);
     }
+  }
+
+  async #wait(condition: () => boolean, seconds: number): Promise<boolean> {
+    while (!condition() && now() < this.#closedAt + seconds && !this.stopping.aborted) await sleep(0.01);
+    return condition();
+  }
+
+  /** Waits a limited time for the other batches. */
+  async drain(ownEffects: number): Promise<void> {
+    await this.#wait(() => this.held <= 1, BRIEF_SECONDS);
+    await this.#wait(() => this.heldEffects <= ownEffects, DRAIN_SECONDS);
+  }
+
+  /** Whether all other batches end in time. One may need another message, so the wait is limited, but grows. */
+  async empty(): Promise<boolean> {
+    const isEmpty = await this.#wait(() => this.held <= 1, this.#emptySeconds);
+    this.#emptySeconds = isEmpty ? DRAIN_SECONDS : 2 * this.#emptySeconds;
+    return isEmpty;
   }
 }

@@ -51,7 +51,7 @@ export interface Operation {
   attempt?: { id: string; openedAt: string; callBefore?: string };
   evidence?: { resultId?: string; source?: string };
   anomalies?: { resultId?: string }[];
-  history?: { event: string }[];
+  history?: { event: string; reason?: string }[];
   reservedAt?: string;
   effectAt?: string;
   lookupUntil?: string;

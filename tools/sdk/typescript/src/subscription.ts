@@ -4,7 +4,7 @@ import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
 import { popQuery } from "./client.js";
 import { type Failure, isTransient, Rejected } from "./errors.js";
-import { POLL_SECONDS } from "./intake.js";
+import { BRIEF_SECONDS, POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
 import { show, stackOf, typeOf } from "./log.js";
 import {
@@ -107,7 +107,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   /** Runs when the outcomes of a batch are durable. */
   protected reported?(batch: Batch): void;
   /** Can pause the subscription. */
-  protected readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<void> };
+  protected readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<string | undefined> };
 
   start(): void {
     for (let slot = 0; slot < this.concurrency; slot++) this.run.spawn(this.#serve());
@@ -160,16 +160,23 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return `${this.path}&probe=${this.breaker?.position ?? 0}`;
   }
 
+  /** The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any. */
+  #partitionPath(partition: string): string {
+    const path = this.path.replace(`&timeout=${POLL_SECONDS * 1000}`, `&timeout=${BRIEF_SECONDS * 1000}`);
+    return ["", ".", ".."].includes(partition) ? path : path.replace("?", `/partition/${segment(partition)}?`);
+  }
+
   /** Processes one partition at a time, under a lease of its own. */
   async #serve(): Promise<void> {
     const { background, intake } = this.run;
     while (!this.run.isStopping) {
-      await this.breaker?.wait();
-      let report = await intake.poll<Report>(this.#popPath);
+      const partition = await this.breaker?.wait();
+      let report = await intake.poll<Report>(partition === undefined ? this.#popPath : this.#partitionPath(partition));
       while (report?.pop?.messages.length) {
         const messages = parseMessages(report.pop, this.queue);
         const batch: Batch = new Batch(this.keepLease(messages[0]!.leaseId, report));
         intake.held++;
+        intake.heldEffects++;
         this.batchesStarted++;
         report = await this.#process(batch, messages);
         await batch.overdue;
@@ -178,6 +185,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
         // Messages that arrived with the report are handed back even during a shutdown.
         if (pause) await (report.pop ? this.session : background).sleep(pause);
         intake.held--;
+        intake.heldEffects--;
       }
     }
   }
@@ -198,11 +206,58 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const { intake } = this.run;
     const first = messages[0]!;
     if (!batch.lease.isSuspect || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
-    if (intake.hasSuspect || now() < intake.nextSuspectAt) return batch.handBack(first, 1);
+    if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
       `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its leases keep expiring`,
     );
-    return intake.alone(() => this.#handleEach(batch, messages, () => !this.run.isStopping));
+    return intake.whileClosed(() => this.#handleSuspect(batch, messages));
+  }
+
+  async #handleSuspect(batch: Batch, messages: Message[]): Promise<void> {
+    const { intake } = this.run;
+    if (!this.reserve && (await this.#isNearLimit(messages[0]!))) return this.#handleInEmptyWorker(batch, messages);
+    await intake.drain(Number(this.reserve));
+    // Each crash costs an effect a failure, and its timeout limits the wait.
+    const timer = this.reserve ? undefined : setTimeout(() => intake.reopen(this.#lease), BRIEF_SECONDS * 1000);
+    await this.#handleEach(batch, messages, () => !this.run.isStopping).finally(() => clearTimeout(timer));
+  }
+
+  /** Whether this may be its last delivery. `deliveryAttempt` omits one that it shared with earlier messages. */
+  async #isNearLimit(message: Message): Promise<boolean> {
+    type Preview = { options: { maxDeliveries?: number } };
+    try {
+      const body = { queue: this.queue, options: {} };
+      const { options } = await this.session.request<Preview>("POST", "/api/v1/configure/preview", body);
+      return message.deliveryAttempt + 1 >= (options.maxDeliveries ?? Infinity);
+    } catch (error) {
+      if (error instanceof Rejected) return true;
+      throw error;
+    }
+  }
+
+  /** Any other handler may kill the process, so the batch is not leased while one runs. */
+  async #handleInEmptyWorker(batch: Batch, messages: Message[]): Promise<void> {
+    if (this.run.intake.held > 1) {
+      batch.handBack(messages[0]!);
+      batch.lease.stopRenewal();
+      await this.#sendAcks(batch);
+      if (!(await this.run.intake.empty())) return;
+      const report = await this.session.request<Report>("POST", this.#partitionPath(messages[0]!.partition), {});
+      messages = parseMessages(report.pop, this.queue);
+      if (!messages[0]) return;
+      batch = new Batch(this.keepLease(messages[0].leaseId, report));
+    }
+    try {
+      await this.#handleEach(batch, messages, () => !this.run.isStopping);
+      await this.#sendAcks(batch);
+    } finally {
+      batch.lease.stopRenewal();
+    }
+  }
+
+  async #sendAcks(batch: Batch): Promise<void> {
+    const body = { acknowledgments: batch.acks.splice(0), pop: false };
+    this.checkReport(await this.session.request("POST", this.path, body));
   }
 
   async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
@@ -210,8 +265,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       for (const message of messages) {
         if (batch.lease.isSuspect && batch.acks.length && !this.reserve) {
           // The next message may kill the process again, which must not repeat the finished ones.
-          const body = { acknowledgments: batch.acks.splice(0), pop: false };
-          this.checkReport(await this.session.request("POST", this.path, body));
+          await this.#sendAcks(batch);
         }
         if (!mayContinue() || batch.lease.isEnding) return batch.handBack(message);
         if (!(await this.handle(batch, message))) return;

@@ -14,6 +14,7 @@ export type Contract = {
   indeterminate: { owner: string };
   lease: { requireProgress: boolean };
   privacy: { maxValueBytes: number };
+  terminal: { afterAttempts: number };
 };
 
 export type Evidence = { resultId: string; source?: string };

@@ -23,6 +23,9 @@ const EXPECTED_FIELDS = [
 ] as const;
 /** A proxy that responds with one of these rejects the request's size, which a resend cannot change. */
 const TOO_LARGE = [413, 414, 431];
+// Routes that never report a missing resource, and routes with errors that have only `success` and `error` in common.
+const ALWAYS_FOUND = /^\/api\/v1\/(ack|push|lease\/|operations\/batch|operations\?|transaction)/;
+const ERRORS_WITHOUT_CODE = /^\/(api\/v1\/(dlq|messages|consumer-groups)|streams\/)/;
 
 type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean } | null;
 
@@ -51,7 +54,13 @@ function tokenFromEnvironment(): ClientOptions["token"] {
 /** Tells the daemon's JSON from that of a proxy or of another service. */
 function isFromComb(path: string, status: number, body: Body): boolean {
   const has = (name: string) => Object.hasOwn(body ?? {}, name);
-  if (status >= 300) return has("error") && (typeof body?.code === "string" || has("success") || has("reason"));
+  if (status >= 300) {
+    if (!has("error")) return false;
+    if (status === 404 && ALWAYS_FOUND.test(path)) return body?.code === "no_such_route";
+    if (typeof body?.code === "string") return /^[a-z][^A-Z]*$/.test(body.code);
+    if (ERRORS_WITHOUT_CODE.test(path)) return has("success");
+    return status !== 404 && (has("messages") || (has("reason") && has("detail")));
+  }
   if (path === "/api/v1/push") return status === 201;
   return EXPECTED_FIELDS.every(([start, end, name]) => !(path.startsWith(start) && path.endsWith(end)) || has(name));
 }

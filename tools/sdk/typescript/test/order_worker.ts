@@ -105,6 +105,7 @@ async function find(key: string, call: Call<undefined>): Promise<string[] | null
 async function markPaid(message: Message<string>, chargeId: string, call: Call): Promise<void> {
   enter("confirmed", call);
   const { status, text } = await post(`paid/${message.data}/${chargeId}`, call.signal);
+  if (status === 410) process.exit(70);
   if (status !== 200) throw new Error(text);
 }
 

@@ -1,0 +1,29 @@
+"""Suspends the confirmed step of an operation if it keeps killing the process.
+
+The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of deliveries
+after each crash without running the step. The operation's history holds the count, so all workers share it.
+"""
+
+from ._messages import Json, Message, ack_item
+from ._subscription import MAX_BACKOFF_SECONDS, Session
+from ._transport import log
+
+CRASHES = 3
+# The history must have room for this many events after each of the crashes.
+SKIPPED_DELIVERIES = 15
+# The delay until the failures suffice for the review queue, which lets the partition continue.
+QUICK_SECONDS = 0.25
+REASON = "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`"
+
+
+async def suspension(session: Session, message: Message, operation: Json, contract: Json, lease: int) -> Json | None:
+    """The ack that takes the place of the step, if that is suspended."""
+    if (failures := operation.get("localCommitFailures", 0)) < CRASHES:
+        return None
+    history = (await session.request("GET", f"/api/v1/operations/{operation['id']}"))["history"]
+    crashed = [row.get("reason") == "the lease expired" for row in history if row["event"] == "failed"][-failures:]
+    if sum(crashed) < CRASHES or not any(crashed[-SKIPPED_DELIVERIES:]):
+        return None
+    log.error("operation %s: %s", operation["id"], REASON)
+    is_quick = failures < contract["terminal"]["afterAttempts"]
+    return ack_item(message, "failed", REASON, QUICK_SECONDS if is_quick else min(2 * lease, MAX_BACKOFF_SECONDS))

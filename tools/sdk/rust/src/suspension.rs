@@ -1,0 +1,45 @@
+//! Suspends the confirmed step of an operation if it keeps killing the process.
+//!
+//! The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of
+//! deliveries after each crash without running the step. The operation's history holds the count, for all workers.
+
+use std::time::Duration;
+
+use reqwest::Method;
+
+use crate::contract::Terms;
+use crate::error::Error;
+use crate::message::{Ack, Delivery, Operation, Status};
+use crate::subscription::{MAX_BACKOFF, Session};
+
+const CRASHES: usize = 3;
+/// The history must have room for this many events after each of the crashes.
+const SKIPPED_DELIVERIES: usize = 15;
+/// The delay until the failures suffice for the review queue, which lets the partition continue.
+const QUICK: Duration = Duration::from_millis(250);
+const REASON: &str =
+    "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`";
+
+/// The ack that takes the place of the step, if that is suspended.
+pub(crate) async fn suspension(
+    session: &Session,
+    message: &Delivery,
+    operation: &Operation,
+    terms: &Terms,
+    lease: Duration,
+) -> Result<Option<Ack>, Error> {
+    let failures = operation.local_commit_failures;
+    if failures < CRASHES {
+        return Ok(None);
+    }
+    let path = format!("/api/v1/operations/{}", operation.id);
+    let Operation { history, .. } = session.request(Method::GET, &path, ()).await?;
+    let failed = history.iter().rev().filter(|row| row.event == "failed").take(failures);
+    let crashed = failed.map(|row| row.reason.as_deref() == Some("the lease expired"));
+    if crashed.clone().filter(|it| *it).count() < CRASHES || !crashed.take(SKIPPED_DELIVERIES).any(|it| it) {
+        return Ok(None);
+    }
+    tracing::error!(operation = operation.id, "{REASON}");
+    let delay = if failures < terms.failure_budget { QUICK } else { MAX_BACKOFF.min(2 * lease) };
+    Ok(Some(message.ack(Status::Failed).reason(REASON).delay(Some(delay))))
+}

@@ -1,0 +1,40 @@
+/**
+ * Suspends the confirmed step of an operation if it keeps killing the process.
+ *
+ * The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of
+ * deliveries after each crash without running the step. The operation's history holds the count, for all workers.
+ */
+
+import { type Json } from "./json.js";
+import { ackItem, type Message, type Operation } from "./messages.js";
+import { type Session } from "./session.js";
+import { DEFAULT_LEASE_SECONDS } from "./subscription.js";
+import { type Terms } from "./terms.js";
+import { MAX_BACKOFF_SECONDS } from "./time.js";
+
+const CRASHES = 3;
+// The history must have room for this many events after each of the crashes.
+const SKIPPED_DELIVERIES = 15;
+// The delay until the failures suffice for the review queue, which lets the partition continue.
+const QUICK_SECONDS = 0.25;
+const REASON =
+  "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`";
+
+/** The ack that takes the place of the step, if that is suspended. */
+export async function suspension(
+  session: Session,
+  message: Message,
+  operation: Operation,
+  { contract }: Terms,
+  lease = DEFAULT_LEASE_SECONDS,
+): Promise<Json | undefined> {
+  const failures = Number(operation.localCommitFailures ?? 0);
+  if (failures < CRASHES) return undefined;
+  const { history = [] } = await session.request<Operation>("GET", `/api/v1/operations/${operation.id}`);
+  const failed = history.filter(({ event }) => event === "failed").slice(-failures);
+  const crashed = failed.map(({ reason }) => reason === "the lease expired");
+  if (crashed.filter(Boolean).length < CRASHES || !crashed.slice(-SKIPPED_DELIVERIES).includes(true)) return undefined;
+  session.log.error(`operation ${operation.id}: ${REASON}`);
+  const isQuick = failures < contract.terminal.afterAttempts;
+  return ackItem(message, "failed", REASON, isQuick ? QUICK_SECONDS : Math.min(2 * lease, MAX_BACKOFF_SECONDS));
+}
