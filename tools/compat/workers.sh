@@ -5,26 +5,23 @@
 #
 # Without --full, it compiles the released test programs and runs a fixed sample of the quick tests. COMBD and COMBCTL name
 # programs to use instead of building them. Needs the git history, Node 20 or later, and PostgreSQL.
-. "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../sdk/environment.sh"
 
 full=""
 if [ "${1:-}" = --full ]; then
     full=1
     shift
 fi
-sample_size=16
-slow='test_kills|test_tutorial|failover|ten_thousand'
+sample_size=6
+slow='test_kills|failover|ten_thousand'
 # Since 0.3.0, the libraries accept synchronous handlers, and no longer report progress on behalf of a handler.
 declare -A outdated=([0.2.0]="--deselect test_python.py::test_mistakes_are_reported_before_any_message_is_taken
     --deselect test_effects.py::test_a_slow_call_keeps_its_lease_with_heartbeats")
-sdk="$root/tools/sdk"
 
-with_python --no-compile "$sdk/python" --requirement "$sdk/tests/requirements.txt"
+with_test_python
+with_node_modules
 build_cluster
-test_build --example order_worker --message-format json-render-diagnostics | python3 "$here/extern_flags.py" \
-    comb_worker futures_util opentelemetry opentelemetry_sdk reqwest serde serde_json tokio tracing tracing_subscriber >"$scratch/crates"
-mapfile -t crates <"$scratch/crates"
-[ -d "$sdk/typescript/node_modules" ] || npm ci --prefix "$sdk/typescript" --no-audit --no-fund --loglevel=error
+with_worker_crates comb_worker futures_util opentelemetry opentelemetry_sdk reqwest serde serde_json tokio tracing tracing_subscriber
 
 failed=()
 while read -r -u 3 version commit; do
@@ -46,7 +43,8 @@ while read -r -u 3 version commit; do
     if [ -d typescript ]; then
         cp -r "$sdk"/typescript/{src,package.json,tsconfig.json} typescript
         ln -s "$sdk/typescript/node_modules" typescript
-        npm run --silent --prefix typescript build:test
+        # tools/sdk/test.sh checks the types of the library itself.
+        (cd typescript && node_modules/.bin/tsc --noCheck && node_modules/.bin/tsc -p test)
         [ -z "$full" ] || npm run --silent --prefix typescript test || failed+=("$version (TypeScript)")
     fi
 
@@ -54,12 +52,12 @@ while read -r -u 3 version commit; do
     export PYTEST_ADDOPTS="${outdated[$version]:-}"
     selection=(.)
     if [ -z "$full" ]; then
-        "$python" -m pytest --quiet --collect-only | grep :: | grep -Ev "$slow" >"$scratch/quick"
+        "$python" -m pytest --quiet --collect-only --ignore test_outbox.py --ignore test_tutorial.py | grep :: | grep -Ev "$slow" >"$scratch/quick"
         "$python" -c 'import random, sys; sys.stdout.writelines(random.Random(1).sample(list(sys.stdin), int(sys.argv[1])))' \
             "$sample_size" <"$scratch/quick" >"$scratch/sample"
         mapfile -t selection <"$scratch/sample"
     fi
-    "$python" -m pytest --quiet "${selection[@]}" "$@" || failed+=("$version")
+    without_certificates "$python" -m pytest --quiet "${selection[@]}" "$@" || failed+=("$version")
 done 3<"$root/tools/compat/RELEASES"
 
 if [ "${#failed[@]}" -gt 0 ]; then

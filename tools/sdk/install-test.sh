@@ -1,8 +1,14 @@
 #!/usr/bin/env bash
 # Installs each committed worker library outside the checkout from a built package, without its optional dependencies,
 # and runs its example. The Python and Rust libraries are also installed from a git URL.
-. "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
+#
+# The Rust package is compiled against the workspace's dependencies. With --full, cargo builds it and all of those anew.
+. "$(dirname "${BASH_SOURCE[0]}")/environment.sh"
 
+full="${1:-}"
+[[ "$full" =~ ^(--full)?$ ]] || { echo "usage: $0 [--full]" >&2; exit 2; }
+with_node_modules
+with_worker_crates fastrand futures_util jiff percent_encoding reqwest serde serde_json thiserror tokio tracing uuid
 git clone --quiet "$root" "$scratch/clone"
 repo="file://$scratch/clone" sdk="$scratch/clone/tools/sdk"
 build_daemon
@@ -12,7 +18,7 @@ export npm_config_audit=false npm_config_fund=false npm_config_loglevel=error
 
 # Each example gets an empty daemon, because they use the same names.
 run_example() {
-    with_daemon --log-segment-bytes=32MiB --log-cursor-file-bytes=4MiB
+    with_daemon --log-segment-bytes=4MiB --log-cursor-file-bytes=1MiB
     COMB_URL="$url" timeout 120 "$@" | tee "$scratch/output"
     grep --quiet paid "$scratch/output"
     kill -TERM "$daemon"
@@ -28,21 +34,17 @@ new_project() {
 }
 
 new_project python
-check_python() {
-    "$python" -c 'import comb_worker, importlib.resources as r; assert (r.files(comb_worker) / "py.typed").is_file()'
-    "$scratch/venv/bin/comb-worker" --help >/dev/null
-}
-with_python "git+$repo#subdirectory=tools/sdk/python"
-check_python
-"$python" -m pip uninstall --yes comb-worker
-"$python" -m pip wheel --no-deps "$sdk/python"
-"$python" -m pip install ./comb_worker-*.whl
-check_python
+python3 -m venv "$scratch/venv"
+python="$scratch/venv/bin/python"
+"$python" -m pip wheel --no-deps "git+$repo#subdirectory=tools/sdk/python"
+"$python" -m pip install --no-compile ./comb_worker-*.whl
+"$python" -c 'import comb_worker, importlib.resources as r; assert (r.files(comb_worker) / "py.typed").is_file()'
+"$scratch/venv/bin/comb-worker" --help >/dev/null
 cp "$sdk/python/examples/quickstart.py" .
 run_example "$python" quickstart.py
 
 new_project typescript
-(cd "$sdk/typescript" && npm ci && npm pack --pack-destination "$scratch/typescript")
+(cd "$sdk/typescript" && ln -s "$root/tools/sdk/typescript/node_modules" . && npm pack --pack-destination "$scratch/typescript")
 npm init --yes >/dev/null
 npm install ./comb-worker-*.tgz
 test -f node_modules/comb-worker/dist/index.d.ts
@@ -57,9 +59,15 @@ cd shop
 cp ../comb-worker-*/examples/quickstart.rs src/main.rs
 cargo add --quiet serde_json tokio
 cargo add --quiet --path ../comb-worker-*/
-cargo build --quiet
-run_example "$CARGO_TARGET_DIR/debug/shop"
+if [ -n "$full" ]; then
+    cargo build --quiet
+    cp "$CARGO_TARGET_DIR/debug/shop" .
+else
+    rustc --edition 2024 "${crates[@]}" --crate-type rlib --crate-name comb_worker ../comb-worker-*/src/lib.rs
+    rustc --edition 2024 "${crates[@]}" --extern comb_worker=libcomb_worker.rlib -o shop src/main.rs
+fi
+run_example ./shop
 cargo remove --quiet comb-worker
 cargo add --quiet --git "$repo" comb-worker
-cargo build --quiet
+[ -z "$full" ] || cargo build --quiet
 echo "each library installs from a package and runs its example"

@@ -1,21 +1,30 @@
 #!/usr/bin/env bash
-# Tests the worker libraries against a real daemon. Arguments go to pytest; `--language NAME` selects a library.
+# Tests the worker libraries against a real daemon. Arguments go to pytest; `--language NAME` selects a library,
+# and `--full` runs every variant of a test with every library.
 # COMBD, COMBCTL and RUST_WORKER name programs to use instead of building them. Needs Node 20 or later, and PostgreSQL.
-. "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/environment.sh"
 
 cd "$root"
-with_python ./tools/sdk/python --requirement tools/sdk/tests/requirements.txt
+with_test_python
 build_cluster
 if [ -z "${RUST_WORKER:-}" ]; then
     RUST_WORKER="$(test_build --example order_worker --message-format=json-render-diagnostics |
         sed -n 's/.*"executable":"\([^"]*order_worker[^"]*\)".*/\1/p')"
     export RUST_WORKER
 fi
+checks=""
 if [[ "$*" != *--language* || "$*" == *typescript* ]]; then
-    (
-        cd tools/sdk/typescript
-        npm ci --no-audit --no-fund --loglevel=error
-        for script in build:test lint test; do npm run --silent "$script"; done
-    )
+    with_node_modules
+    typescript() { without_certificates npm run --silent --prefix "$sdk/typescript" "$1"; }
+    typescript build:test
+    # These compute while the other tests mostly wait.
+    (typescript test && typescript lint) >"$scratch/checks" 2>&1 &
+    checks=$!
 fi
-"$python" -B -m pytest --quiet tools/sdk/tests "$@"
+failed=0
+without_certificates "$python" -m pytest --quiet tools/sdk/tests "$@" || failed=1
+if [ -n "$checks" ]; then
+    wait "$checks" || failed=1
+    cat "$scratch/checks"
+fi
+exit "$failed"

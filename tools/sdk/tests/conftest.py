@@ -1,28 +1,71 @@
+import re
 import shutil
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+from databases import Postgres, running_postgres
 from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
 pytest.register_assert_rewrite("producers")
 
+LIBRARIES = ["python", "rust", "typescript"]
+# Synchronous Python differs only in how it calls handlers and sends the client's requests.
+SYNCHRONOUS = re.compile(
+    "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
+    "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
+)
+SLOWEST = re.compile("test_kills|test_tutorial|a_failover|containment")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--orders", type=int, default=400, help="number of orders in the kill test")
+    parser.addoption("--orders", type=int, default=120, help="number of orders in the kill test")
+    parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
     parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults")
     parser.addoption("--language", action="append", choices=LANGUAGES, help="test only this library; repeatable")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def language_of(item: pytest.Item) -> str:
-        return str(item.callspec.params.get("language", "python")) if hasattr(item, "callspec") else "python"
+def parameters(item: pytest.Item) -> dict[str, object]:
+    return dict(item.callspec.params) if hasattr(item, "callspec") else {}
 
+
+def sample(items: list[pytest.Item]) -> Iterator[pytest.Item]:
+    """Each library runs the first variant of every test, and they take turns at the further variants."""
+    tests: dict[str, dict[str, dict[object, pytest.Item]]] = {}
+    for item in items:
+        variant = parameters(item)
+        language, name = variant.pop("language", None), f"{item.nodeid.partition('[')[0]} {variant.pop('steps', '')}"
+        tests.setdefault(name, {}).setdefault(repr(variant), {})[language] = item
+    for turn, variants in enumerate(tests.values()):
+        for number, by_language in enumerate(variants.values()):
+            chosen = [LIBRARIES[(turn + number) % len(LIBRARIES)]] if number else LIBRARIES
+            for language, item in by_language.items():
+                is_shared = by_language.keys() >= set(LIBRARIES)
+                if not is_shared or language in chosen or (number == 0 and SYNCHRONOUS.search(item.nodeid)):
+                    yield item
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    kept = set(items)
     if languages := config.getoption("language"):
-        config.hook.pytest_deselected(items=[item for item in items if language_of(item) not in languages])
-        items[:] = [item for item in items if language_of(item) in languages]
+        kept = {item for item in items if parameters(item).get("language", "python") in languages}
+    elif not (config.getoption("full") or config.getoption("keyword")):
+        kept = set(sample(items))
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = sorted((item for item in items if item in kept), key=lambda item: not SLOWEST.search(item.nodeid))
+    for item in items:
+        # Each process that runs one of these needs a PostgreSQL server of its own.
+        if parameters(item).get("dialect") == "postgresql" or item.path.stem == "test_tutorial":
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[Postgres]:
+    with running_postgres() as server:
+        yield server
 
 
 @pytest.fixture(params=LANGUAGES)

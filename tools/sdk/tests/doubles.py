@@ -58,12 +58,16 @@ class Database:
         self.paid: dict[str, str] = {}
         self.writes: list[str] = []
         self.fails: Callable[[str], bool] = lambda order: False
+        self.fatal: set[str] = set()
+        """The orders whose write ends the worker."""
         self.available = asyncio.Event()
         self.available.set()
 
     async def mark_paid(self, order: str, charge: str) -> web.Response:
         self.writes.append(order)
         await self.available.wait()
+        if order in self.fatal:
+            return web.Response(status=FATAL.status)
         if self.fails(order):
             return web.Response(status=503, text="card=secret")
         self.paid[order] = charge

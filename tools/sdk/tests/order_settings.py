@@ -45,6 +45,8 @@ def report_spans() -> Any:
 
 
 def checked(status: int, text: str) -> str:
+    if status == 410:
+        os._exit(70)
     if status != 200:
         raise OSError(text)
     return text
@@ -97,8 +99,6 @@ class Settings:
             raise (Retry if self._consume else NoEffect)("busy", retry_after=float(text))
         if status == 402:
             raise DeadLetter("declined") if self._consume else NoEffect("declined", permanent=True)
-        if status == 410:
-            os._exit(70)
         if status == 418:
             raise asyncio.CancelledError
         return checked(status, text)

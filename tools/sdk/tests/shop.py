@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import itertools
 import json
 import os
 import socket
@@ -44,11 +45,11 @@ def order_worker(language: str) -> list[str]:
 
 async def until(condition: Callable[[], Any], seconds: float = 60) -> Any:
     async with asyncio.timeout(seconds):
-        while True:
+        for polls in itertools.count(1):
             result = condition()
             if result := (await result if inspect.isawaitable(result) else result):
                 return result
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(min(0.025 * polls, 0.2))
 
 
 async def exit_status(process: Process) -> int:
@@ -157,14 +158,14 @@ class Shop:
     async def operations(self, query: str) -> list[dict[str, Any]]:
         return list((await self.client.request("GET", f"/api/v1/operations?{query}"))["operations"])
 
-    async def messages(self, *states: str) -> int:
-        queues = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
-        (queue,) = (each for each in queues if each["name"] == QUEUE)
-        return sum(queue["messages"][state] for state in states)
+    async def drained(
+        self, seconds: float = 60, left: int = 0, states: tuple[str, ...] = UNFINISHED, queue: str = QUEUE
+    ) -> None:
+        """Also waits for the queue, which a worker may have to create."""
 
-    async def drained(self, seconds: float = 60, left: int = 0, states: tuple[str, ...] = UNFINISHED) -> None:
         async def is_reached() -> bool:
-            return await self.messages(*states) == left
+            queues = (await self.client.request("GET", "/api/v1/resources/queues"))["queues"]
+            return any(it["name"] == queue and sum(it["messages"][state] for state in states) == left for it in queues)
 
         await until(is_reached, seconds)
 

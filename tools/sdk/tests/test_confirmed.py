@@ -1,8 +1,10 @@
 """The local commit after a confirmed effect, for every library."""
 
+from functools import partial
+
 import pytest
 from doubles import DECLINED, LOST_RESPONSE
-from shop import CONTRACT, Shop, kill, until
+from shop import CONTRACT, Shop, kill, supervised, until
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -47,3 +49,15 @@ async def test_a_crash_during_the_step_needs_no_lookup(shop: Shop) -> None:
     await shop.drained()
     assert (shop.provider.calls, database.writes) == (["a"], ["a", "a"])
     assert (await shop.client.statement(shop.provider.keys["a"]))["complete"]
+
+
+async def test_a_step_that_kills_the_process_is_suspended_and_frees_its_partition(shop: Shop) -> None:
+    database, start = shop.provider.database, partial(shop.worker, confirmed=True, lease=2)
+    database.fatal = {"X"}
+    await shop.push("aXb")
+    with supervised([start()], start):
+        await shop.reaches("b")
+        assert database.writes.count("X") <= 3 and "combctl operations commit" in shop.log()
+        await shop.client.step(shop.provider.keys["X"], "commit", by="on-call", reason="stored manually")
+        await shop.reaches("X")
+    assert (shop.provider.calls, await shop.dead_letters()) == (list("aXb"), [])

@@ -100,7 +100,7 @@ async def test_the_books_equal_the_paid_orders_and_the_ledger(
     async def progress(orders: int) -> None:
         async with asyncio.timeout(120):
             while len(provider.keys) < orders:
-                await asyncio.sleep(0.002)
+                await asyncio.sleep(0.01)
 
     async def is_recorded(key: str, charge: str) -> bool:
         return charge in result_ids(await shop.client.operation(key))

@@ -26,7 +26,7 @@ from comb_worker import Client, ConfigurationError, Push, Unavailable, outbox
 from comb_worker.outbox._sql import Statements
 from comb_worker.outbox._urls import for_libpq
 from comb_worker.testing import Daemon
-from databases import Postgres, running_postgres
+from databases import Postgres
 from doubles import disconnect, proxy_to, serve
 from opentelemetry.sdk.trace import TracerProvider
 from shop import Shop, exit_status, kill, until
@@ -68,12 +68,6 @@ class Database:
 
     async def emptied(self) -> None:
         await until(lambda: self.counts() == (0, 0))
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with running_postgres() as server:
-        yield server
 
 
 @pytest.fixture(params=["postgresql", "sqlite"])
@@ -232,24 +226,38 @@ def test_urls_are_translated_for_libpq() -> None:
 
 
 DJANGO_LOCKS = """
-import contextlib, sqlite3, sys
+import asyncio, contextlib, math, sqlite3, sys, threading, time
 from django.conf import settings
-from django.db import transaction
-import comb_worker.outbox
+from django.db import connection, transaction
+from comb_worker import BlockingClient, outbox
 
-default = {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}
-explicit, unrelated = default | {"OPTIONS": {"transaction_mode": "DEFERRED"}}, default | {"NAME": sys.argv[1] + "2"}
-settings.configure(DATABASES={"default": default, "explicit": explicit, "unrelated": unrelated})
-for alias, database in settings.DATABASES.items():
-    with transaction.atomic(alias), contextlib.closing(sqlite3.connect(database["NAME"], timeout=0)) as relay:
-        with contextlib.suppress(sqlite3.OperationalError):
-            relay.execute("BEGIN IMMEDIATE")
-        assert relay.in_transaction == (alias != "default"), alias
+outbox._lock.WAIT_SECONDS = math.inf
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
+asyncio.run(outbox.Relay(sys.argv[1]).drain())
+with transaction.atomic(), contextlib.closing(sqlite3.connect(sys.argv[1], timeout=0)) as other:
+    outbox.status(connection)
+    other.execute("BEGIN IMMEDIATE")  # a reader leaves the write lock to others
+with contextlib.suppress(KeyError), transaction.atomic():
+    raise KeyError
+for mode in ("DELETE", "WAL"):
+    relay = outbox.Relay(sys.argv[1], namespace=mode.lower())  # without a receipt, it publishes before it writes
+    connection.cursor().execute(f"PRAGMA journal_mode = {mode}").fetchall()
+    with transaction.atomic():
+        outbox.add(connection, mode, 1)
+    with transaction.atomic():
+        assert outbox.status(connection).pending == 1
+        (thread := threading.Thread(target=asyncio.run, args=[relay.drain()])).start()
+        while not BlockingClient().pop(mode):
+            time.sleep(0.05)
+        thread.join(0.3)  # the relay now wants to delete the row
+        outbox.add(connection, mode, 2)
+    thread.join()
+    assert outbox.status(connection).pending == 0
 """
 
 
 @only_sqlite
-def test_a_relay_cannot_take_the_write_lock_during_a_default_django_transaction(db: Database) -> None:
+def test_the_relay_waits_for_django_transactions_which_take_no_write_lock(db: Database, comb: Daemon) -> None:
     subprocess.run([sys.executable, "-c", DJANGO_LOCKS, db.url.removeprefix("sqlite:///")], check=True, timeout=120)
 
 

@@ -43,7 +43,7 @@ async def test_the_first_example_of_the_manual_works_on_a_fresh_daemon(shop: Sho
     (shop.directory / "database.py").write_text("async def mark_paid(*row):\n    print('paid', *row, flush=True)")
     worker = shop.spawn("workers.log", [sys.executable, str(shop.directory / "main.py")], {"COMB_URL": shop.url})
     await shop.client.push("orders", {"id": 4711, "total": 1999})
-    await shop.drained()
+    await shop.drained(queue="orders")
     worker.terminate()
     assert await exit_status(worker) == 0
     (key,) = [line.split()[1] for line in shop.log().splitlines() if line.startswith("charged")]

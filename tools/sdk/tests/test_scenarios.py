@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote, urlencode
 
 import pytest
 from cluster import Cluster
@@ -97,6 +98,36 @@ class Steps(ProducerSteps):
     async def push_apart(self, orders: str) -> None:
         """Pushes each order to its own partition."""
         await self._shop.client.push_many(Push(QUEUE, {"id": order}, partition=order) for order in orders)
+
+    async def push_broken(self, counts: dict[str, int]) -> None:
+        """Pushes so many orders to each partition, for which the handler raises."""
+        for partition, count in counts.items():
+            orders = [f"broken-{len(self._provider.script) + n}" for n in range(count)]
+            self._provider.script |= {order: [BROKEN] for order in orders}
+            await self._shop.client.push_many(Push(QUEUE, {"id": order}, partition=partition) for order in orders)
+
+    async def take_lease(self, _: bool) -> None:
+        """Leases the ready messages, like another worker."""
+        query = urlencode({"consumerGroup": GROUP, "subscriptionMode": "all", "batch": 8, "partitions": 8})
+        path = f"/api/v1/pop/queue/{quote(QUEUE, safe='')}?{query}&leaseSeconds=2"
+        lease = (await until(partial(self._shop.client.request, "GET", path)))["leaseId"]
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(0.2)
+                await self._shop.client.request("POST", f"/api/v1/lease/{lease}/extend", {"seconds": 2})
+
+        self._renewal = asyncio.create_task(renew())
+        self._cleanup.callback(self._renewal.cancel)
+
+    def end_lease(self, _: bool) -> None:
+        """Lets that lease expire."""
+        self._renewal.cancel()
+
+    async def expire_leases(self, times: int) -> None:
+        for _ in range(times):
+            await self.take_lease(True)
+            self.end_lease(True)
 
     async def pause(self, paused: bool) -> None:
         await self._shop.client.request("POST", f"{CONTROLS}/{'pause' if paused else 'resume'}")
@@ -195,6 +226,9 @@ class Steps(ProducerSteps):
 
     async def unleased(self, _: bool) -> None:
         await self._shop.drained(states=("processing",))
+
+    async def leased(self, messages: int) -> None:
+        await self._shop.drained(left=messages, states=("processing",))
 
     async def poll_held(self, _: bool) -> None:
         await until(lambda: self._proxy.held_polls)

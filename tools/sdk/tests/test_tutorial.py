@@ -21,7 +21,7 @@ import psycopg
 import pytest
 from comb_worker import outbox
 from comb_worker.testing import Daemon
-from databases import Postgres, programs, running_postgres
+from databases import Postgres, programs
 from shop import Process, kill, until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -65,7 +65,6 @@ class Site:
             "PROVIDER_URL": f"http://127.0.0.1:{self.reserve_port()}",
             "SHOP_PORT": self.reserve_port(),
             "PYTHONPATH": os.pathsep.join(map(str, [directory, EXAMPLE, Path(outbox.__file__).parents[2]])),
-            "PYTHONDONTWRITEBYTECODE": "1",
         }
 
     def reserve_port(self) -> str:
@@ -97,12 +96,6 @@ class Site:
     async def books(self, kind: str) -> list[dict[str, Any]]:
         entries = json.loads(await self.request("GET", f"{self.env['PROVIDER_URL']}/{kind}"))
         return sorted(entries, key=lambda entry: int(entry["order"]["id"]))
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
-    with running_postgres() as server:
-        yield server
 
 
 @pytest.fixture
