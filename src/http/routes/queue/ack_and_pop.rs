@@ -129,8 +129,8 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     }
     let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop, counts_per_message };
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
-    let pop_bytes = if let Ok(Popped::Messages { rendered: (pop, _), .. }) = &popped { pop.len() } else { 0 };
-    let mut out = Vec::with_capacity(64 + results_bytes(&acks) + pop_bytes);
+    // `respond` adds the space for the messages, and charges it to the request.
+    let mut out = Vec::with_capacity(64 + results_bytes(&acks));
     out.extend_from_slice(b"{\"steps\":");
     put_json(&mut out, &reported.steps.iter().map(steps::batch_result).collect::<Vec<_>>());
     out.extend_from_slice(b",\"acks\":");
