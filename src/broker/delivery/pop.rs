@@ -161,6 +161,7 @@ impl Dispatcher {
                 }
             }
         }
+        let unfilled = self.ready.unfilled_groups();
         if cx.state.store.is_used() {
             self.refill_for(cx, keeper, pop, has_waited)?;
         }
@@ -171,7 +172,9 @@ impl Dispatcher {
             self.settle(cx, keeper, retention, fetches); // long polls that arrived earlier come first
         }
         let (reply, asked) = self.claim(cx, keeper, retention, pop, u32::MAX)?;
-        if reply.claims.is_empty() && asked.is_empty() && freshness != Freshness::Current {
+        // If the listed partitions turned out not to be claimable, those on disk still may be.
+        let is_current = freshness == Freshness::Current && self.ready.unfilled_groups() <= unfilled;
+        if reply.claims.is_empty() && asked.is_empty() && !is_current {
             return Err(Stop::Yield);
         }
         Ok((reply, asked))

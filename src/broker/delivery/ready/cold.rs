@@ -2,6 +2,10 @@
 //!
 //! Such partitions are served in rounds, each in the order of their ids, which is also their order on disk. A round has
 //! the position of its oldest member, so no partition waits for more than two rounds.
+//!
+//! Membership in a round means "evaluate this again". When an option changes what is ready, all stored partitions with
+//! unread messages join a round, including those that are in memory and have a timer. Only an evaluation takes a
+//! partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
 use std::collections::BTreeMap;
 
@@ -112,6 +116,11 @@ impl Ready {
         });
     }
 
+    /// The number of groups that have cold partitions and none of them listed.
+    pub(in crate::broker::delivery) fn unfilled_groups(&self) -> usize {
+        self.unfilled.len()
+    }
+
     fn cold(&mut self, group: GroupId) -> Option<&mut ColdList> {
         self.lists.get_mut(&group)?.cold.as_deref_mut()
     }
@@ -146,9 +155,11 @@ impl Dispatcher {
         }
         for (group, slot) in slots {
             self.ready.change(group, |list, position| {
+                // The slot of a partition that awaits its evaluation is out of date.
+                let awaited = list.cold.as_mut().and_then(|cold| cold.take(id, Visibility::Never));
                 list.set(id, Visibility::Never, position);
                 let cold = list.cold.get_or_insert_default();
-                match slot {
+                match awaited.map_or(slot, Slot::Listed) {
                     Slot::Listed(position) => _ = cold.next_round(position).insert(id),
                     Slot::Timed(time) => cold.postpone(id, time, now),
                     Slot::Unknown => {}

@@ -182,7 +182,17 @@ impl Dispatcher {
         if let Some(work) = state.stored_work(queue, group) {
             self.ready.change_cold(group, |cold, position| cold.next_round(position).add_all(work));
         }
-        let changed = state.store.is_used().then(|| state.changed_in(queue));
+        let changed = state.store.is_used().then(|| {
+            let mut ids = state.changed_in(queue);
+            // A long poll for one partition keeps it in memory, and cannot wait for a round that only pops advance.
+            if let Some((queue, group)) = state.queues.get(&queue).zip(state.groups.get(&group)) {
+                let polled = self.parked.pinned(queue, &group.name);
+                polled
+                    .filter_map(|(name, _)| queue.partitions.get(&state.partitions, name))
+                    .for_each(|id| _ = ids.insert(id));
+            }
+            ids
+        });
         let scan =
             Scan { changed, queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
         self.ready.deferred.scans.insert(group, scan);
