@@ -26,6 +26,18 @@ pub enum Block {
     },
 }
 
+/// The rows of a listing whose index lookups are requested together.
+const LOOKED_AHEAD: usize = 64;
+
+impl Block {
+    /// Waits for a lookup, and for those that the following rows of a listing need.
+    pub(crate) fn look_ahead<T>(needed: Lookup, following: impl Iterator<Item = Result<T, Lookup>>) -> Block {
+        let ahead = following.take(LOOKED_AHEAD).filter_map(Result::err).filter(|lookup| *lookup != needed);
+        // The needed one comes last, so that the others cannot push its result out of the cache.
+        Block::Index(ahead.chain([needed]).collect())
+    }
+}
+
 /// The open group has no room for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoRoom;

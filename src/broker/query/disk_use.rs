@@ -9,9 +9,6 @@ use crate::broker::state::usage::Tally;
 use crate::broker::state::{Queue, State};
 use crate::types::{GroupId, Offset, PartitionId};
 
-/// When a partition needs a lookup, those of this many following partitions are requested with it.
-const LOOKED_AHEAD: usize = 64;
-
 /// Parts of a queue's stored bytes, for which the released `QueueRow` has no fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskUse {
@@ -81,9 +78,10 @@ impl Weighing {
         let Some((tally, is_copies)) = &mut self.tally else { return Ok(()) };
         state.need_next([tally.partition()].into_iter())?;
         let is_complete = tally.advance(state, budget).map_err(|lookup| {
-            let ahead = upcoming.iter().rev().take(LOOKED_AHEAD).filter_map(|id| state.tally_lookup(*id));
-            // The needed rows come last, so that the others cannot push them out of the cache.
-            Block::Index(ahead.chain([lookup]).collect())
+            Block::look_ahead(
+                lookup,
+                upcoming.iter().rev().map(|id| state.tally_lookup(*id).map_or(Ok(()), Err)),
+            )
         })?;
         if !is_complete {
             return Err(Block::Yield);

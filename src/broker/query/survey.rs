@@ -304,7 +304,18 @@ pub(in crate::broker) fn survey(
                 let looks = match known.map(count) {
                     None => 0,
                     Some(Ok(looks)) => looks,
-                    Some(Err(lookup)) => return Err(Block::Index(vec![lookup]).into()),
+                    Some(Err(lookup)) => {
+                        let following = open
+                            .partitions
+                            .upcoming()
+                            .iter()
+                            .rev()
+                            .filter_map(|id| cx.state.partitions.get(id));
+                        let state = &*cx.state;
+                        let positions = following
+                            .flat_map(|it| open.groups.keys().map(move |group| state.position(it, *group)));
+                        return Err(Block::look_ahead(lookup, positions).into());
+                    }
                 };
                 left = left.saturating_sub(1 + looks);
                 open.partitions.advance();
@@ -412,8 +423,14 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
 /// When the first message from an offset on was pushed; nothing if there is none.
 fn pushed_at(state: &State, partition: &Partition, offset: Offset) -> Result<Option<WallTime>, Lookup> {
     match state.runs(partition, offset).next() {
+        // A partition knows the times of its last message and of its very first one.
+        Some(Err(Lookup::Runs { from, .. })) if from.next() == partition.next => {
+            Ok(Some(partition.last_created))
+        }
         // Metrics must not depend on an index in the archive. The span's first message is at most one segment older.
-        Some(Err(Lookup::Runs { segment, from, .. })) if state.index.is_unreadable(segment) => {
+        Some(Err(Lookup::Runs { segment, from, .. }))
+            if from == Offset(0) || state.index.is_unreadable(segment) =>
+        {
             Ok(partition.spans.holding(from).map(|span| span.first_created))
         }
         run => run.map(|run| run.map(|run| run.created)).transpose(),
@@ -576,12 +593,9 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     }
     while let Some([row, later @ ..]) = work.survey.partitions.get_mut(work.timed.0..) {
         cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
-        let times =
-            created(row.id, Offset(0)).and_then(|oldest| Ok((oldest, created(row.id, row.unread_from)?)));
-        match times {
-            Ok((oldest, unread)) => (row.oldest, row.unread_since) = (oldest, unread),
-            Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
-        }
+        let times = |row: &PartitionRow| Ok((created(row.id, Offset(0))?, created(row.id, row.unread_from)?));
+        (row.oldest, row.unread_since) =
+            times(row).map_err(|lookup| Block::look_ahead(lookup, later.iter().map(times)))?;
         work.timed.0 += 1;
         left -= 1;
         if left == 0 {
@@ -590,10 +604,9 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
     }
     while let Some([row, later @ ..]) = work.survey.pairs.get_mut(work.timed.1..) {
         cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
-        match created(row.id, row.next) {
-            Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
-            Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
-        }
+        let time = |row: &PairRow| created(row.id, row.next);
+        let since = time(row).map_err(|lookup| Block::look_ahead(lookup, later.iter().map(time)))?;
+        row.unread_since = row.unread_since.into_iter().chain(since).min();
         work.timed.1 += 1;
         left -= 1;
         if left == 0 {

@@ -266,7 +266,11 @@ impl Task for Diagnose {
             };
             cx.state
                 .need_next(self.cursors.iter().skip(self.results.len()).map(|(partition, _)| *partition))?;
-            self.results.push(dispatcher.diagnose(cx, *partition, group)?);
+            let diagnosis = dispatcher.diagnose(cx, *partition, group).map_err(|lookup| {
+                let following = self.cursors.iter().skip(self.results.len() + 1);
+                Block::look_ahead(lookup, following.map(|(id, group)| dispatcher.diagnose(cx, *id, group)))
+            })?;
+            self.results.push(diagnosis);
         }
         Err(Block::Yield.into())
     }
