@@ -121,7 +121,7 @@ impl Accountant {
         sizes.add(Part::Caches, engine.tail_bytes());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
-        state.store.limits.follow(&shares, footprint.partition_bytes);
+        state.store.limits.follow(&shares, footprint.partition_bytes, state.partitions.len());
         // A census of many blocks needs one measurement for each.
         if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.partitions.len() < 100_000 {
             self.due = engine.log_time().plus_us(AMPLE_INTERVAL_US);

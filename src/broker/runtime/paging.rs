@@ -14,12 +14,16 @@ use crate::engine::commit::Engine;
 use crate::engine::tables::fetch::Fetched;
 use crate::format::delta::Delta;
 use crate::io::Ring;
-use crate::types::LogTime;
+use crate::types::{FileNumber, LogTime};
 
 /// A batch takes no further task once it has this many partitions.
 const BATCH_MAX: usize = 2048;
 /// Time between two checks of the tables, in microseconds, unless their work has advanced.
 const TEND_US: u64 = 20_000;
+/// A segment that is sealed early keeps its unused space until it is compressed, half a minute later. Unless memory
+/// requires them, such seals leave at most this many bytes unused per microsecond, after a burst of `SEAL_BURST_SECONDS`.
+const UNUSED_BYTES_PER_US: u64 = 2;
+const SEAL_BURST_SECONDS: u64 = 16;
 
 /// The partitions that a task keeps in memory.
 pub(super) type Pins = Option<Box<Wanted>>;
@@ -44,6 +48,10 @@ pub(super) struct Pager<W> {
     reading: Option<Batch<W>>,
     tended: Option<LogTime>,
     is_tending_due: bool,
+    /// The last segment that was sealed early, and the time by which the unused space so far is within the rate.
+    sealed: (FileNumber, LogTime),
+    /// When a seal that is being held back is allowed.
+    seal_due: Option<LogTime>,
     /// The next step should not wait.
     pub(super) has_more: bool,
 }
@@ -63,6 +71,8 @@ impl<W: Waiter> Pager<W> {
             reading: None,
             tended: None,
             is_tending_due: false,
+            sealed: Default::default(),
+            seal_due: None,
             has_more: false,
         }
     }
@@ -90,7 +100,7 @@ impl<W: Waiter> Pager<W> {
 
     pub(super) fn due(&self, state: &State) -> Option<LogTime> {
         let tending = self.tended.filter(|_| self.is_tending_due).map(|time| time.plus_us(TEND_US));
-        tending.into_iter().chain(state.store.due()).min()
+        tending.into_iter().chain(state.store.due()).chain(self.seal_due).min()
     }
 
     pub(super) fn has_batch_arrived(&self) -> bool {
@@ -117,6 +127,7 @@ impl<W: Waiter> Pager<W> {
         now: LogTime,
         release: impl FnMut(&State, &Partition) -> bool,
     ) {
+        self.seal_due.take_if(|due| *due <= now);
         let has_tables = state.store.has_work() || self.is_tending_due;
         if has_tables {
             self.tend(state, engine, now);
@@ -151,6 +162,25 @@ impl<W: Waiter> Pager<W> {
             self.start_batch(state, engine);
         }
         state.store.set_loading(is_wanted || self.reading.is_some(), is_congested);
+    }
+
+    /// Seals the active segment early, because its partitions cannot be stored before that (`docs/adr/0092`).
+    fn seal_if_crowded(&mut self, state: &State, engine: &mut Engine<impl Ring>, now: LogTime) {
+        let (active, (last, paid)) = (engine.active_segment(), self.sealed);
+        if !state.is_crowded() || !state.can_page() || engine.is_full() || active == last {
+            return;
+        }
+        let (partitions, allowed) =
+            (state.index.partitions_in(active), paid.minus_seconds(SEAL_BURST_SECONDS));
+        if partitions >= state.store.limits.affordable {
+            engine.roll_soon();
+        } else if partitions >= state.store.limits.resident {
+            self.seal_due = Some(allowed).filter(|allowed| *allowed > now);
+            if self.seal_due.is_none() {
+                self.sealed = (active, paid.max(now).plus_us(engine.segment_room() / UNUSED_BYTES_PER_US));
+                engine.roll_soon();
+            }
+        }
     }
 
     fn tend(&mut self, state: &mut State, engine: &mut Engine<impl Ring>, now: LogTime) {
@@ -230,14 +260,7 @@ impl<R: Ring> Storage<R> {
     /// Stages what the tables need from a leader. Call it before the commit is submitted.
     pub(super) fn stage_for_tables(&mut self) {
         let (state, engine) = (&self.core.state, &mut self.core.journal);
-        // The partitions in the active segment cannot be stored before it is sealed.
-        if state.is_crowded()
-            && state.can_page()
-            && !engine.is_full()
-            && state.index.partitions_in(engine.active_segment()) >= state.store.limits.resident
-        {
-            engine.roll_soon();
-        }
+        self.pager.seal_if_crowded(state, engine, self.core.now);
         // Each checkpoint needs a commit of its own.
         if state.store.checkpoints_owed > 0
             && engine.is_checkpoint_current()
@@ -250,8 +273,12 @@ impl<R: Ring> Storage<R> {
 
     pub(super) fn checkpoint_and_page(&mut self) {
         let (now, Features { dispatcher, retention, .. }) = (self.core.now, &mut self.core.features);
+        let before = self.core.state.partitions.len();
         self.pager.end_step(&mut self.core.state, &mut self.core.journal, now, |state, partition| {
             !retention.is_examining(partition.id) && dispatcher.release_partition(state, partition, now)
         });
+        if self.core.state.partitions.len() < before {
+            self.looks.note(now);
+        }
     }
 }

@@ -183,7 +183,9 @@ impl State {
         if changed < threshold || !self.can_page() || (flush.has_failed && flush.retry.is_some()) {
             return false;
         }
-        is_retry || changed >= flush.left + threshold || self.index.first_unindexed() != flush.unindexed
+        // Each pass visits the partitions that wait for a seal, so passes become rarer as those pile up.
+        let growth = threshold.max(flush.left.saturating_sub(flush.held) / 2);
+        is_retry || changed >= flush.left + growth || self.index.first_unindexed() != flush.unindexed
     }
 
     fn begin_pass(&mut self) {

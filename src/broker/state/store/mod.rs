@@ -48,6 +48,10 @@ pub(in crate::broker) const RETRY_US: u64 = 5_000_000;
 pub(in crate::broker) struct Limits {
     /// The partitions that stay in memory when it `is_tight`.
     pub(in crate::broker) resident: usize,
+    /// The partitions that fit their share of `memory.limit`. `resident` can be lower.
+    pub(in crate::broker) affordable: usize,
+    /// Memory is low, so only a quarter of them stay until it has recovered.
+    is_reduced: bool,
     pub(in crate::broker) is_tight: bool,
     /// Partitions with failures are stored too.
     pub(in crate::broker) is_urgent: bool,
@@ -65,10 +69,18 @@ impl Limits {
     }
 
     /// Follows the budget, given the mean memory of a resident partition.
-    pub(in crate::broker) fn follow(&mut self, shares: &Shares, partition_bytes: u64) {
+    pub(in crate::broker) fn follow(&mut self, shares: &Shares, partition_bytes: u64, in_memory: usize) {
         let share = shares.limit.bytes / 8;
+        let affordable = (share / partition_bytes).max(1) as usize;
+        // Eviction continues below the threshold of `memory_low`, so that the problem does not return at once.
+        let is_reduced = shares.is_under_pressure()
+            || (self.is_reduced && in_memory > self.resident && shares.fullness() > 0.7);
         *self = Limits {
-            resident: ((share / partition_bytes) as usize).clamp(1, self.fixed.unwrap_or(usize::MAX)),
+            resident: affordable
+                .div_ceil(if is_reduced { 4 } else { 1 })
+                .min(self.fixed.unwrap_or(usize::MAX)),
+            affordable,
+            is_reduced,
             is_tight: self.fixed.is_some() || shares.fullness() > 0.5,
             is_urgent: self.fixed.is_some() || shares.fullness() > 0.7,
             changed: (Limits::default().changed * PLAIN_BYTES / partition_bytes).max(BATCH as u64),
@@ -82,6 +94,8 @@ impl Default for Limits {
     fn default() -> Limits {
         Limits {
             resident: 1 << 40,
+            affordable: 1 << 40,
+            is_reduced: false,
             is_tight: false,
             is_urgent: false,
             changed: 1 << 17,
