@@ -9,6 +9,7 @@ pub mod chance;
 pub mod cluster;
 pub mod damage;
 pub mod effects;
+pub mod equivalence;
 pub mod failure;
 pub mod mutilation;
 pub mod oracle;

@@ -43,7 +43,7 @@ pub struct Summary {
 
 /// What outlives a process.
 pub(crate) struct Machine {
-    settings: BrokerSettings,
+    pub(crate) settings: BrokerSettings,
     pub(crate) disk: SimDisk,
     pub(crate) clock: Clock,
     pub(crate) hands: ManualClock,

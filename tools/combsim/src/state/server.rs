@@ -17,7 +17,7 @@ pub(crate) type Pending = Arc<OnceLock<(u16, Value)>>;
 
 pub(crate) struct Server {
     /// Dropped first, because the runtime waits for a listing, which waits for the process.
-    process: Process,
+    pub(crate) process: Process,
     runtime: Runtime,
     app: Arc<App>,
 }
@@ -29,6 +29,12 @@ impl Server {
         let app = App::with_settings(settings, Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
         Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }
+    }
+
+    /// Replaces the HTTP layer, whose cached counts expire by the real clock.
+    pub(crate) fn forget_counts(&mut self, settings: Settings) {
+        self.app = App::with_settings(settings, Arc::clone(self.process.handle.status()));
+        self.app.ready(self.process.handle.clone());
     }
 
     /// Sends a request to a route such as `GET /health`. A null body is omitted.
@@ -63,9 +69,9 @@ impl Server {
             let mut text = String::new();
             client.read_to_string(&mut text).await.ok()?;
             let (head, body) = text.split_once("\r\n\r\n")?;
-            response
-                .set((head.split(' ').nth(1)?.parse().ok()?, serde_json::from_str(body).unwrap_or_default()))
-                .ok()
+            let as_text = |_| if body.is_empty() { Value::Null } else { body.into() };
+            let body = serde_json::from_str(body).unwrap_or_else(as_text);
+            response.set((head.split(' ').nth(1)?.parse().ok()?, body)).ok()
         });
         self.run_tasks();
         pending

@@ -6,6 +6,7 @@ mod audit;
 mod cluster;
 mod coverage;
 mod daemon;
+mod equivalence;
 mod mutilation;
 mod paging;
 mod power;

@@ -1,0 +1,159 @@
+//! A simulated daemon that serves HTTP requests, and keeps its state where a [`Placement`] says.
+
+use std::time::{Duration, Instant};
+
+use comb::broker::sim::with_few_partitions;
+use comb::config::Config;
+use comb::io::sim::Crash;
+use comb::unstable::{SimStore, SimTiering};
+use serde_json::{Value, json};
+
+use crate::failure::Failure;
+use crate::process::Process;
+use crate::sequential::unexpected;
+use crate::state::Machine;
+use crate::state::server::{Pending, Server};
+
+/// Maximum steps of one request.
+const STEPS_MAX: u64 = 20_000;
+
+/// Where a broker keeps its state. By default, everything stays in memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Placement {
+    /// `memory.partitions`. It also turns off the caches of messages and index rows.
+    pub partitions: Option<usize>,
+    /// `memory.limit`.
+    pub memory_bytes: Option<u64>,
+    /// `log.segment_bytes`, instead of 64 KiB.
+    pub segment_bytes: Option<u64>,
+    /// Whether sealed segments are compressed.
+    pub compresses: bool,
+    /// Whether sealed segments move to the archive.
+    pub offloads: bool,
+}
+
+/// The daemon with its disk, clock and archive.
+pub struct Broker {
+    placement: Placement,
+    machine: Machine,
+    tiering: SimTiering,
+    server: Server,
+    archive: SimStore,
+}
+
+fn start(machine: &Machine, placement: Placement) -> Result<(SimTiering, Server), Failure> {
+    let Machine { disk, clock, hands, settings } = machine;
+    let start =
+        || Process::start_within(disk, clock, hands, clock.boot_us(), settings, placement.memory_bytes);
+    let process = placement.partitions.map_or_else(start, |resident| with_few_partitions(resident, start).0);
+    let mut process = process.map_err(unexpected)?;
+    process.compresses = placement.compresses;
+    Ok((process.tiering(clock), Server::new(process, Config::defaults().into(), 2)))
+}
+
+impl Broker {
+    /// Starts on an empty disk.
+    ///
+    /// # Errors
+    /// The start fails.
+    pub fn new(seed: u64, placement: Placement) -> Result<Broker, Failure> {
+        let mut machine = Machine::new(seed);
+        machine.settings.core.retention_sweep_us = 1_000_000;
+        let engine = &mut machine.settings.engine;
+        let cache_bytes = if placement.partitions.is_some() { 0 } else { 16 << 20 };
+        (engine.tail_cache_bytes, engine.resident_index_bytes) = (cache_bytes, cache_bytes);
+        engine.segment_bytes = placement.segment_bytes.unwrap_or(64 << 10);
+        let (tiering, server) = start(&machine, placement)?;
+        Ok(Broker { placement, machine, tiering, server, archive: SimStore::default() })
+    }
+
+    pub(super) fn restart(&mut self, crash: Crash) -> Result<(), Failure> {
+        // Leases continue from the time of the last commit, which must be the same on both brokers.
+        let put = json!({"op": "put", "ns": "n", "key": "k", "value": 1, "ttlSeconds": 90_000});
+        self.call("POST kv", &json!({"operations": [put]}))?;
+        self.machine.disk.crash();
+        self.machine.disk.settle(crash);
+        (self.tiering, self.server) = start(&self.machine, self.placement)?;
+        Ok(())
+    }
+
+    fn step(&mut self) {
+        self.machine.hands.advance_us(500);
+        self.server.step();
+        while self.server.process.maintain() {}
+        self.tiering.fetch(&self.archive);
+    }
+
+    /// Moves the clock to this many seconds after the boot, and gives background work some steps.
+    pub fn idle(&mut self, second: u64, steps: u64) {
+        self.machine.hands.advance_us((second * 1_000_000).saturating_sub(self.machine.clock.boot_us()));
+        for step in 0..steps {
+            if self.placement.offloads && step % 8 == 0 {
+                self.tiering.offload(&self.archive);
+            }
+            self.step();
+        }
+    }
+
+    /// Sends a request such as `GET dlq`. A relative path is below `/api/v1/`.
+    #[must_use]
+    pub fn send(&self, route: &str, body: &Value) -> Pending {
+        self.server.send(&route.replacen(' ', if route.contains(" /") { " " } else { " /api/v1/" }, 1), body)
+    }
+
+    /// The status and body of a response.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn receive(&mut self, pending: &Pending) -> Result<(u16, Value), Failure> {
+        for step in 0..STEPS_MAX {
+            self.step();
+            if let Some(response) = pending.get() {
+                return Ok(response.clone());
+            }
+            // Listings and message reads run on real threads.
+            std::thread::sleep(Duration::from_micros((step * 4).min(2000)));
+        }
+        Err(unexpected("a request gets no response"))
+    }
+
+    /// Sends a request and returns the body of its response.
+    ///
+    /// # Errors
+    /// The request does not succeed.
+    pub fn call(&mut self, route: &str, body: &Value) -> Result<Value, Failure> {
+        match self.receive(&self.send(route, body))? {
+            (..300, response) => Ok(response),
+            (status, response) => Err(unexpected(format!("{route} {body}: {status} {response}"))),
+        }
+    }
+
+    /// A current listing. Some routes omit counts that take too much real time, so slow requests to them are repeated.
+    pub(super) fn list(&mut self, path: &str) -> Result<(u16, Value), Failure> {
+        let route = format!("GET {path}");
+        let patience = match path {
+            "/metrics/prometheus" => Duration::from_secs(1),
+            "problems" | "console/queues" | "console/groups" => Duration::from_millis(300),
+            _ => return self.receive(&self.send(&route, &Value::Null)),
+        };
+        self.server.forget_counts(Config::defaults().into());
+        let mut repeats = 0..20;
+        loop {
+            let began = Instant::now();
+            let response = self.receive(&self.send(&route, &Value::Null))?;
+            let is_partial = response.1.get("queuesChecked") == Some(&Value::Bool(false));
+            if (began.elapsed() < patience && !is_partial) || repeats.next().is_none() {
+                return Ok(response);
+            }
+            self.idle(0, 200);
+        }
+    }
+
+    /// The number of segment files that start with these bytes.
+    #[must_use]
+    pub fn segments(&self, magic: &[u8]) -> usize {
+        let disk = &self.machine.disk;
+        let files = disk.files().into_iter().filter(|path| path.extension().is_some_and(|it| it == "seg"));
+        files.filter(|path| disk.contents(path).is_some_and(|bytes| bytes.starts_with(magic))).count()
+    }
+}

@@ -1,0 +1,63 @@
+//! Plays one seeded history on two brokers, whose responses must be equal.
+//!
+//! One broker keeps everything in memory. The other moves partitions to disk, compresses and offloads. Both
+//! restart together, because a restart forgets recent events such as the time of the last pop.
+//!
+//! They need different numbers of steps, so their clocks drift apart during an action. Each action therefore begins at a
+//! multiple of `TICK` on both, and every configured duration ends halfway between two actions. `compare` lists what
+//! may differ.
+
+mod actions;
+mod broker;
+mod compare;
+
+use comb::io::sim::Crash;
+
+use self::actions::Action;
+pub use self::broker::{Broker, Placement};
+use crate::chance::Chance;
+use crate::failure::Failure;
+use crate::sequential::unexpected;
+
+/// Seconds between two actions. None of the daemon's fixed periods is close to a multiple of it.
+const TICK: u64 = 140;
+const ACTIONS: u64 = 30;
+
+/// Runs the history of a seed, and returns the broker that keeps its state on disk.
+///
+/// # Errors
+/// The first responses that differ, with the actions that led to them.
+pub fn run(seed: u64) -> Result<Broker, Failure> {
+    let mut random = Chance::new(seed, 53);
+    let placement = Placement {
+        partitions: Some(random.pick(&[1, 3, 8, 12])),
+        compresses: !seed.is_multiple_of(3),
+        offloads: seed % 2 == 1,
+        ..Placement::default()
+    };
+    // All messages fit the active segment, whose index stays in memory.
+    let in_memory = Placement { segment_bytes: Some(1 << 20), ..Placement::default() };
+    let (mut resident, mut paged) = (Broker::new(seed, in_memory)?, Broker::new(seed, placement)?);
+    let mut history = vec![format!("{placement:?}")];
+    for (tick, action) in (1..).zip(actions::draw(&mut random, ACTIONS)) {
+        if random.one_in(12) {
+            history.push("restart".to_owned());
+            let crash = random.pick(&[Crash::Kill, Crash::Power]);
+            resident.restart(crash).and(paged.restart(crash))?;
+        }
+        history.push(format!("{tick}: {action}"));
+        play(&action, tick, [&mut resident, &mut paged])
+            .map_err(|failure| unexpected(format!("{failure}\nafter\n  {}", history.join("\n  "))))?;
+    }
+    Ok(paged)
+}
+
+fn play(action: &Action, tick: u64, brokers: [&mut Broker; 2]) -> Result<(), Failure> {
+    let [expected, actual] = brokers.map(|broker| {
+        broker.idle(tick * TICK - 30, 60);
+        broker.idle(tick * TICK, 20);
+        action.play(broker)
+    });
+    let differences = compare::differences(&expected?, &actual?);
+    if differences.is_empty() { Ok(()) } else { Err(unexpected(differences.join("\n"))) }
+}

@@ -1,0 +1,138 @@
+//! Where state is stored changes no response, and little of its cost.
+
+use std::ops::Range;
+
+use combsim::equivalence::{Broker, Placement, run};
+use serde_json::{Value, json};
+
+const POP: &str = "GET pop/queue/q?consumerGroup=g&subscriptionMode=all&autoAck=true";
+
+/// `COMBSIM_EQUIVALENCE_SEEDS` is a count, or a range such as `17..18`. The default ones lift a delay from stored partitions.
+#[test]
+fn random_histories() {
+    let seeds = std::env::var("COMBSIM_EQUIVALENCE_SEEDS").unwrap_or_else(|_| "12..14".to_owned());
+    let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
+    let seeds = first.parse().unwrap()..end.parse().unwrap();
+    let failures: Vec<_> =
+        seeds.filter_map(|seed| Some(format!("seed {seed}: {}", run(seed).err()?))).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn a_history_pages_and_offloads() {
+    let mut broker = run(5).unwrap();
+    assert!(metric(&mut broker, "queen_partition_loads_total") > 0);
+    assert!(broker.segments(b"CbRm") > 0, "nothing is offloaded");
+}
+
+/// A broker with the group `g` and memory for this many partitions.
+fn paged(partitions: usize, segment_bytes: u64) -> Broker {
+    let placement = Placement {
+        partitions: Some(partitions),
+        segment_bytes: Some(segment_bytes),
+        ..Placement::default()
+    };
+    let mut broker = Broker::new(1, placement).unwrap();
+    assert_eq!(drain(&mut broker), 0);
+    broker
+}
+
+fn configure(broker: &mut Broker, options: &Value) {
+    broker.call("POST configure", &json!({"queue": "q", "options": options})).unwrap();
+}
+
+fn push(broker: &mut Broker, partitions: Range<u64>) {
+    let item = |number| json!({"queue": "q", "partition": format!("p{number}"), "payload": number});
+    broker.call("POST push", &json!({"items": partitions.map(item).collect::<Value>()})).unwrap();
+}
+
+/// The number of messages before the first empty response.
+fn drain(broker: &mut Broker) -> usize {
+    std::iter::from_fn(|| broker.call(POP, &Value::Null).unwrap()["messages"].as_array().map(Vec::len))
+        .take_while(|messages| *messages > 0)
+        .sum()
+}
+
+fn metric(broker: &mut Broker, name: &str) -> u64 {
+    let text = broker.call("GET /metrics/prometheus", &Value::Null).unwrap();
+    let line = text.as_str().unwrap().lines().find(|line| line.starts_with(name));
+    line.unwrap().rsplit(' ').next().unwrap().trim_end_matches(".0").parse().unwrap()
+}
+
+#[test]
+fn a_shorter_delay_releases_every_partition() {
+    for (before, after) in [
+        (json!({"delayedProcessing": 3600}), json!({"delayedProcessing": 0})),
+        (json!({"windowBuffer": 3600}), json!({"windowBuffer": 0})),
+        (json!({"windowBuffer": 3600}), json!({"windowBufferMax": 1})),
+    ] {
+        let mut broker = paged(12, 64 << 10);
+        configure(&mut broker, &before);
+        push(&mut broker, 0..40);
+        broker.idle(10, 100);
+        configure(&mut broker, &after);
+        assert_eq!(drain(&mut broker), 40, "{after}");
+    }
+}
+
+#[test]
+fn a_shorter_delay_wakes_the_long_poll_of_a_stored_partition() {
+    let mut broker = paged(12, 64 << 10);
+    configure(&mut broker, &json!({"delayedProcessing": 3600}));
+    push(&mut broker, 0..40);
+    let poll =
+        broker.send("GET pop/queue/q/partition/p30?consumerGroup=g&wait=true&timeout=30000", &Value::Null);
+    broker.idle(0, 100);
+    configure(&mut broker, &json!({"delayedProcessing": 0}));
+    broker.idle(0, 100);
+    broker.idle(60, 0);
+    assert_eq!(broker.receive(&poll).unwrap().1["messages"][0]["data"], 30);
+}
+
+#[test]
+fn a_longer_window_does_not_hide_quiet_partitions() {
+    let mut broker = paged(4, 64 << 10);
+    push(&mut broker, 0..40);
+    broker.idle(1000, 100);
+    push(&mut broker, 0..39);
+    broker.idle(1010, 100);
+    configure(&mut broker, &json!({"windowBuffer": 500}));
+    assert_eq!(drain(&mut broker), 1);
+}
+
+#[test]
+fn the_lag_of_unread_partitions_needs_no_index_lookups() {
+    let mut broker = paged(100, 256 << 10);
+    (0..3).for_each(|batch| push(&mut broker, batch * 100..batch * 100 + 100));
+    broker.idle(10, 100);
+    let before = metric(&mut broker, "queen_index_lookups_total");
+    let lag = broker.call("GET consumer-groups/g", &Value::Null).unwrap();
+    assert_eq!(lag["q"]["partitions"].as_array().unwrap().len(), 300);
+    assert_eq!(metric(&mut broker, "queen_index_lookups_total"), before);
+}
+
+#[test]
+fn few_segments_are_sealed_early_and_the_partitions_still_leave_memory() {
+    let mut broker = paged(4, 8 << 20);
+    for batch in 0..20 {
+        push(&mut broker, batch * 5..batch * 5 + 5);
+        broker.idle(0, 10);
+    }
+    assert!(broker.segments(b"") <= 8, "{} segments", broker.segments(b""));
+    broker.idle(10, 100);
+    assert_eq!(metric(&mut broker, "queen_stored_partitions"), 100);
+}
+
+#[test]
+fn idle_partitions_do_not_keep_memory_low() {
+    let placement =
+        Placement { memory_bytes: Some(16 << 20), segment_bytes: Some(1 << 20), ..Placement::default() };
+    let mut broker = Broker::new(1, placement).unwrap();
+    // This also charges the 8 MiB of an idle daemon.
+    let memory = |broker: &mut Broker| broker.call("GET status/memory", &Value::Null).unwrap();
+    memory(&mut broker);
+    (0..15).for_each(|batch| push(&mut broker, batch * 100..batch * 100 + 100));
+    (1..5).for_each(|round| broker.idle(round * 10, 50));
+    let memory = memory(&mut broker);
+    assert!(memory["fullness"].as_f64().unwrap() < 0.8, "{memory}");
+}
