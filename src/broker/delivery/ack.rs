@@ -23,7 +23,7 @@ use crate::broker::evidence::judged::{Addressed, Judged};
 use crate::broker::evidence::lane::stage_lane;
 use crate::broker::evidence::stage::{Ahead, stage_operations};
 use crate::broker::evidence::view::{batch_bytes, record_bytes};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
@@ -261,7 +261,7 @@ pub(in crate::broker) enum AckOutcome<'a> {
     /// It can be carried out.
     Plan(Box<AckPlan<'a>>),
     /// The head's bytes are needed first.
-    Load(Block),
+    Load(Wait),
 }
 
 impl Dispatcher {
@@ -313,9 +313,9 @@ impl Dispatcher {
                                 );
                                 take_back(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
                             }
-                            Fit::Later => return Err(Block::Room.into()),
+                            Fit::Later => return Err(Wait::Room.into()),
                             Fit::TooLarge { .. } if stage_evidence(cx, plan.operations()) => {
-                                return Err(Block::Room.into());
+                                return Err(Wait::Room.into());
                             }
                             Fit::TooLarge { limit } => {
                                 let (partition, consumer) = plan.key;
@@ -498,7 +498,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     let is_remembered = holds && !rules.conflating;
     let mut items = resolve(cx, partition, &span, calls, is_remembered, &mut asked);
     if !asked.is_empty() {
-        return AckOutcome::Load(Block::Index(asked));
+        return AckOutcome::Load(Wait::Index(asked));
     }
     // A worker that fails after Comb rejected its transaction passes that rejection on.
     let was_rejected = isolating.is_some()

@@ -4,7 +4,7 @@
 //! `Audience` attribute marks it. The claims of other groups end before it, and their cursors skip it.
 
 use super::Dispatcher;
-use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::audiences::audience_key;
@@ -76,7 +76,7 @@ impl Task for SkipForeign {
         cx: &mut Staging<'_, impl Journal>,
         dispatcher: Self::Uses<'_>,
     ) -> Result<(), Interrupt> {
-        skip_foreign(cx, self.0).map_err(|_| Block::Room)?;
+        skip_foreign(cx, self.0).map_err(|_| Wait::Room)?;
         dispatcher.skipping.remove(&self.0);
         Ok(())
     }

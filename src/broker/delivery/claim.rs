@@ -28,7 +28,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::follow::{most_under_contract, pass_aside};
 use crate::broker::protocol::evidence::Contracted;
 use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget};
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
@@ -69,8 +69,8 @@ struct Taking<'a> {
 pub(super) enum Stop {
     /// The open group has no room for a record.
     NoRoom,
-    /// The pop has done one slice of work and continues in a later step.
-    Yield,
+    /// The pop has done one slice of work, or needs partitions from disk, and continues in a later step.
+    Later(Wait),
     /// The pop asks for what its group must not have.
     Refused(RequestError),
 }
@@ -172,7 +172,7 @@ impl Dispatcher {
         }
         self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
         if taken == Taken::Yield && taking.claims.is_empty() && awaited.is_none() {
-            return Err(Stop::Yield);
+            return Err(Stop::Later(Wait::Yield));
         }
         if taking.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
             // An empty answer must be true: nothing is there, not nothing is known.
@@ -342,7 +342,7 @@ impl Dispatcher {
         match retention.expire_before_claim(cx, keeper, partition, group) {
             Ok(false) => {}
             Ok(true) => return Taken::Yield,
-            Err(Block::Index(lookups)) => {
+            Err(Wait::Index(lookups)) => {
                 taking.asked.extend(lookups);
                 return Taken::Enough;
             }

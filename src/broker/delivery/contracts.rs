@@ -9,7 +9,7 @@ use crate::broker::evidence::details::same_fingerprint;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::evidence::{EvidenceKeeper, catalog};
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::rules::create::{options_on_use, queue_on_use};
 use crate::broker::staging::Staging;
@@ -94,7 +94,7 @@ impl Dispatcher {
         contract: &Contract,
         Additions { schema_pointer, options: more }: &Additions,
         start: Start,
-    ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, RequestError>, Block> {
+    ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, RequestError>, Wait> {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
             return Ok(Err(BrokerError::NameTooLong { bytes, limit }.into()));

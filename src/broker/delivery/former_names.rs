@@ -3,7 +3,7 @@
 use std::ops::Bound::{Included, Unbounded};
 
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::Touched;
@@ -100,6 +100,6 @@ impl Task for FreeName {
             }
             *freed += 1;
         }
-        if queues.len() < FREED_PER_STEP { Ok(*freed) } else { Err(Block::Yield.into()) }
+        if queues.len() < FREED_PER_STEP { Ok(*freed) } else { Err(Wait::Yield.into()) }
     }
 }

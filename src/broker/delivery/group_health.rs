@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
@@ -41,7 +41,7 @@ pub(crate) struct ListGroupHealth {
 }
 
 impl ListGroupHealth {
-    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>, dispatcher: &Dispatcher) -> Result<(), Block> {
+    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>, dispatcher: &Dispatcher) -> Result<(), Wait> {
         let end = self.remaining.unwrap_or(usize::MAX).min(cx.state.groups.len());
         let start = *self.remaining.insert(end.saturating_sub(ROWS_PER_STEP));
         self.groups.reserve(end);
@@ -65,7 +65,7 @@ impl ListGroupHealth {
             };
             self.groups.insert(*id, health);
         }
-        if start > 0 { Err(Block::Yield) } else { Ok(()) }
+        if start > 0 { Err(Wait::Yield) } else { Ok(()) }
     }
 }
 
@@ -98,7 +98,7 @@ impl Task for ListGroupHealth {
             }
         }
         if waiting.next().is_some() {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         Ok((std::mem::take(&mut self.groups), cx.now))
     }

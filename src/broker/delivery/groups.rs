@@ -18,7 +18,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::catalog::room_to_hand_on;
 use crate::broker::evidence::contracts::{end_operations, hand_contract_on};
 use crate::broker::evidence::follow::skip_to;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, GroupChange, GroupReply, SeekTo};
 use crate::broker::query::reads::times::first_from;
 use crate::broker::staging::Staging;
@@ -119,7 +119,7 @@ impl Dispatcher {
                 Err(stop) => return Err(stop),
             }
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 
     /// Looks at one target, or changes one if all were looked at; whether there was any.
@@ -153,7 +153,7 @@ impl Dispatcher {
             }
             if let GroupChange::Delete { group, queue: Some(queue), forget: true, .. } = &work.change {
                 self.unsubscribe_from(cx, keeper, group, queue)
-                    .map_err(|_| Interrupt::Blocked(Block::Room))?;
+                    .map_err(|_| Interrupt::Blocked(Wait::Room))?;
             }
             work.is_decided = true;
         }
@@ -170,7 +170,7 @@ impl Dispatcher {
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
-    ) -> Result<Vec<Target>, Block> {
+    ) -> Result<Vec<Target>, Wait> {
         let reply = &mut work.reply;
         let (name, queue) = match &work.change {
             GroupChange::Subscribe { group, .. } => (group, None),
@@ -206,7 +206,7 @@ impl Dispatcher {
                 .map(|(id, _)| Target::Group(*id)),
         );
         if work.unsearched > 0 {
-            return Err(Block::Yield);
+            return Err(Wait::Yield);
         }
         work.gathered.sort_unstable();
         work.gathered.dedup();
@@ -220,7 +220,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         name: &str,
-    ) -> Result<GroupId, Block> {
+    ) -> Result<GroupId, Wait> {
         self.register_at(cx, keeper, queue, name, StartPolicy::All)
     }
 
@@ -232,7 +232,7 @@ impl Dispatcher {
         queue: QueueId,
         name: &str,
         start: StartPolicy,
-    ) -> Result<GroupId, Block> {
+    ) -> Result<GroupId, Wait> {
         group_room(cx, 1, name)?;
         let created = cx.stamp();
         let group = cx.state.next_group;
@@ -297,7 +297,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         id: GroupId,
         forget: bool,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
         group_room(cx, 3, &group.name)?;
         room_to_hand_on(cx, id, 3 * (DELTA_BYTES + group.name.len() as u64))?;
@@ -322,9 +322,9 @@ impl Dispatcher {
     }
 }
 
-fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Result<(), Block> {
+fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Result<(), Wait> {
     match cx.journal.fits(0, records * (DELTA_BYTES + name.len() as u64)) {
-        Fit::Later => Err(Block::Room),
+        Fit::Later => Err(Wait::Room),
         Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => Ok(()),
     }
 }
@@ -396,7 +396,7 @@ fn subscribe(
     id: GroupId,
     time: WallTime,
     reply: &mut GroupReply,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
     group_room(cx, 1, &group.name)?;
     cx.stage(&Delta::Group(def(&group, id, StartPolicy::From(time), false, group.created)));
@@ -405,7 +405,7 @@ fn subscribe(
 }
 
 /// Counts the cursors of a group that is to go, step by step.
-fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result<(), Block> {
+fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result<(), Wait> {
     let Some(queue) = state.groups.get(&id).map(|group| group.queue) else { return Ok(()) };
     let is_first = work.partitions.is_none();
     let walk = work.partitions.get_or_insert_with(|| {
@@ -419,7 +419,7 @@ fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result
             work.reply.changed.saturating_add(state.cursors.contains_key(&(partition, id)).into());
         walk.advance();
     }
-    Err(Block::Yield)
+    Err(Wait::Yield)
 }
 
 /// Where a cursor is to go, and how many messages it would pass without the evidence that its contract requires.
@@ -431,7 +431,7 @@ fn seek_offset(
     walked: &mut Offset,
 ) -> Result<(Offset, u64), Interrupt> {
     let Some(known) = state.partitions.get(&partition) else { return Ok((Offset(0), 0)) };
-    let asked = |lookup| Interrupt::Blocked(Block::Index(vec![lookup]));
+    let asked = |lookup| Interrupt::Blocked(Wait::Index(vec![lookup]));
     let next = match to {
         SeekTo::End => known.next,
         SeekTo::Time(time) => first_from(state, known, time, walked).map_err(asked)?.max(known.start),
@@ -452,7 +452,7 @@ pub(super) fn seek(
     next: Offset,
     skip: bool,
     reply: &mut GroupReply,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some((queue, start)) = cx.state.partitions.get(&partition).map(|known| (known.queue, known.start))
     else {
         return Ok(());

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use crate::broker::evidence::extend::judge_extension;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -78,7 +78,7 @@ pub(in crate::broker) fn extend(
         if live.expires < until {
             // One by one, so that any number fits. What was extended before a wait is found extended after it.
             if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-                return Err(Block::Room.into());
+                return Err(Wait::Room.into());
             }
             live.expires = until;
             cursor.lease = Some(live);
@@ -88,7 +88,7 @@ pub(in crate::broker) fn extend(
     }
     if let Some((lease_use, _)) = contracted {
         if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return Err(Block::Room.into());
+            return Err(Wait::Room.into());
         }
         cx.stage(&Delta::Ledger(LedgerDelta::LeaseUse(lease_use)));
     }
@@ -134,7 +134,7 @@ pub(in crate::broker) fn return_lease(
     held.retain(|(_, cursor, _)| cursor.attempts > 0 && cursor.attempt_first == cursor.next);
     for (key, mut cursor, _) in held {
         if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return Err(Block::Room.into());
+            return Err(Wait::Room.into());
         }
         cursor.lease = None;
         cursor.attempts -= 1;

@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use super::Dispatcher;
 use super::lease::held_by;
 use crate::broker::protocol::pop::Claim;
-use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::retry::stage_excuse;
 use crate::broker::staging::Staging;
@@ -229,7 +229,7 @@ fn poison_at(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<(CursorSt
 }
 
 /// Dead-letters or drops an exhausted message. The inner error says why that is not possible now.
-fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<Result<(), String>, Block> {
+fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<Result<(), String>, Wait> {
     let (Some((cursor, offset, deliveries)), Some(partition)) =
         (poison_at(cx, key), cx.state.partitions.get(&key.0))
     else {
@@ -260,7 +260,7 @@ pub(super) fn remove_head(
     cursor: &CursorState,
     offset: Offset,
     reason: Option<&str>,
-) -> Result<Result<Option<DeadLetterId>, String>, Block> {
+) -> Result<Result<Option<DeadLetterId>, String>, Wait> {
     let Some(partition) = cx.state.partitions.get(&key.0) else { return Ok(Ok(None)) };
     let copy = match reason.map(|_| cx.fetch(partition, offset)) {
         Some(Fetched::Copy(copy)) => Some(copy),
@@ -272,7 +272,7 @@ pub(super) fn remove_head(
     match cx.ack_fits(copy.as_ref().map_or(0, |copy| copy.run_bytes()), 4 * DELTA_BYTES + reason.len() as u64)
     {
         Fit::Now | Fit::Full { copies: true, .. } => {}
-        Fit::Later => return Err(Block::Room),
+        Fit::Later => return Err(Wait::Room),
         Fit::Full { .. } => return Ok(Err("the disk is full, or memory.limit is reached".to_owned())),
         Fit::TooLarge { .. } => return Ok(Err("it exceeds limits.atomic_group_bytes".to_owned())),
     }

@@ -25,7 +25,7 @@ use super::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
-use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
@@ -105,15 +105,15 @@ impl Dispatcher {
         let units =
             last_turn.map_or(ARRIVAL_UNITS, |seen| SLICE + (changes - seen).min(EXTRA_UNITS_MAX) as usize);
         match self.refresh_and_claim(cx, keeper, retention, fetches, pop, units) {
-            Err(Stop::Yield) => {
+            Err(Stop::Later(wait)) => {
                 self.ready.yielded.insert(caller, changes);
-                Err(Block::Yield.into())
+                Err(wait.into())
             }
-            Err(Stop::NoRoom) => Err(Block::Room.into()),
+            Err(Stop::NoRoom) => Err(Wait::Room.into()),
             Err(Stop::Refused(error)) => Err(error.into()),
             Ok((reply, asked)) if reply.claims.is_empty() && !asked.is_empty() => {
                 pop.looks += 1;
-                Err(Block::Index(asked).into())
+                Err(Wait::Index(asked).into())
             }
             Ok((reply, asked)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
                 cx.wanted.extend(asked);
@@ -165,8 +165,8 @@ impl Dispatcher {
         if cx.state.store.is_used() {
             self.refill_for(cx, keeper, pop, has_waited)?;
         }
-        if pop.presence.left() || (freshness == Freshness::Behind && claimable < partitions_wanted(cx, pop)) {
-            return Err(Stop::Yield);
+        if pop.presence.left() || (freshness >= Freshness::Behind && claimable < partitions_wanted(cx, pop)) {
+            return Err(Stop::Later(freshness.wait(cx.state)));
         }
         if self.wants_room(keeper) {
             self.settle(cx, keeper, retention, fetches); // long polls that arrived earlier come first
@@ -175,7 +175,7 @@ impl Dispatcher {
         // If the listed partitions turned out not to be claimable, those on disk still may be.
         let is_current = freshness == Freshness::Current && self.ready.unfilled_groups() <= unfilled;
         if reply.claims.is_empty() && asked.is_empty() && !is_current {
-            return Err(Stop::Yield);
+            return Err(Stop::Later(freshness.wait(cx.state)));
         }
         Ok((reply, asked))
     }
@@ -190,7 +190,11 @@ impl Dispatcher {
     ) -> Result<bool, Stop> {
         let Some(filter) = self.view_filter(pop) else { return Ok(false) };
         subscribe_to_wanted(cx, pop)?;
-        if self.build_view(cx, keeper, &filter, pop, units)? { Ok(true) } else { Err(Stop::Yield) }
+        if self.build_view(cx, keeper, &filter, pop, units)? {
+            Ok(true)
+        } else {
+            Err(Stop::Later(Wait::Yield))
+        }
     }
 
     /// Follows what commands changed: ready lists, timers, waiters.
@@ -501,13 +505,13 @@ impl Dispatcher {
         }
         // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
         let claimed = match self.ready.postponed.last() {
-            Some((_, postponed)) if *postponed == group => Err(Stop::Yield),
+            Some((_, postponed)) if *postponed == group => Err(Stop::Later(Wait::Yield)),
             _ => self
                 .prepare_view(cx, keeper, &pop, &mut { SLICE })
                 .and_then(|_| self.claim(cx, keeper, retention, &pop, most)),
         };
         match claimed {
-            Err(Stop::Yield) => {
+            Err(Stop::Later(_)) => {
                 self.ready.postponed.push(pair);
                 Served::Nobody
             }

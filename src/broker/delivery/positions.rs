@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -69,7 +69,7 @@ pub(in crate::broker) fn plan(
     cx: &Staging<'_, impl Journal>,
     positions: &[Position],
     acked: &[(CursorKey, Offset)],
-) -> Result<Result<Planned, (usize, PositionError)>, Block> {
+) -> Result<Result<Planned, (usize, PositionError)>, Wait> {
     cx.state.need_named(positions.iter().map(|position| (&*position.queue, &*position.partition)))?;
     let acked: HashMap<_, _> =
         if positions.is_empty() { HashMap::new() } else { acked.iter().copied().collect() };
@@ -92,7 +92,7 @@ pub(in crate::broker) fn plan(
             Err(lookup) => lookups.push(lookup),
         }
     }
-    if lookups.is_empty() { Ok(Ok((moves, bytes))) } else { Err(Block::Index(lookups)) }
+    if lookups.is_empty() { Ok(Ok((moves, bytes))) } else { Err(Wait::Index(lookups)) }
 }
 
 /// Admits the memory of the groups, cursors and metadata that the moves create.

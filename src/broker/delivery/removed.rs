@@ -1,7 +1,7 @@
 //! Responds to acks for a removed partition as its cursor would have.
 
 use super::ack::AckGroup;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckVerdict, Reference};
 use crate::broker::rules::decide::{Found, Item, Rules, decide};
 use crate::broker::staging::Staging;
@@ -15,7 +15,7 @@ pub(super) fn ack_removed(
     consumer: &str,
     group: &AckGroup,
     items: &[&AckItem],
-) -> Result<Option<Vec<AckVerdict>>, Block> {
+) -> Result<Option<Vec<AckVerdict>>, Wait> {
     let mut asked = Vec::new();
     let verdicts = cx.removed_cursor(group.partition, consumer, &mut asked).and_then(|(queue, digest)| {
         let queue = cx.state.queues.get(&queue).filter(|queue| cx.sees(&queue.name))?;
@@ -34,5 +34,5 @@ pub(super) fn ack_removed(
         let rules = Rules { retry_limit: 0, dead_letters: false, conflating: false, repeats: true };
         Some(decide(&cursor, group.lease, &items, rules, cx.now).verdicts)
     });
-    if asked.is_empty() { Ok(verdicts) } else { Err(Block::Index(asked)) }
+    if asked.is_empty() { Ok(verdicts) } else { Err(Wait::Index(asked)) }
 }

@@ -12,7 +12,7 @@ use super::groups::def;
 use super::subscriptions::{move_subscription, subscribe_anew};
 use crate::broker::evidence::catalog;
 use crate::broker::evidence::stage::ledger_room;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -97,7 +97,7 @@ impl Task for RenameGroup {
                     Err(rejection) => return Ok(Err(rejection)),
                 }
             }
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         let replays = if self.queues.is_empty() { Replays::new() } else { replays_to(cx.state, &self.from) };
         for _ in 0..RENAMED_PER_STEP {
@@ -119,7 +119,7 @@ impl Task for RenameGroup {
                 return Ok(Ok(self.renamed));
             }
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }
 

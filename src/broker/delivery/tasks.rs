@@ -6,7 +6,7 @@ use super::groups::GroupWork;
 use super::lease::{extend, return_lease};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{AckVerdict, ExtendReply, GroupReply, Reference};
 use crate::broker::query::reads::fetch::{FetchWork, Fetched};
 use crate::broker::query::reads::waiting::Waiting;
@@ -76,7 +76,7 @@ tasks! {
         fn wake(&mut self, wakeup: Wakeup) -> Result<Vec<Fetched>, Interrupt> {
             let Ok(work) = wakeup.downcast() else { return Ok(Vec::new()) };
             *self = *work;
-            Err(Block::Yield.into())
+            Err(Wait::Yield.into())
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::Dispatcher;
 use super::groups::seek;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, GroupReply};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -28,7 +28,7 @@ impl Task for ShortenLease {
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
         while let Some(&(partition, end)) = self.last.last() {
             if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-                return Err(Block::Room.into());
+                return Err(Wait::Room.into());
             }
             let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
             if let Some(&(_, group)) =

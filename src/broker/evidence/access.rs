@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keeper::EvidenceKeeper;
 use super::view::{sees_operation, view_of};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -20,7 +20,7 @@ impl EvidenceKeeper {
         &self,
         cx: &Staging<'_, impl Journal>,
         id: OperationId,
-    ) -> Result<Option<Arc<Operation>>, Block> {
+    ) -> Result<Option<Arc<Operation>>, Wait> {
         Ok(self.recall(cx, id)?.filter(|operation| sees_operation(cx, operation)))
     }
 }
@@ -58,6 +58,6 @@ impl Task for GoverningContracts {
                     .map_or_else(|| view_of(cx, &operation).contract, |current| Arc::clone(&current.contract))
             }));
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }

@@ -27,7 +27,7 @@ use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
 use crate::broker::operation::{budget, history, local_commit, no_effect, unproven, unresolved};
 use crate::broker::protocol::evidence::AckEvidence;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::dead_letter::client_reason;
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
@@ -105,7 +105,7 @@ impl<J: Journal> Changes<'_, J> {
     }
 
     /// Takes evidence in that came with an item; why not, if it was not taken.
-    fn confirm(&mut self, found: Found, sent: &AckEvidence) -> Result<Option<AckRefusal>, Block> {
+    fn confirm(&mut self, found: Found, sent: &AckEvidence) -> Result<Option<AckRefusal>, Wait> {
         let known = match (sent.operation, found) {
             (Some(id), _) => self
                 .newest(id)
@@ -144,7 +144,7 @@ impl EvidenceKeeper {
         items: &[Item<'a>],
         calls: &[&'a AckItem],
         ahead: &Ahead,
-    ) -> Result<Judged<'a>, Block> {
+    ) -> Result<Judged<'a>, Wait> {
         let general = || self.judge_each(cx, addressed, contract, items, calls, ahead);
         if ahead.is_empty()
             && let Some(judged) = self.judge_in_order(cx, addressed, items, calls)
@@ -163,7 +163,7 @@ impl EvidenceKeeper {
         items: &[Item<'a>],
         calls: &[&'a AckItem],
         ahead: &Ahead,
-    ) -> Result<Judged<'a>, Block> {
+    ) -> Result<Judged<'a>, Wait> {
         let mut changes = Changes { cx, keeper: self, key, ahead, changed: Ahead::default() };
         changes.changed.reserve(calls.iter().filter(|call| call.evidence.is_some()).count());
         let mut judged = Vec::with_capacity(items.len());

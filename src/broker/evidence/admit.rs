@@ -36,7 +36,7 @@ use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
 use crate::broker::operation::{history, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{LIGHT_ITEMS, Task};
 use crate::broker::state::State;
@@ -84,7 +84,7 @@ impl EvidenceKeeper {
         admit: &Admit,
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
-    ) -> Result<bool, Block> {
+    ) -> Result<bool, Wait> {
         done.reserve(admit.messages.len() - done.len());
         let mut entering = Ahead::default();
         let first = done.len();
@@ -104,7 +104,7 @@ impl EvidenceKeeper {
                 let rest =
                     admit.messages.iter().skip(done.len()).take_while(|next| next.partition == partition);
                 done.extend(rest.map(|_| admitted(&operation, None, true)));
-                Err(Block::Yield)
+                Err(Wait::Yield)
             }
         }
     }
@@ -118,7 +118,7 @@ impl EvidenceKeeper {
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
         entering: &mut Ahead,
-    ) -> Result<Entered, Block> {
+    ) -> Result<Entered, Wait> {
         let first = done.len();
         let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
         let ids = step.map(|message| message.intent.operation);
@@ -141,7 +141,7 @@ impl EvidenceKeeper {
             }
             let Some((_, group)) = held else { return Ok(Entered::Lost) };
             let Some(is_archived) = archived.get(done.len() - first).copied() else {
-                return Err(Block::Yield);
+                return Err(Wait::Yield);
             };
             let mut operation = self.operation_for(cx, group, (message, details), is_archived, entering)?;
             let is_new =
@@ -150,7 +150,7 @@ impl EvidenceKeeper {
             let seen = match operation.deliveries.len() {
                 0 => &mut new,
                 _ if copied > COPIED_PER_STEP && !seen.contains_key(&operation.id) => {
-                    return Err(Block::Yield);
+                    return Err(Wait::Yield);
                 }
                 entries => seen.entry(operation.id).or_insert_with(|| {
                     copied += entries;
@@ -197,7 +197,7 @@ impl EvidenceKeeper {
             }
             // Together they may be more than any group commit holds: those that were decided go first.
             if matches!(cx.journal.fits(0, bytes), Fit::Later | Fit::TooLarge { .. }) {
-                return Err(Block::Room);
+                return Err(Wait::Room);
             }
             let operation = match entering.entry(operation.id) {
                 // Another message asked for it just now. With the one from then gone nothing is copied.
@@ -244,7 +244,7 @@ impl EvidenceKeeper {
         (message, details): (&Admission, &MessageDetails),
         may_be_archived: bool,
         ahead: &Ahead,
-    ) -> Result<Arc<Operation>, Block> {
+    ) -> Result<Arc<Operation>, Wait> {
         if let Some(bound) = cx.state.ledger.at(group, message.partition, message.offset) {
             return Ok(Arc::clone(ahead.get(&bound.id).unwrap_or(bound)));
         }
@@ -290,7 +290,7 @@ impl EvidenceKeeper {
         &self,
         cx: &mut Staging<'_, impl Journal>,
         pushes: &[DifferingPush],
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         for push in pushes {
             let Intent { operation, is_keyed, fingerprint } = push.intent;
             let id = if is_keyed { another(&push.intent) } else { operation };

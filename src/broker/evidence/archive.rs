@@ -19,7 +19,7 @@ use super::keeper::EvidenceKeeper;
 use super::lane::is_lane_of;
 use super::owners::holds;
 use crate::broker::operation::lookup::is_kept_for_recheck;
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
@@ -116,7 +116,7 @@ impl EvidenceKeeper {
         &self,
         cx: &Staging<'_, impl Journal>,
         id: OperationId,
-    ) -> Result<Option<Arc<Operation>>, Block> {
+    ) -> Result<Option<Arc<Operation>>, Wait> {
         if let Some(known) = cx.state.ledger.operations.get(&id) {
             return Ok(Some(Arc::clone(known)));
         }
@@ -131,11 +131,11 @@ impl EvidenceKeeper {
         &self,
         cx: &Staging<'_, impl Journal>,
         id: OperationId,
-    ) -> Result<Option<Arc<Operation>>, Block> {
+    ) -> Result<Option<Arc<Operation>>, Wait> {
         let mut asked = Vec::new();
         let found = newest_entry(cx, id, &mut asked);
         if !asked.is_empty() {
-            return Err(Block::Index(asked));
+            return Err(Wait::Index(asked));
         }
         let Some((archive, offset)) = found else { return Ok(None) };
         let Some(partition) = cx.state.partitions.get(&archive) else { return Ok(None) };
@@ -151,7 +151,7 @@ impl EvidenceKeeper {
         cx: &Staging<'_, impl Journal>,
         archive: &Partition,
         offset: Offset,
-    ) -> Result<Result<Option<ArchiveEntry>, Corrupt>, Block> {
+    ) -> Result<Result<Option<ArchiveEntry>, Corrupt>, Wait> {
         let cause = match cx.fetch(archive, offset) {
             Fetched::Load(block) => return Err(block),
             Fetched::Expired => return Ok(Ok(None)),

@@ -13,7 +13,7 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
 use crate::broker::operation::{local_commit, lookup};
 use crate::broker::protocol::evidence::{ContractQuery, OperationPage, OperationQuery, OperationView};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::Partition;
@@ -144,7 +144,7 @@ impl Task for Audit {
         self.steps += 1;
         let is_done = self.read_archives(cx, keeper)? && self.read_memory(cx);
         if !is_done && self.page.operations.len() < self.limit && self.steps < STEPS_PER_PAGE {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         self.page.next = (!is_done).then(|| self.cursor.clone());
         Ok(std::mem::take(&mut self.page))
@@ -187,7 +187,7 @@ impl Audit {
         &mut self,
         cx: &Staging<'_, impl Journal>,
         keeper: &EvidenceKeeper,
-    ) -> Result<bool, Block> {
+    ) -> Result<bool, Wait> {
         let mut has_read = false;
         for archive in archive_partitions(cx.state).filter_map(|id| cx.state.partitions.get(&id)) {
             let mut next = self.next_offset(cx, archive);
@@ -209,7 +209,7 @@ impl Audit {
         keeper: &EvidenceKeeper,
         archive: &Partition,
         first: Offset,
-    ) -> Result<Offset, Block> {
+    ) -> Result<Offset, Wait> {
         let (mut next, mut cost, mut unreadable) = (first, 0, 0);
         let (mut rows, mut asked) = (Vec::new(), Vec::new());
         while next < archive.next
@@ -237,7 +237,7 @@ impl Audit {
             (next, cost) = (next.next(), cost + 1);
         }
         if !asked.is_empty() {
-            return Err(Block::Index(asked));
+            return Err(Wait::Index(asked));
         }
         self.page.operations.append(&mut rows);
         self.page.unreadable += unreadable;

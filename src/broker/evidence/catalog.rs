@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::details::same_fingerprint;
 use super::stage::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
@@ -180,7 +180,7 @@ pub(in crate::broker) fn room_to_hand_on(
     cx: &Staging<'_, impl Journal>,
     group: GroupId,
     bytes: u64,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some(def) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else { return Ok(()) };
     ledger_room(cx, bytes + contract_bytes(&def.contract) + stored_bytes(cx, &def.contract))
 }

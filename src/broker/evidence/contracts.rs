@@ -17,7 +17,7 @@ use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView, Gap};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -83,7 +83,7 @@ pub(in crate::broker) fn delete_contract(
     cx: &mut Staging<'_, impl Journal>,
     queue: &str,
     group: &str,
-) -> Result<Result<bool, ContractRefusal>, Block> {
+) -> Result<Result<bool, ContractRefusal>, Wait> {
     let group = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group)).copied();
     let Some(group) = group.filter(|group| cx.state.ledger.contract(*group).is_some()) else {
         return Ok(Ok(false));
@@ -116,7 +116,7 @@ pub(super) fn give_up_open(
     group: GroupId,
     span: Option<(PartitionId, std::ops::Range<Offset>)>,
     reason: &str,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let is_open = |operation: &&Arc<Operation>| !Standing::of(operation).is_settled();
     let ledger = &cx.state.ledger;
     let open: Vec<Arc<Operation>> = match span {
@@ -134,7 +134,7 @@ pub(super) fn give_up_open(
             continue;
         }
         if messages >= MESSAGES_PER_TURN {
-            return Err(Block::Yield);
+            return Err(Wait::Yield);
         }
         messages += operation.deliveries.len();
         let mut ended = Operation::clone(&operation);
@@ -144,7 +144,7 @@ pub(super) fn give_up_open(
         ledger_room(cx, record_bytes(&ended))?;
         stage_operation(cx, Arc::new(ended));
     }
-    if is_all { Ok(()) } else { Err(Block::Yield) }
+    if is_all { Ok(()) } else { Err(Wait::Yield) }
 }
 
 /// Stages the contract of a group for the one that takes its place.

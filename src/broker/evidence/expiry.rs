@@ -13,7 +13,7 @@ use super::keeper::EvidenceKeeper;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::steps;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::{Group, Partition, Queue, State};
@@ -79,7 +79,7 @@ pub(in crate::broker) fn record_expiry(
     cx: &mut Staging<'_, impl Journal>,
     partition: PartitionId,
     start: Offset,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some(partition) = cx.state.partitions.get(&partition) else { return Ok(()) };
     let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
     let groups = contracted_groups(cx.state, queue).into_iter();

@@ -5,7 +5,7 @@
 //! operation that it loads, so a crash between two slices loses nothing.
 
 use super::holes::{PASSING_BYTES, close_hole, hand_unknown_back};
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::Touched;
 use crate::broker::state::journal::Journal;
@@ -20,11 +20,11 @@ pub(super) fn fan_out_some(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoR
 }
 
 /// Blocks a command until the last change of an operation has reached all of its partitions.
-pub(super) fn await_fanout(cx: &mut Staging<'_, impl Journal>, id: OperationId) -> Result<(), Block> {
+pub(super) fn await_fanout(cx: &mut Staging<'_, impl Journal>, id: OperationId) -> Result<(), Wait> {
     if !cx.state.ledger.fanout.contains(id) {
         return Ok(());
     }
-    Err(fan_out(cx, id).map_or(Block::Room, |()| Block::Yield))
+    Err(fan_out(cx, id).map_or(Wait::Room, |()| Wait::Yield))
 }
 
 fn fan_out(cx: &mut Staging<'_, impl Journal>, id: OperationId) -> Result<(), NoRoom> {

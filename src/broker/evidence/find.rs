@@ -8,7 +8,7 @@ use super::create::another;
 use super::keeper::EvidenceKeeper;
 use super::view::view_of;
 use crate::broker::protocol::evidence::{Admission, OperationView};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -59,7 +59,7 @@ impl Task for Find {
         let mut count = 0;
         while let Some(probe) = self.probes.get(self.found.len()) {
             if count >= FOUND_PER_STEP {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             let operations = match probe {
                 Probe::Key(id) => keeper.of_key(cx, *id)?,
@@ -73,7 +73,7 @@ impl Task for Find {
 }
 
 impl EvidenceKeeper {
-    fn of_key(&self, cx: &Staging<'_, impl Journal>, id: OperationId) -> Result<Vec<Arc<Operation>>, Block> {
+    fn of_key(&self, cx: &Staging<'_, impl Journal>, id: OperationId) -> Result<Vec<Arc<Operation>>, Wait> {
         let archived = self.listed_under(cx, conflict_alias(id), CONFLICTS_MAX)?;
         let conflicts = cx.state.ledger.conflicts(id).take(CONFLICTS_MAX);
         let ids: BTreeSet<OperationId> =
@@ -87,14 +87,14 @@ impl EvidenceKeeper {
         cx: &Staging<'_, impl Journal>,
         id: OperationId,
         limit: usize,
-    ) -> Result<Vec<Arc<Operation>>, Block> {
+    ) -> Result<Vec<Arc<Operation>>, Wait> {
         let mut found = Vec::new();
         for archive in archive_partitions(cx.state).filter_map(|id| cx.state.partitions.get(&id)) {
             let query = IdQuery { limit, ..IdQuery::newest(archive.id, IdHash(id.0)) };
             let mut asked = Vec::new();
             let hits = cx.query_ids(&query, |_| false, &mut asked);
             if !asked.is_empty() {
-                return Err(Block::Index(asked));
+                return Err(Wait::Index(asked));
             }
             for hit in hits {
                 if let Ok(Some((_, operation))) = self.read_archived(cx, archive, hit.offset)? {
@@ -110,7 +110,7 @@ impl EvidenceKeeper {
         cx: &Staging<'_, impl Journal>,
         group: GroupId,
         message: &Admission,
-    ) -> Result<Option<Arc<Operation>>, Block> {
+    ) -> Result<Option<Arc<Operation>>, Wait> {
         if let Some(bound) = cx.state.ledger.at(group, message.partition, message.offset) {
             return Ok(Some(Arc::clone(bound)));
         }

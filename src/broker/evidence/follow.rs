@@ -24,7 +24,7 @@ use super::view::record_bytes;
 use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::{local_commit, unresolved};
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
@@ -164,7 +164,7 @@ pub(in crate::broker) fn skip_to(
     key: CursorKey,
     next: Offset,
     skip: bool,
-) -> Result<Offset, Block> {
+) -> Result<Offset, Wait> {
     let (partition, group) = key;
     if cx.state.ledger.contract(group).is_none() {
         return Ok(next);

@@ -144,7 +144,7 @@ fn scan_slice(state: &mut State, scan: &mut Scan) {
             scan.oldest_of_group = state.stored_sum(queue, Position::Of(consumer)).oldest;
             PartitionWalk::descending(uncounted)
         });
-        scan.awaits_load = walk.try_load(state).is_err();
+        scan.awaits_load = walk.try_load(state).map_err(|wait| state.store.prefetch(wait)).is_err();
         if scan.awaits_load {
             return;
         }

@@ -17,7 +17,7 @@ use super::stage::stage_operation;
 use super::view::record_bytes;
 use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
@@ -58,10 +58,10 @@ fn try_to_park(
     cx: &mut Staging<'_, impl Journal>,
     key: CursorKey,
     offset: Offset,
-) -> Result<Result<(), String>, Block> {
+) -> Result<Result<(), String>, Wait> {
     let (partition, group) = key;
     // Of a lease that ran out the end comes first: nobody could tell later that an attempt was open under it.
-    cx.room(DELTA_BYTES).map_err(|_| Block::Room)?;
+    cx.room(DELTA_BYTES).map_err(|_| Wait::Room)?;
     end_lease(cx, key);
     if cx.state.ledger.contract(group).is_none() {
         return Ok(Ok(()));
@@ -99,7 +99,7 @@ fn try_to_park(
             + (known.name.len() + operation.reason.len()) as u64,
     ) {
         Fit::Now | Fit::Full { copies: true, .. } => {}
-        Fit::Later => return Err(Block::Room),
+        Fit::Later => return Err(Wait::Room),
         Fit::Full { free_bytes, .. } => {
             return Ok(Err(format!("the disk is full: {free_bytes} bytes are free")));
         }

@@ -6,7 +6,7 @@
 use super::holes::PASSING_BYTES;
 use super::stage::ledger_room;
 use super::view::record_bytes;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::rules::retry::{Nack, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
@@ -40,7 +40,7 @@ pub(super) fn end_batch_before(
     cx: &mut Staging<'_, impl Journal>,
     key: CursorKey,
     offset: Offset,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     ledger_room(cx, 2 * DELTA_BYTES)?;
     let (partition, group) = key;
     let Some(mut state) = cx.state.cursors.get(&key) else { return Ok(()) };

@@ -21,7 +21,7 @@ use super::view::view_of;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::Step as Taking;
 use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
@@ -72,7 +72,7 @@ impl TakeSteps {
             finish_step(cx, outcomes.last_mut().map(|outcome| &mut outcome.verdict), is_fanning_out)?;
             let Some(request) = steps.get(outcomes.len()) else { return Ok(std::mem::take(outcomes)) };
             if messages >= MESSAGES_PER_TURN {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             let known = cx.state.ledger.operations.get(&request.operation);
             messages += 1 + known.map_or(0, |operation| operation.deliveries.len());
@@ -88,7 +88,7 @@ impl EvidenceKeeper {
         cx: &mut Staging<'_, J>,
         request: &AnyStep,
         may_attempt: impl FnOnce(&Staging<'_, J>, &Operation) -> Result<(), Rejection>,
-    ) -> Result<Outcome, Block> {
+    ) -> Result<Outcome, Wait> {
         let Some(known) = self.recall_visible(cx, request.operation)? else {
             let verdict = StepVerdict { view: None, token: None, refusal: None };
             return Ok(Outcome { verdict, rejection: None });
@@ -152,7 +152,7 @@ fn finish_step(
     cx: &mut Staging<'_, impl Journal>,
     verdict: Option<&mut StepVerdict>,
     is_fanning_out: &mut bool,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some(view) = verdict.and_then(|verdict| verdict.view.as_deref_mut()) else { return Ok(()) };
     await_fanout(cx, view.operation.id).inspect_err(|_| *is_fanning_out = true)?;
     if std::mem::take(is_fanning_out)

@@ -10,7 +10,7 @@ use super::view::record_bytes;
 use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -46,7 +46,7 @@ impl Release {
         Release { group, by, reason, next_row: 0, released: 0 }
     }
 
-    fn release_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Block> {
+    fn release_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
         let mut messages = 0;
         while messages < MESSAGES_PER_TURN {
             let Some((next_row, known)) = cx.state.ledger.operations.from(self.next_row).next() else {
@@ -71,7 +71,7 @@ impl Release {
             }
             self.next_row = next_row;
         }
-        Err(Block::Yield)
+        Err(Wait::Yield)
     }
 }
 

@@ -15,7 +15,7 @@ use super::view::record_bytes;
 use crate::broker::operation::history;
 use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::evidence::Admission;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -64,7 +64,7 @@ impl EvidenceKeeper {
         asked: &[AskedAgain],
         moved: &PushGroup,
         audience: Option<&str>,
-    ) -> Result<Vec<Again>, Block> {
+    ) -> Result<Vec<Again>, Wait> {
         let destination = cx.state.queue_named(&moved.queue).map(|queue| queue.id);
         cx.state.need(asked.iter().map(|asked| asked.before.partition))?;
         let mut all = Vec::new();
@@ -102,7 +102,7 @@ impl EvidenceKeeper {
         cx: &Staging<'_, impl Journal>,
         group: GroupId,
         message: &Admission,
-    ) -> Result<Arc<Operation>, Block> {
+    ) -> Result<Arc<Operation>, Wait> {
         let mut operation =
             self.operation_for(cx, group, (message, &MessageDetails::default()), true, &Ahead::default())?;
         if self.recall(cx, operation.id)?.is_none()

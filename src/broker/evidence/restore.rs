@@ -13,7 +13,7 @@ use crate::broker::operation::unproven;
 use crate::broker::operation::verdict::Verdict;
 use crate::broker::operation::{history, local_commit};
 use crate::broker::protocol::evidence::Admission;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
@@ -241,7 +241,7 @@ pub(super) fn doubt_if_restored(
     cx: &Staging<'_, impl Journal>,
     operation: &mut Arc<Operation>,
     message: &Admission,
-) -> Result<bool, Block> {
+) -> Result<bool, Wait> {
     let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
     let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
@@ -256,7 +256,7 @@ pub(super) fn doubt_if_restored(
         || message.offset < partition.start
         || !is_new && {
             let run = cx.state.runs(partition, message.offset).next().transpose();
-            run.map_err(|lookup| Block::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
+            run.map_err(|lookup| Wait::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
         };
     if was_waiting {
         put_in_doubt(Arc::make_mut(operation), cx.moment());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::Table;
 use crate::broker::state::journal::{Fit, Journal};
@@ -16,12 +16,12 @@ pub(in crate::broker) type Ahead = Table<OperationId, Arc<Operation>>;
 
 /// Whether records of so many bytes fit the open group. What may take more than any group has gets one of its own: that is
 /// a bound for it, and an operation that was let in by an older version is below the limit all the same.
-pub(in crate::broker) fn ledger_room(cx: &Staging<'_, impl Journal>, bytes: u64) -> Result<(), Block> {
+pub(in crate::broker) fn ledger_room(cx: &Staging<'_, impl Journal>, bytes: u64) -> Result<(), Wait> {
     let fit = match cx.journal.fits(0, bytes) {
         Fit::TooLarge { limit } => cx.journal.fits(0, limit),
         fit => fit,
     };
-    if fit == Fit::Later { Err(Block::Room) } else { Ok(()) }
+    if fit == Fit::Later { Err(Wait::Room) } else { Ok(()) }
 }
 
 /// Stages an operation as it is from now on; its room was made sure of.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::owners::{contract_for, holds};
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::format::alike::{Batch, Stored};
@@ -97,7 +97,7 @@ pub(in crate::broker) fn list_operations(
     query: &mut OperationQuery,
     page: &mut OperationPage,
     matches: impl Fn(&Operation) -> bool,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let queue = match &query.queue {
         None => None,
         Some(name) => match cx.state.queue_named(name) {
@@ -119,7 +119,7 @@ pub(in crate::broker) fn list_operations(
         }
         if left == 0 {
             query.after = Some(PageEnd { epoch, row });
-            return Err(Block::Yield);
+            return Err(Wait::Yield);
         }
         left -= 1;
         row = next;

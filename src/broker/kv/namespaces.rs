@@ -1,7 +1,7 @@
 //! Lists the namespaces that the caller may see.
 
 use super::LOCK_NAMESPACE;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -40,7 +40,7 @@ impl Task for ListNamespaces {
             }
             if examined == SLICE {
                 self.after = name.into();
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
         }
         Ok(std::mem::take(&mut self.found))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::View;
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
@@ -94,7 +94,7 @@ impl ListCatalog {
         rows
     }
 
-    fn list_queues(&mut self, state: &State) -> Result<(), Block> {
+    fn list_queues(&mut self, state: &State) -> Result<(), Wait> {
         if let Some(name) = self.only.take() {
             self.remaining = 0;
             if let Some(queue) = state.queue_named(&name) {
@@ -108,7 +108,7 @@ impl ListCatalog {
         let mut rows = 0;
         while let Some((_, queue)) = self.remaining.checked_sub(1).and_then(|at| state.queues.get_index(at)) {
             if rows >= ROWS_PER_STEP {
-                return Err(Block::Yield);
+                return Err(Wait::Yield);
             }
             self.remaining -= 1;
             // Internal queues have no name.
@@ -117,13 +117,13 @@ impl ListCatalog {
         Ok(())
     }
 
-    fn count_operations(&mut self, cx: View<'_>) -> Result<(), Block> {
+    fn count_operations(&mut self, cx: View<'_>) -> Result<(), Wait> {
         let state = cx.state;
         let operations =
             state.ledger.unknown_after(self.last_operation).take(MAX_OPERATIONS - self.operations);
         for (index, (since, operation)) in operations.enumerate() {
             if index == ROWS_PER_STEP {
-                return Err(Block::Yield);
+                return Err(Wait::Yield);
             }
             self.operations += 1;
             self.last_operation = (since, operation.id);

@@ -4,7 +4,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use smol_str::SmolStr;
 
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::usage::Tally;
 use crate::broker::state::{Queue, State};
 use crate::types::{GroupId, Offset, PartitionId};
@@ -74,17 +74,17 @@ impl Weighing {
         state: &mut State,
         upcoming: &[PartitionId],
         budget: &mut usize,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         let Some((tally, is_copies)) = &mut self.tally else { return Ok(()) };
         state.need_next([tally.partition()].into_iter())?;
         let is_complete = tally.advance(state, budget).map_err(|lookup| {
-            Block::look_ahead(
+            Wait::look_ahead(
                 lookup,
                 upcoming.iter().rev().map(|id| state.tally_lookup(*id).map_or(Ok(()), Err)),
             )
         })?;
         if !is_complete {
-            return Err(Block::Yield);
+            return Err(Wait::Yield);
         }
         self.bytes += tally.bytes();
         self.parts.consumed += tally.consumed_bytes();

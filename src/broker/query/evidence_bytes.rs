@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
@@ -56,14 +56,14 @@ impl Task for MeasureEvidence {
         known.0.retain(|id, _| cx.state.partitions.contains_key(id));
         let mut budget = UNITS_PER_STEP;
         while let Some((id, round, tally)) = archives.last_mut() {
-            if !tally.advance(cx.state, &mut budget).map_err(|lookup| Block::Index(vec![lookup]))? {
-                return Err(Block::Yield.into());
+            if !tally.advance(cx.state, &mut budget).map_err(|lookup| Wait::Index(vec![lookup]))? {
+                return Err(Wait::Yield.into());
             }
             if let Some(archive) = cx.state.partitions.get(id) {
                 let shares = known.0.entry(*id).or_default();
                 while let Some(offset) = shares.wanted(round, archive.start) {
                     if budget == 0 {
-                        return Err(Block::Yield.into());
+                        return Err(Wait::Yield.into());
                     }
                     let run = match cx.state.runs(archive, offset).next() {
                         // Queues must be listed and changed while offloaded evidence cannot be read.
@@ -74,7 +74,7 @@ impl Task for MeasureEvidence {
                             run
                         }
                         Some(Err(lookup)) if !cx.state.index.is_unreadable(lookup.segment()) => {
-                            return Err(Block::Index(vec![lookup]).into());
+                            return Err(Wait::Index(vec![lookup]).into());
                         }
                         _ => break,
                     };

@@ -5,7 +5,7 @@ use smol_str::SmolStr;
 use super::dead_letters::list::copy_of;
 use crate::broker::protocol::evidence::OperationView;
 use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -90,7 +90,7 @@ impl Task for Describe {
             messages.retain(|message| message.queue == view.operation.queue);
             self.done.push((cx.state.operation_report(view.clone()), messages));
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }
 
@@ -144,7 +144,7 @@ impl WithTransactionId {
             cx.state.need_next(self.candidates.iter().rev().copied())?;
         }
         if !asked.is_empty() {
-            return Err(Block::Index(asked).into());
+            return Err(Wait::Index(asked).into());
         }
         cx.state.need(hits.iter().filter_map(|hit| cx.state.row_of_copy(id, hit.offset)))?;
         for hit in hits {
@@ -166,7 +166,7 @@ impl Task for WithTransactionId {
         let mut cost = 0;
         while self.found.len() < Self::FOUND_MAX {
             if cost >= PARTITIONS_PER_STEP {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             cost += 4;
             match (self.candidates.last(), self.queues.last()) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -54,7 +54,7 @@ impl Task for ScanTraces {
         let mut scanned_bytes = 0;
         for (time, trace) in cx.state.traces.after(self.scanned) {
             if scanned_bytes >= SCANNED_BYTES_PER_STEP {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             scanned_bytes += trace.bytes();
             self.scanned = Some(time);

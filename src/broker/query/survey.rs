@@ -24,7 +24,7 @@ use smol_str::SmolStr;
 use super::disk_use::{DiskUse, Weighing};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::view::{LedgerCounts, count_ledger};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::reclaim::retention::on_demand::first_kept;
 use crate::broker::staging::Staging;
@@ -314,7 +314,7 @@ pub(in crate::broker) fn survey(
                         let state = &*cx.state;
                         let positions = following
                             .flat_map(|it| open.groups.keys().map(move |group| state.position(it, *group)));
-                        return Err(Block::look_ahead(lookup, positions).into());
+                        return Err(Wait::look_ahead(lookup, positions).into());
                     }
                 };
                 left = left.saturating_sub(1 + looks);
@@ -346,7 +346,7 @@ pub(in crate::broker) fn survey(
         work.open = cx.state.queues.get(&queue).map(|queue| open_queue(cx.state, queue, &work.query));
         work.open.iter_mut().for_each(|open| stored::begin(cx, &work.query, open));
     }
-    Err(Block::Yield.into())
+    Err(Wait::Yield.into())
 }
 
 /// The queues that match whatever is given, in the order of their creation.
@@ -586,7 +586,7 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
         {
             match created(*partition, *offset) {
                 Ok(since) => row.unread_since = row.unread_since.into_iter().chain(since).min(),
-                Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
+                Err(lookup) => return Err(Wait::Index(vec![lookup]).into()),
             }
         }
         work.unsure.pop();
@@ -595,22 +595,22 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
         cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
         let times = |row: &PartitionRow| Ok((created(row.id, Offset(0))?, created(row.id, row.unread_from)?));
         (row.oldest, row.unread_since) =
-            times(row).map_err(|lookup| Block::look_ahead(lookup, later.iter().map(times)))?;
+            times(row).map_err(|lookup| Wait::look_ahead(lookup, later.iter().map(times)))?;
         work.timed.0 += 1;
         left -= 1;
         if left == 0 {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
     }
     while let Some([row, later @ ..]) = work.survey.pairs.get_mut(work.timed.1..) {
         cx.state.need_next([&*row].into_iter().chain(&*later).map(|row| row.id))?;
         let time = |row: &PairRow| created(row.id, row.next);
-        let since = time(row).map_err(|lookup| Block::look_ahead(lookup, later.iter().map(time)))?;
+        let since = time(row).map_err(|lookup| Wait::look_ahead(lookup, later.iter().map(time)))?;
         row.unread_since = row.unread_since.into_iter().chain(since).min();
         work.timed.1 += 1;
         left -= 1;
         if left == 0 {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
     }
     let mut rows = 0..;

@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Deref};
 use super::disk_use::DiskUse;
 use super::survey::{Survey, SurveyQuery, SurveyWork, survey};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
@@ -103,7 +103,7 @@ impl Task for SurveySlice {
                 return Ok(ControlFlow::Break(finished));
             }
         };
-        let cost = if matches!(block, Block::Yield) { LOOKUPS_PER_STEP } else { 1 };
+        let cost = if matches!(block, Wait::Yield | Wait::Tables(_)) { LOOKUPS_PER_STEP } else { 1 };
         self.budget = self.budget.saturating_sub(cost);
         if self.budget > 0 {
             return Err(block.into());

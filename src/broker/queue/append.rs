@@ -5,7 +5,7 @@ use super::growth::admit_growth;
 use super::push::{plan_push, stage_push};
 use super::quotas::admit_quotas;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -42,11 +42,11 @@ pub(in crate::broker) fn append_deferred(
         plans.push(plan);
     }
     if !lookups.is_empty() {
-        return Err(Block::Index(lookups).into());
+        return Err(Wait::Index(lookups).into());
     }
     match cx.journal.fits(run_bytes, record_bytes) {
         Fit::Now => {}
-        Fit::Later => return Err(Block::Room.into()),
+        Fit::Later => return Err(Wait::Room.into()),
         Fit::Full { free_bytes, .. } => return Err(cx.storage_full(free_bytes).into()),
         Fit::TooLarge { limit } => return Err(BrokerError::GroupTooLarge { bytes: run_bytes, limit }.into()),
     }

@@ -6,7 +6,7 @@ use std::ops::Add;
 use super::push::plan_push;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::error::BacklogFull;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::options_on_use;
@@ -133,20 +133,20 @@ fn expire_backlog(
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     queue: QueueId,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     for id in cx.backlogs.expiry_candidates(queue) {
         retention.expire_before_read(cx, keeper, id, Offset(0))?;
     }
-    if cx.backlogs.is_stale(queue) { Err(Block::Yield) } else { Ok(()) }
+    if cx.backlogs.is_stale(queue) { Err(Wait::Yield) } else { Ok(()) }
 }
 
 /// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.
-fn without_duplicates(cx: &Staging<'_, impl Journal>, pushes: &[&PushGroup]) -> Result<Size, Block> {
+fn without_duplicates(cx: &Staging<'_, impl Journal>, pushes: &[&PushGroup]) -> Result<Size, Wait> {
     let (mut size, mut lookups) = (Size::default(), Vec::new());
     for push in pushes {
         let mut plan = plan_push(cx, push);
         size = size + plan.size();
         lookups.append(&mut plan.asked);
     }
-    if lookups.is_empty() { Ok(size) } else { Err(Block::Index(lookups)) }
+    if lookups.is_empty() { Ok(size) } else { Err(Wait::Index(lookups)) }
 }

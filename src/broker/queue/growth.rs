@@ -4,7 +4,7 @@ use hashbrown::HashSet;
 
 use super::push::plan_push;
 use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::memory::{PAIR_BYTES, partition_bytes, queue_bytes, run_bytes};
@@ -50,7 +50,7 @@ pub(super) fn admit_growth(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup])
         }
     }
     if !lookups.is_empty() {
-        return Err(Block::Index(lookups).into());
+        return Err(Wait::Index(lookups).into());
     }
     cx.admit_copy(bytes, resize_bytes(cx, partitions))?;
     cx.admit_memory(bytes)?;

@@ -4,7 +4,7 @@
 
 use super::push::{PushWork, push};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -47,7 +47,7 @@ impl Import {
         Some(Import { queue, partition, id, hash, searched: Offset(0), push })
     }
 
-    fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Block> {
+    fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Wait> {
         cx.state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
@@ -63,7 +63,7 @@ impl Import {
             return if in_removed.is_some() || lookups.is_empty() {
                 Ok(in_removed)
             } else {
-                Err(Block::Index(lookups))
+                Err(Wait::Index(lookups))
             };
         };
         let offsets = self.searched..Offset(u64::MAX);
@@ -71,10 +71,10 @@ impl Import {
             IdQuery { partition, hash: self.hash, since, offsets, newest_first: false, limit: HITS_PER_STEP };
         let hits = cx.query_ids(&query, |hits| offset(hits).is_some(), &mut lookups);
         match (offset(&hits), hits.get(HITS_PER_STEP - 1)) {
-            (None, _) if !lookups.is_empty() => Err(Block::Index(lookups)),
+            (None, _) if !lookups.is_empty() => Err(Wait::Index(lookups)),
             (None, Some(last)) => {
                 self.searched = last.offset.next();
-                Err(Block::Yield)
+                Err(Wait::Yield)
             }
             (found, _) => Ok(found),
         }

@@ -11,7 +11,7 @@
 use crate::broker::delivery::subscriptions::remember_groups;
 use crate::broker::evidence::contracts::end_operations;
 use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
 use crate::broker::rules::auto_partitions::remember_count;
 use crate::broker::rules::create::options_on_use;
@@ -215,7 +215,7 @@ pub(in crate::broker) fn configure(
     let bytes = planned.bytes(&change.queue);
     match cx.journal.fits(0, bytes) {
         Fit::Now | Fit::Full { .. } => {}
-        Fit::Later => return Err(Block::Room.into()),
+        Fit::Later => return Err(Wait::Room.into()),
         Fit::TooLarge { limit } => {
             return Err(BrokerError::GroupTooLarge { bytes, limit }.into());
         }
@@ -253,7 +253,7 @@ pub(in crate::broker) fn delete_queue(
     };
     remember_groups(cx, queue)?;
     if cx.journal.fits(0, 2 * DELTA_BYTES + name.len() as u64) == Fit::Later {
-        return Err(Block::Room.into());
+        return Err(Wait::Room.into());
     }
     cx.stage(&Delta::QueueDeleted(queue));
     cx.remember_encryption(name);

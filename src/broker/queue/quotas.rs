@@ -4,7 +4,7 @@ use hashbrown::HashMap;
 
 use super::push::plan_push;
 use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::teams::admission::{Demand, QuotaHold};
 use crate::broker::state::journal::Journal;
@@ -29,7 +29,7 @@ pub(super) fn admit_quotas(
         ((RUN_HEADER_BYTES + push.entries.len()) as u64, partition.is_none())
     });
     if cx.awaits_measurement(&demand) {
-        return Err(Block::Yield.into());
+        return Err(Wait::Yield.into());
     }
     // Only a request that may not fit is planned twice.
     if !cx.fits_quotas(&demand) {
@@ -43,7 +43,7 @@ pub(super) fn admit_quotas(
         demand.drained.extend(groups.flat_map(|group| cx.teams.of_queue(group.queue)).copied());
         // The resend of a stored push must succeed even at the quota.
         if !lookups.is_empty() && !cx.fits_quotas(&demand) {
-            return Err(Block::Index(lookups).into());
+            return Err(Wait::Index(lookups).into());
         }
         cx.admit_demand(&demand)?;
     }

@@ -37,7 +37,7 @@ use crate::broker::evidence::stage::{Ahead, ledger_room, stage_operation, stage_
 use crate::broker::evidence::view::record_bytes;
 use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{
     AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
     TransactionAck, TransactionReply,
@@ -185,10 +185,8 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
     let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates, routes } = work;
     routes.apply(cx, &mut transaction.pushes);
-    // One load serves both.
-    cx.state
-        .need(groups.iter().map(|group| group.partition))
-        .and(super::push::need_partitions(cx, &transaction.pushes))?;
+    let acked = cx.state.need(groups.iter().map(|group| group.partition));
+    Wait::both(acked, super::push::need_partitions(cx, &transaction.pushes))?;
     if let Err(error) = cx.encrypt_overtaken(&mut transaction.pushes) {
         excuse_deliveries(cx, dispatcher, transaction, groups, true)?;
         return Err(error.into());
@@ -333,7 +331,7 @@ fn plan_transaction<'a>(
         pushes.push(plan);
     }
     if !asked.is_empty() {
-        return Err(Block::Index(asked).into());
+        return Err(Wait::Index(asked).into());
     }
     Ok(Planned { steps, acks, pushes })
 }
@@ -361,7 +359,7 @@ fn check_capacity(
     if delta_bytes > 0 {
         match cx.journal.fits(run_bytes, delta_bytes) {
             Fit::Now => {}
-            Fit::Later => return Err(Block::Room.into()),
+            Fit::Later => return Err(Wait::Room.into()),
             Fit::Full { free_bytes, copies } if stores || !copies => {
                 return Err(cx.storage_full(free_bytes).into());
             }
@@ -526,7 +524,7 @@ fn record_rolled_back_acks(
     keeper: &EvidenceKeeper,
     transaction: &Transaction,
     groups: &[AckGroup],
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let has_evidence = || transaction.acks.iter().any(|ack| ack.item.evidence.is_some());
     if cx.state.ledger.contracts.is_empty() || has_evidence() {
         return Ok(());

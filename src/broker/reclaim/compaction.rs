@@ -280,7 +280,7 @@ impl Source {
     /// Examines the next runs, and notes those that are kept.
     fn select(
         &mut self,
-        cx: &Staging<'_, Engine<impl Ring>>,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
         rows: &mut std::vec::IntoIter<RunRow>,
         live: &mut RoaringBitmap,
     ) -> Result<(), Stuck> {

@@ -78,7 +78,7 @@ pub(super) fn kept_of(
 }
 
 /// Has the first of these partitions loaded if it is cold, and some of the others with it.
-pub(super) fn load_first(state: &State, ids: impl Iterator<Item = PartitionId>) -> Result<(), Stuck> {
+pub(super) fn load_first(state: &mut State, ids: impl Iterator<Item = PartitionId>) -> Result<(), Stuck> {
     let mut ids = ids.peekable();
     match state.store.is_used().then(|| ids.peek().copied()).flatten().filter(|id| state.is_cold(*id)) {
         None => Ok(()),
@@ -86,6 +86,9 @@ pub(super) fn load_first(state: &State, ids: impl Iterator<Item = PartitionId>) 
             Err(Stuck::Broken(format!("partition {id} cannot be loaded")))
         }
         Some(_) if state.store.is_loading() => Err(Stuck::Later),
-        Some(_) => state.need_next(ids).map_err(|_| Stuck::Later),
+        Some(_) => state.need_next(ids).map_err(|wait| {
+            state.store.prefetch(wait);
+            Stuck::Later
+        }),
     }
 }

@@ -17,6 +17,7 @@ use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Wor
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
 use super::upkeep;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Impossible;
@@ -74,7 +75,7 @@ pub(crate) struct Follower<R: Ring> {
     /// The first step does not wait: recovery leaves work that no event announces.
     has_started: bool,
     accountant: Accountant,
-    pager: Pager<Pins>,
+    pager: Pager,
     /// The partitions that were loaded for the next group.
     pins: Pins,
 }
@@ -150,14 +151,19 @@ impl<R: Ring> Follower<R> {
         upkeep::tend_index(state, engine);
         upkeep::tend_reasons(state, engine);
         let now = engine.log_time();
-        for (pins, failure) in self.pager.finish_batch(state, now) {
+        for (_, pins, failure) in self.pager.finish_batch(state, now) {
             self.pins = pins;
             failure.map_or(Ok(()), |error| Err(NotApplied::Contradiction(Impossible(error))))?;
         }
+        let mut missing = None;
         while let Some((commit, epoch)) = self.inbox.front()
-            && self.pager.waiters() == 0
-            && state.need_all(partitions_of(commit)).is_ok()
-            && state.need_letter_ids(removed_letters(commit)).is_ok()
+            && !self.pager.has_waiters()
+            && Wait::both(
+                state.need_all(partitions_of(commit)),
+                state.need_letter_ids(removed_letters(commit)),
+            )
+            .map_err(|wait| missing = Some(wait))
+            .is_ok()
             && engine.poison().is_none()
             && engine.append(commit, *epoch, state).map_err(|error| match commit.decode_error() {
                 Some(unknown) => NotApplied::Unknown(commit.mark.seq, unknown),
@@ -167,15 +173,10 @@ impl<R: Ring> Follower<R> {
             self.inbox.pop_front();
             self.pins.take().inspect(|pins| state.store.unpin(pins));
         }
-        if let Some(wanted) = state.store.take_wanted() {
-            self.pager.wait(self.pins.take(), wanted);
-            state.store.prefetch(
-                self.inbox
-                    .iter()
-                    .skip(1)
-                    .flat_map(|(commit, _)| partitions_of(commit))
-                    .take(state.store.batch()),
-            );
+        if let Some(Wait::Tables(wanted)) = missing {
+            self.pager.wait(0, self.pins.take(), *wanted);
+            let following = self.inbox.iter().skip(1).flat_map(|(commit, _)| partitions_of(commit));
+            state.prefetch(following.take(state.store.batch()));
         }
         engine.submit();
         engine.hurry_removal();

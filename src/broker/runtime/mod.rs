@@ -10,6 +10,7 @@ mod hold;
 pub(crate) mod member;
 mod memory;
 mod paging;
+mod pending;
 mod reads;
 pub(crate) mod rehearsal;
 mod remote;

@@ -1,14 +1,18 @@
 //! Runs the loads, writes and evictions of partitions (`docs/adr/0069`), on a leader and on a follower.
+//!
+//! The pager knows a waiting task only by its key among the pending reads. It pins what the task wants when the read
+//! begins, and hands the pins back with the result. They last until the task ends, so every load is progress.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::features::Features;
 use super::status::Status;
-use super::storage::{Job, Storage};
+use super::storage::Storage;
 use crate::broker::protocol::BrokerError;
+use crate::broker::protocol::step::Wanted;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::store::loads::{Failures, Wanted};
+use crate::broker::state::store::loads::Failures;
 use crate::broker::state::{Partition, State};
 use crate::engine::commit::Engine;
 use crate::engine::tables::fetch::Fetched;
@@ -28,24 +32,17 @@ const SEAL_BURST_SECONDS: u64 = 16;
 /// The partitions that a task keeps in memory.
 pub(super) type Pins = Option<Box<Wanted>>;
 
-/// Something that can wait for partitions.
-pub(super) trait Waiter {
-    fn pins(&mut self) -> &mut Pins;
-}
-
-impl Waiter for Pins {
-    fn pins(&mut self) -> &mut Pins {
-        self
-    }
+struct Waiter {
+    key: u64,
+    pins: Pins,
+    wanted: Wanted,
 }
 
 /// One batch is read at a time, and the requests that arrive meanwhile form the next.
-pub(super) struct Pager<W> {
+pub(super) struct Pager {
     status: Arc<Status>,
-    queued: VecDeque<(W, Wanted)>,
-    /// What background work wants. It asks again until it has it.
-    background: Wanted,
-    reading: Option<Batch<W>>,
+    queued: VecDeque<Waiter>,
+    reading: Option<Batch>,
     tended: Option<LogTime>,
     is_tending_due: bool,
     /// The last segment that was sealed early, and the time by which the unused space so far is within the rate.
@@ -56,18 +53,17 @@ pub(super) struct Pager<W> {
     pub(super) has_more: bool,
 }
 
-struct Batch<W> {
+struct Batch {
     wanted: Wanted,
-    waiters: Vec<(W, Wanted)>,
+    waiters: Vec<Waiter>,
     fetched: Fetched,
 }
 
-impl<W: Waiter> Pager<W> {
-    pub(super) fn new(status: &Arc<Status>) -> Pager<W> {
+impl Pager {
+    pub(super) fn new(status: &Arc<Status>) -> Pager {
         Pager {
             status: Arc::clone(status),
             queued: VecDeque::new(),
-            background: Wanted::default(),
             reading: None,
             tended: None,
             is_tending_due: false,
@@ -77,25 +73,12 @@ impl<W: Waiter> Pager<W> {
         }
     }
 
-    pub(super) fn waiters(&self) -> usize {
-        self.queued.len() + self.reading.as_ref().map_or(0, |batch| batch.waiters.len())
+    pub(super) fn has_waiters(&self) -> bool {
+        !self.queued.is_empty() || self.reading.as_ref().is_some_and(|batch| !batch.waiters.is_empty())
     }
 
-    pub(super) fn abandon(&mut self) -> impl Iterator<Item = W> {
-        let reading = self.reading.take().into_iter().flat_map(|batch| batch.waiters);
-        reading.chain(self.queued.drain(..)).map(|(waiter, _)| waiter)
-    }
-
-    pub(super) fn wait(&mut self, waiter: W, wanted: Wanted) {
-        self.queued.push_back((waiter, wanted));
-    }
-
-    /// Takes what was asked for outside a task that waits for it.
-    #[inline]
-    pub(super) fn collect_background(&mut self, state: &mut State) {
-        if let Some(wanted) = state.store.take_wanted().filter(|_| self.background.len() < 4 * BATCH_MAX) {
-            self.background.add(&wanted);
-        }
+    pub(super) fn wait(&mut self, key: u64, pins: Pins, wanted: Wanted) {
+        self.queued.push_back(Waiter { key, pins, wanted });
     }
 
     pub(super) fn due(&self, state: &State) -> Option<LogTime> {
@@ -109,14 +92,18 @@ impl<W: Waiter> Pager<W> {
 
     /// Takes in a batch that has been read. Returns its waiters, each with the cause if its load failed.
     #[inline]
-    pub(super) fn finish_batch(&mut self, state: &mut State, now: LogTime) -> Vec<(W, Option<String>)> {
+    pub(super) fn finish_batch(
+        &mut self,
+        state: &mut State,
+        now: LogTime,
+    ) -> Vec<(u64, Pins, Option<String>)> {
         let Some(hits) = self.reading.as_ref().and_then(|batch| batch.fetched.take()) else {
             return Vec::new();
         };
         let Some(Batch { wanted, waiters, .. }) = self.reading.take() else { return Vec::new() };
         let failures = hits.map_or_else(Failures::default, |hits| state.finish_load(&wanted, hits, now));
         state.store.set_loading(false, false);
-        waiters.into_iter().map(|(waiter, wanted)| (waiter, failures.of(&wanted).cloned())).collect()
+        waiters.into_iter().map(|it| (it.key, it.pins, failures.of(&it.wanted).cloned())).collect()
     }
 
     /// Ends a step of the storage thread: checkpoints, stores, evicts, and starts the next batch.
@@ -155,9 +142,7 @@ impl<W: Waiter> Pager<W> {
             state.store.is_behind() && (self.has_more || is_scanning || state.store.is_flushing());
         self.has_more |= state.touched.is_empty() && state.evict_partitions(release);
         state.store.evict_letters();
-        self.collect_background(state);
-        self.background.ids.append(&mut state.store.take_prefetched());
-        let is_wanted = !self.queued.is_empty() || self.background.len() > 0;
+        let is_wanted = !self.queued.is_empty() || state.store.prefetched().len() > 0;
         if is_wanted && self.reading.is_none() && !is_congested {
             self.start_batch(state, engine);
         }
@@ -221,35 +206,30 @@ impl<W: Waiter> Pager<W> {
     fn start_batch(&mut self, state: &mut State, engine: &mut Engine<impl Ring>) {
         let (mut wanted, mut waiters) = (Wanted::default(), Vec::new());
         while wanted.len() < BATCH_MAX
-            && let Some((mut waiter, own)) = self.queued.pop_front()
+            && let Some(mut waiter) = self.queued.pop_front()
         {
-            let pins = waiter.pins().get_or_insert_default();
-            state.store.pin(&own);
+            let (pins, own) = (waiter.pins.get_or_insert_default(), &waiter.wanted);
+            state.store.pin(own);
             if !own.walked.is_empty() {
                 state.store.unpin(&Wanted { walked: std::mem::take(&mut pins.walked), ..Wanted::default() });
             }
-            pins.add(&own);
-            wanted.add(&own);
-            waiters.push((waiter, own));
+            pins.add(own);
+            wanted.add(own);
+            waiters.push(waiter);
         }
-        // A name is known to be absent only if it was pinned during the whole read.
-        wanted.add(&Wanted { names: Vec::new(), ..std::mem::take(&mut self.background) });
+        wanted.add(&std::mem::take(state.store.prefetched()));
         wanted.dedup();
         let fetched = engine.fetch_partitions(state.queries(&wanted));
         self.reading = Some(Batch { wanted, waiters, fetched });
     }
 }
 
-impl Waiter for Job {
-    fn pins(&mut self) -> &mut Pins {
-        &mut self.pins
-    }
-}
-
 impl<R: Ring> Storage<R> {
     /// Resumes the tasks whose partitions have been read.
     pub(super) fn finish_partition_loads(&mut self) {
-        for (job, failure) in self.pager.finish_batch(&mut self.core.state, self.core.now) {
+        for (key, pins, failure) in self.pager.finish_batch(&mut self.core.state, self.core.now) {
+            let Some(mut job) = self.pending.remove(key) else { continue };
+            job.pins = pins;
             match failure {
                 None => self.resumed.push_back(job),
                 Some(error) => self.fail_job(job, BrokerError::IndexUnreadable(error).into()),

@@ -1,9 +1,10 @@
 //! The tasks and background lookups that wait for the archive, and the storage thread's side of offloading.
 //!
-//! They take none of the slots of local reads, so an outage of the store cannot block other requests.
+//! They take none of the slots of local reads, so an outage of the store cannot block other requests. The end
+//! of a fetch wakes the storage thread, which then retries all of them. It compares counts of finished fetches, so a
+//! fetch that ends between a miss and the start of the wait is not overlooked.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use crate::broker::evidence::archive::archive_partitions;
 use crate::broker::state::State;
@@ -11,20 +12,16 @@ use crate::engine::commit::Engine;
 use crate::engine::lookup::{Answer, remote_cause};
 use crate::engine::tier::Tier;
 use crate::engine::tier::offload::{Seen, Survey};
-use crate::index::{Found, Lookup};
+use crate::index::Found;
 use crate::io::{Ring, Unavailable};
 use crate::types::{LogTime, PartitionId};
 
 /// Waiting work is tried again after each fetch, and at this interval.
 const RETRY_US: u64 = 100_000;
 
-/// How often the storage thread checks for finished fetches while work waits.
-const POLL: Duration = Duration::from_millis(2);
-
-/// Work that waits for a fetch.
-pub(super) struct AwaitingFetch<Job> {
-    /// Each with the lookups to repeat.
-    pub(super) jobs: Vec<(Job, Vec<Lookup>)>,
+/// When work that waits for a fetch is retried.
+#[derive(Default)]
+pub(super) struct AwaitingFetch {
     /// The partitions whose background lookups are to be repeated.
     pub(super) partitions: BTreeSet<PartitionId>,
     /// The number of finished fetches at the last retry.
@@ -32,15 +29,11 @@ pub(super) struct AwaitingFetch<Job> {
     due: LogTime,
 }
 
-impl<Job> Default for AwaitingFetch<Job> {
-    fn default() -> Self {
-        AwaitingFetch { jobs: Vec::new(), partitions: BTreeSet::new(), fetches: 0, due: LogTime(0) }
-    }
-}
-
-impl<Job> AwaitingFetch<Job> {
-    pub(super) fn timeout(&self) -> Option<Duration> {
-        (!self.jobs.is_empty() || !self.partitions.is_empty()).then_some(POLL)
+impl AwaitingFetch {
+    /// The time of the next retry, if anything waits.
+    pub(super) fn due(&self, tier: &Tier, has_tasks: bool) -> Option<LogTime> {
+        let is_waiting = has_tasks || !self.partitions.is_empty();
+        is_waiting.then(|| if tier.fetcher.finished() == self.fetches { self.due } else { LogTime(0) })
     }
 
     /// Notes that work found its data missing when this many fetches had finished.
@@ -52,16 +45,8 @@ impl<Job> AwaitingFetch<Job> {
         self.fetches
     }
 
-    pub(super) fn is_due(&mut self, tier: &Tier, now: LogTime) -> bool {
-        if self.timeout().is_none() {
-            return false;
-        }
-        let fetches = tier.fetcher.finished();
-        let is_due = fetches != self.fetches || self.due <= now;
-        if is_due {
-            (self.fetches, self.due) = (fetches, now.plus_us(RETRY_US));
-        }
-        is_due
+    pub(super) fn begin_retry(&mut self, tier: &Tier, now: LogTime) {
+        (self.fetches, self.due) = (tier.fetcher.finished(), now.plus_us(RETRY_US));
     }
 }
 

@@ -15,6 +15,7 @@ use super::core::Core;
 use super::hold::Hold;
 use super::memory::Accountant;
 use super::paging::{Pager, Pins};
+use super::pending::{PendingReads, Source};
 use super::reads::Reads;
 use super::remote::{AwaitingFetch, obstacle};
 use super::shrink::Looks;
@@ -24,7 +25,7 @@ use super::timeline::TimelineRecorder;
 use super::turns::{Turns, Work};
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
-use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::step::{Caller, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::space::Space;
 use crate::broker::staging::Signal;
@@ -36,7 +37,7 @@ use crate::engine::tier::{Held, Need};
 use crate::index::Lookup;
 use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
-use crate::types::{FileNumber, Offset, PartitionId, Seq};
+use crate::types::{FileNumber, LogTime, Offset, PartitionId, Seq};
 
 /// Reads for blocked tasks that may be under way at once.
 const LOADS_MAX: usize = 64;
@@ -139,9 +140,9 @@ pub struct Storage<R: Ring> {
     blocked: VecDeque<Job>,
     /// Long work that lets others go first; one of them has its turn in each step.
     yielded: VecDeque<Job>,
-    loading: HashMap<u64, Job>,
-    pub(super) pager: Pager<Job>,
-    remote: AwaitingFetch<Job>,
+    pub(super) pending: PendingReads,
+    pub(super) pager: Pager,
+    remote: AwaitingFetch,
     /// Lookups for parked polls that are under way.
     looking: Option<u64>,
     /// Bytes of runs held for blocked tasks.
@@ -186,7 +187,7 @@ impl<R: Ring> Storage<R> {
             resumed: VecDeque::new(),
             blocked: VecDeque::new(),
             yielded: VecDeque::new(),
-            loading: HashMap::new(),
+            pending: PendingReads::default(),
             remote: AwaitingFetch::default(),
             looking: None,
             load_bytes: 0,
@@ -319,9 +320,7 @@ impl<R: Ring> Storage<R> {
             + self.blocked.len()
             + self.yielded.len()
             + self.resumed.len()
-            + self.loading.len()
-            + self.pager.waiters()
-            + self.remote.jobs.len()
+            + self.pending.len()
     }
 
     fn is_done(&self) -> bool {
@@ -370,16 +369,15 @@ impl<R: Ring> Storage<R> {
             .into_iter()
             .chain(space)
             .chain(self.looks.due())
+            // While no read may start, the end of one causes the next step.
+            .chain(self.remote_due().filter(|_| self.pending.file_reads() < LOOKS_MAX))
             .chain(self.accountant.due())
             .chain(self.pager.due(&self.core.state))
             .min();
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
         // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
         let retry = can_retry.then_some(Duration::from_millis(100));
-        [due, engine.idle_timeout(), retry, self.remote.timeout(), self.hold.remaining(self.core.now)]
-            .into_iter()
-            .flatten()
-            .min()
+        [due, engine.idle_timeout(), retry, self.hold.remaining(self.core.now)].into_iter().flatten().min()
     }
 
     /// Takes tasks while the open group has room; whether all that came were taken.
@@ -456,7 +454,6 @@ impl<R: Ring> Storage<R> {
 
     /// Runs one step of a task.
     pub(super) fn carry_on(&mut self, mut job: Job) {
-        self.pager.collect_background(&mut self.core.state);
         (self.core.shared.caller, self.core.shared.identity) = (job.caller, job.entry.identity.take());
         let progress = self.core.step_task(&mut job.entry.task);
         job.entry.identity = self.core.shared.identity.take();
@@ -470,8 +467,8 @@ impl<R: Ring> Storage<R> {
     }
 
     /// Files a job under what it waits for.
-    fn schedule(&mut self, job: Job, progress: Progress) {
-        let reads = self.loading.len();
+    fn schedule(&mut self, mut job: Job, progress: Progress) {
+        let reads = self.pending.file_reads();
         match progress {
             Progress::Done(release) | Progress::Failed(release) => {
                 self.forget(&job);
@@ -481,17 +478,21 @@ impl<R: Ring> Storage<R> {
                 self.forget(&job);
                 self.parked.insert(job.caller, job.entry);
             }
-            Progress::Blocked(block) => match block {
-                Block::Load { partition, offset } if reads < LOADS_MAX => self.load(job, partition, offset),
-                Block::Index(_) if job.entry.task.is_read_only() && reads >= LOOKS_MAX => {
+            Progress::Blocked(wait) => match wait {
+                Wait::Load { partition, offset } if reads < LOADS_MAX => self.load(job, partition, offset),
+                Wait::Index(_) if job.entry.task.is_read_only() && reads >= LOOKS_MAX => {
                     self.yielded.push_back(job)
                 }
-                Block::Index(lookups) if reads < LOADS_MAX => self.look_up(job, lookups),
-                Block::Yield => match self.core.state.store.take_wanted() {
-                    Some(wanted) => self.pager.wait(job, wanted),
-                    None => self.yield_or_read(job),
-                },
-                _ => self.blocked.push_front(job),
+                Wait::Index(lookups) if reads < LOADS_MAX => self.look_up(job, lookups),
+                Wait::Tables(wanted) => {
+                    let pins = job.pins.take();
+                    self.pager.wait(self.pending.insert(job, Source::Tables), pins, *wanted);
+                }
+                Wait::Reasons(read) if reads < LOOKS_MAX => {
+                    self.core.journal.read_reasons(read, Some(self.pending.insert(job, Source::File)));
+                }
+                Wait::Yield | Wait::Reasons(_) => self.yielded.push_back(job),
+                Wait::Room | Wait::Load { .. } | Wait::Index(_) => self.blocked.push_front(job),
             },
         }
     }
@@ -512,29 +513,14 @@ impl<R: Ring> Storage<R> {
             self.blocked.push_front(job);
             return;
         }
-        self.next_id += 1;
-        let key = self.next_id;
         job.loaded.push((partition, if run.packing.is_packed() { offset } else { run.base }));
         job.bytes += bytes;
         self.load_bytes += bytes;
-        self.loading.insert(key, job);
+        let key = self.pending.insert(job, Source::File);
         if run.packing.is_packed() {
             self.core.journal.unpack(partition, &run, offset, key);
         } else {
             self.core.journal.load(&run, key);
-        }
-    }
-
-    /// Suspends a job until the reasons that it requested are read, or else until its next turn.
-    fn yield_or_read(&mut self, job: Job) {
-        // While too many reads are under way, the job repeats its request.
-        match self.core.shared.wanted_reasons.take().filter(|_| self.loading.len() < LOOKS_MAX) {
-            Some(read) => {
-                self.next_id += 1;
-                self.loading.insert(self.next_id, job);
-                self.core.journal.read_reasons(read, Some(self.next_id));
-            }
-            None => self.yielded.push_back(job),
         }
     }
 
@@ -548,9 +534,7 @@ impl<R: Ring> Storage<R> {
 
     fn send_lookups(&mut self, mut job: Job, lookups: Vec<Lookup>) {
         job.fetches = self.remote.fetches();
-        self.next_id += 1;
-        self.loading.insert(self.next_id, job);
-        self.core.journal.look_up(self.next_id, lookups);
+        self.core.journal.look_up(self.pending.insert(job, Source::File), lookups);
     }
 
     /// Asks for what parked polls need, one batch at a time.
@@ -560,9 +544,7 @@ impl<R: Ring> Storage<R> {
         }
         let most = self.core.wanted.len().min(LOOKUPS_MAX);
         let lookups = self.core.wanted.drain(..most).collect();
-        self.next_id += 1;
-        self.looking = Some(self.next_id);
-        self.core.journal.look_up(self.next_id, lookups);
+        self.core.journal.look_up(*self.looking.insert(self.pending.new_key()), lookups);
     }
 
     fn finish_lookups(&mut self) {
@@ -602,7 +584,7 @@ impl<R: Ring> Storage<R> {
                 self.looking = None;
                 self.remote.partitions.extend(remote.iter().map(Lookup::partition));
             }
-            let Some(mut job) = self.loading.remove(&key) else { continue };
+            let Some(mut job) = self.pending.remove(key) else { continue };
             match failure {
                 None if !remote.is_empty() => {
                     self.remote.missed_at(job.fetches);
@@ -637,24 +619,29 @@ impl<R: Ring> Storage<R> {
             Unavailable::Failed(cause) if !is_patient => {
                 self.fail_job(job, RequestError::RemoteUnavailable(cause));
             }
-            _ => self.remote.jobs.push((job, lookups)),
+            _ => _ = self.pending.insert(job, Source::Archive(lookups)),
         }
     }
 
+    fn remote_due(&self) -> Option<LogTime> {
+        self.remote.due(&self.status.tier, self.pending.awaits_archive())
+    }
+
     fn retry_remote(&mut self) {
-        if !self.remote.is_due(&self.status.tier, self.core.now) {
+        if self.remote_due().is_none_or(|due| due > self.core.now) {
             return;
         }
+        self.remote.begin_retry(&self.status.tier, self.core.now);
         for partition in std::mem::take(&mut self.remote.partitions) {
             self.core.rows_arrived(partition);
         }
-        for (job, lookups) in std::mem::take(&mut self.remote.jobs) {
+        for (job, lookups) in self.pending.take_archived() {
             match lookups.is_empty() {
                 true => self.resumed.push_back(job),
-                false if self.loading.len() < LOOKS_MAX => self.send_lookups(job, lookups),
+                false if self.pending.file_reads() < LOOKS_MAX => self.send_lookups(job, lookups),
                 false => {
                     self.remote.missed_at(0);
-                    self.remote.jobs.push((job, lookups));
+                    self.pending.insert(job, Source::Archive(lookups));
                 }
             }
         }
@@ -662,7 +649,7 @@ impl<R: Ring> Storage<R> {
 
     fn finish_loads(&mut self) {
         for (key, result) in self.core.journal.take_loaded() {
-            let Some(mut job) = self.loading.remove(&key) else { continue };
+            let Some(mut job) = self.pending.remove(key) else { continue };
             job.held = Held::default();
             if let Some(cause) = result.as_ref().err().and_then(Unavailable::of) {
                 self.await_fetch(job, Vec::new(), cause.clone());
@@ -750,9 +737,7 @@ impl<R: Ring> Storage<R> {
         self.publish();
         self.tasks.close();
         let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
-        let jobs = jobs.chain(self.loading.drain().map(|(_, job)| job)).chain(self.pager.abandon());
-
-        let jobs = jobs.chain(self.remote.jobs.drain(..).map(|(job, _)| job));
+        let jobs = jobs.chain(self.pending.drain());
         let started: BTreeMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.take().or_else(|| self.channels.receive()));

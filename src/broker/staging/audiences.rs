@@ -2,7 +2,7 @@
 
 use super::Staging;
 use super::task::Task;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::state::audiences::audience_key;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::policy::Audience;
@@ -31,9 +31,9 @@ impl Task for PruneAudiences {
         for _ in 0..PRUNED_PER_STEP {
             let first = cx.state.audiences(partition, Offset(0)..start).next();
             let Some((range, _)) = first.filter(|(range, _)| range.end <= start) else { return Ok(()) };
-            cx.room(DELTA_BYTES).map_err(|_| Block::Room)?;
+            cx.room(DELTA_BYTES).map_err(|_| Wait::Room)?;
             cx.remove_attribute::<Audience>(audience_key(partition, range.start));
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Staging;
 use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::format::entry::{self, Entry};
@@ -32,7 +32,7 @@ impl Copy {
 /// What came of the search for a message's bytes.
 pub(in crate::broker) enum Fetched {
     Copy(Copy),
-    Load(Block),
+    Load(Wait),
     Expired,
     Unreadable(String),
 }
@@ -45,7 +45,7 @@ impl<J: Journal> Staging<'_, J> {
         }
         let run = match self.state.runs(partition, offset).next() {
             Some(Ok(run)) if run.base <= offset => run,
-            Some(Err(lookup)) => return Fetched::Load(Block::Index(vec![lookup])),
+            Some(Err(lookup)) => return Fetched::Load(Wait::Index(vec![lookup])),
             _ => return Fetched::Unreadable("it is not in the index".to_owned()),
         };
         let first = if run.packing.is_packed() { offset } else { run.base };
@@ -83,14 +83,14 @@ impl<J: Journal> Staging<'_, J> {
         partition: PartitionId,
         run: &Run,
         offset: Offset,
-    ) -> Result<Result<Bytes, String>, Block> {
+    ) -> Result<Result<Bytes, String>, Wait> {
         if !run.packing.is_packed()
             && let Source::Memory(entries) = self.journal.source(partition, run)
         {
             return Ok(Ok(entries));
         }
         let first = if run.packing.is_packed() { offset } else { run.base };
-        self.loaded.get(&(partition, first)).cloned().ok_or(Block::Load { partition, offset })
+        self.loaded.get(&(partition, first)).cloned().ok_or(Wait::Load { partition, offset })
     }
 
     /// The run that holds a message, for whoever goes on with older ones: a look-up begins below it.

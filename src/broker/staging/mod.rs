@@ -27,7 +27,7 @@ pub(super) mod tombstones;
 mod version;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -43,13 +43,12 @@ use self::teams::Teams;
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
-use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
-use crate::engine::reasons::read::ReasonRead;
 use crate::engine::tier::Tier;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
@@ -104,8 +103,6 @@ pub(super) struct Shared {
     pub(super) signals: Vec<Signal>,
     /// Background tasks that the storage thread has not started yet.
     pub(super) spawned: VecDeque<AnyTask>,
-    /// The reasons of dead letters that the command which just yielded waits for.
-    pub(super) wanted_reasons: OnceLock<Arc<ReasonRead>>,
     ids: IdSource,
     defaults: QueueDefaults,
     backlogs: Backlogs,
@@ -126,7 +123,6 @@ impl Shared {
             memory: Admission::default(),
             signals: Vec::new(),
             spawned: VecDeque::new(),
-            wanted_reasons: OnceLock::new(),
             ids,
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
@@ -173,7 +169,6 @@ pub(crate) struct Staging<'a, J> {
     priority: Priority,
     signals: &'a mut Vec<Signal>,
     spawned: &'a mut VecDeque<AnyTask>,
-    wanted_reasons: &'a OnceLock<Arc<ReasonRead>>,
     repeated_ids: &'a mut RepeatedIds,
     inflated: &'a InflatedRuns,
 }
@@ -197,7 +192,6 @@ impl<'a, J: Journal> Staging<'a, J> {
             memory,
             signals,
             spawned,
-            wanted_reasons,
             ids,
             defaults,
             backlogs,
@@ -227,7 +221,6 @@ impl<'a, J: Journal> Staging<'a, J> {
             priority: Priority::default(),
             signals,
             spawned,
-            wanted_reasons,
             repeated_ids,
             inflated,
         }
@@ -252,15 +245,9 @@ impl<'a, J: Journal> Staging<'a, J> {
         }
         match self.journal.fits(0, bytes + DELTA_BYTES) {
             Fit::Now | Fit::Full { .. } => Ok(()),
-            Fit::Later => Err(Block::Room.into()),
+            Fit::Later => Err(Wait::Room.into()),
             Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
         }
-    }
-
-    /// Suspends the command until these reasons of dead letters are read. It must return the block.
-    pub(super) fn wait_for_reasons(&self, read: &Arc<ReasonRead>) -> Block {
-        self.wanted_reasons.get_or_init(|| Arc::clone(read));
-        Block::Yield
     }
 
     /// Schedules a task that has no caller.

@@ -11,7 +11,7 @@ use super::Staging;
 use super::feature::{Slots, Uses};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::Source;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::state::journal::{Fit, Journal};
 use crate::format::alike::Batch;
 use crate::format::attribute::AttributeRecord;
@@ -39,9 +39,9 @@ pub(crate) trait Task: Send + 'static {
         uses: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt>;
 
-    /// Ends `Interrupt::Parked` with the value given to `Staging::wake`. `Block::Yield` schedules another step.
+    /// Ends `Interrupt::Parked` with the value given to `Staging::wake`. `Wait::Yield` schedules another step.
     fn wake(&mut self, _wakeup: Wakeup) -> Result<Self::Output, Interrupt> {
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 
     /// When the caller gets this result.
@@ -117,7 +117,7 @@ pub(crate) enum Release {
 /// How far a task got.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::broker) enum Progress {
-    Blocked(Block),
+    Blocked(Wait),
     Parked,
     Done(Release),
     Failed(Release),

@@ -6,7 +6,7 @@ use super::queries::Stream;
 use super::source;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::protocol::Reference;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
@@ -98,7 +98,7 @@ fn claim(
         is_readable.then_some((partition, group))
     });
     let Some((partition, group)) = found else { return Ok(None) };
-    let cursor = cx.state.cursor_or_seed(partition, group).map_err(|lookup| Block::Index(vec![lookup]))?;
+    let cursor = cx.state.cursor_or_seed(partition, group).map_err(|lookup| Wait::Index(vec![lookup]))?;
     let (name, group) = (partition.name.to_string(), group.id);
     let status = match live_lease(&cursor, cx.now) {
         Some(other) => ClaimStatus::Busy(cx.wall_of(other.expires)),

@@ -6,7 +6,7 @@ use super::gate::note_whole_read;
 use super::queries::Stream;
 use super::races::Races;
 use super::{ROWS_PER_STEP, source};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -87,7 +87,7 @@ impl Task for ReadState {
             rows.next().is_some()
         };
         if has_more && self.rows.len() < limit {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         Ok(std::mem::take(&mut self.rows))
     }
@@ -136,7 +136,7 @@ impl Task for ListPartitions {
         let is_recent = |found: &mut PartitionState| cx.view().age_us(found.updated) < self.idle_us;
         for (index, row) in cx.state.rows(Space::Streams).scan(&prefix, after.as_deref()).enumerate() {
             if index == ROWS_PER_STEP {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             self.last_row = Some(row.clone());
             let Some((_, id, _)) = StateId::split(row.key()) else { continue };

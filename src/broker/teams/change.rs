@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::upkeep::TeamUpkeep;
 use super::{QUEUES_PER_STEP, enforce};
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, RequestError};
 use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
 use crate::broker::rules::own_options::{Resolved, own_options};
@@ -143,7 +143,7 @@ impl ChangePolicies {
                 cx.set_attribute(Owner::Queue(id), own);
             }
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 
     fn stage(&mut self, cx: &mut Staging<'_, impl Journal>, rules: &[Rule]) -> Result<(), Interrupt> {
@@ -199,7 +199,7 @@ impl Task for ChangePolicies {
             upkeep.wake(cx.now);
         }
         if !enforce(cx)? || cx.teams.is_starting(cx.now) {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         upkeep.publish(cx);
         Ok(std::mem::take(&mut self.effect))

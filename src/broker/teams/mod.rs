@@ -4,7 +4,7 @@ pub(crate) mod change;
 pub(crate) mod partition_quotas;
 pub(super) mod upkeep;
 
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
@@ -42,7 +42,7 @@ tasks! {
     impl Task for ListPolicies => Vec<TeamReport> {
         |ListPolicies, cx| {
             if cx.teams.is_starting(cx.now) {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             cx.teams.watch();
             let mut reports = cx.teams.reports(cx.state, cx.now);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::QUEUES_PER_STEP;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::own_options::own_options;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -99,7 +99,7 @@ impl Task for CheckPartitionQuotas {
             self.examine(cx, &name, is_pattern);
         }
         if !self.unexamined.is_empty() {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         let warnings = self.rules.iter().filter(|(_, demand)| demand.is_affected).filter_map(|(rule, demand)| {
             let needed = demand.existing.max(demand.future);

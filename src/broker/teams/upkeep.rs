@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use super::enforce;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::query::survey::SurveyQuery;
 use crate::broker::query::survey_slice::TakeSurvey;
 use crate::broker::reclaim::retention::Retention;
@@ -97,6 +97,6 @@ impl Task for MeasureTeams {
             cx.teams.finish_measurement(bytes, cx.now, std::mem::take(&mut self.steps) * REST_PER_STEP_US);
             self.survey = None;
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }

@@ -8,7 +8,7 @@ use crate::broker::protocol::pop::{
     Open, Piece, Pop, PopReply, PopTarget, PopTicket, Presence, Source, StartRequest,
 };
 use crate::broker::protocol::settings::CoreSettings;
-use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::protocol::step::{Block, Caller, Interrupt, Wait};
 use crate::broker::protocol::{
     AckCall, AckItem, AckStatus, AckVerdict, Configure, PushGroup, PushItem, Reference,
 };
@@ -322,8 +322,8 @@ impl Bench {
             self.core.settle();
             match result {
                 Ok(output) => return output,
-                Err(Interrupt::Blocked(Block::Index(lookups))) => self.index.answer(&mut self.core, &lookups),
-                Err(Interrupt::Blocked(Block::Yield)) => {}
+                Err(Interrupt::Blocked(Wait::Index(lookups))) => self.index.answer(&mut self.core, &lookups),
+                Err(Interrupt::Blocked(Wait::Yield)) => {}
                 Err(other) => panic!("{other:?}"),
             }
         }

@@ -8,7 +8,7 @@ use hashbrown::{HashMap, HashSet};
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
 use crate::broker::queue::append::append_deferred;
 use crate::broker::queue::push::routing::auto_partitions;
@@ -152,7 +152,7 @@ impl Batch {
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
-    ) -> Result<Result<(), String>, Block> {
+    ) -> Result<Result<(), String>, Wait> {
         // A message that cannot be decrypted would block its partition.
         let mut keys = self.partitions.iter().filter_map(|group| KeyId::of_entries(&group.entries));
         if let Some(missing) = keys.find(|key| !cx.encryption.keys().contains(*key)) {

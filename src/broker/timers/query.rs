@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::agenda::QueueTimers;
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -79,7 +79,7 @@ impl Task for CountTimers {
         let rows = cx.state.rows(Space::Timers).scan(&self.prefix, self.last.as_ref().map(Row::key));
         let last = rows.inspect(|_| self.count += 1).nth(STEP_ROWS).cloned();
         self.last = last;
-        if self.last.is_some() { Err(Block::Yield.into()) } else { Ok(self.count) }
+        if self.last.is_some() { Err(Wait::Yield.into()) } else { Ok(self.count) }
     }
 }
 
@@ -115,7 +115,7 @@ impl Task for ListTimerQueues {
             }
             if visited == STEP_ROWS {
                 self.after = Arc::clone(name);
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
         }
         Ok(std::mem::take(&mut self.found))

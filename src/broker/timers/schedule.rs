@@ -5,7 +5,7 @@ use hashbrown::HashSet;
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
 use super::duplicates::{Collision, collision, repeats_id};
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::queue::push::need_partitions;
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
@@ -99,7 +99,7 @@ impl Rider for TimerRider<'_> {
             plan.push((key, current, repeats));
         }
         if !asked.is_empty() {
-            return Err(Block::Index(asked).into());
+            return Err(Wait::Index(asked).into());
         }
         if added > 0 {
             footprint.adds_data = true;

@@ -3,7 +3,7 @@
 use super::store::{Trace, Traces, cost_at_most};
 use super::{Host, NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TraceRow, TracesOf};
 use crate::broker::protocol::settings::CoreSettings;
-use crate::broker::protocol::step::{Block, Interrupt, NoRoom};
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::format::delta::Delta;
 use crate::format::trace::TraceDef;
 use crate::types::LogTime;
@@ -21,7 +21,7 @@ pub(in crate::broker) fn record_trace(host: &mut impl Host, new: &NewTrace) -> R
     let bytes = host.traces().bytes() + cost_at_most(bytes, new.names.len());
     let free = bytes.saturating_sub(host.settings().traces_bytes);
     if forget_traces(host, LogTime(0), free) {
-        return Err(Block::Yield.into());
+        return Err(Wait::Yield.into());
     }
     let created = host.stamp();
     host.stage(&Delta::Trace(TraceDef {
@@ -113,7 +113,7 @@ pub(in crate::broker) fn list_trace_names(
         }
         (work.passed, work.offset) = (passed, work.offset - step);
         if work.offset > 0 {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
     }
     let rows = traces.names_behind(work.passed.as_ref()).take(work.limit).collect();

@@ -61,6 +61,14 @@ pub(crate) struct ReasonRead {
     texts: OnceLock<Vec<Text>>,
 }
 
+impl PartialEq for ReasonRead {
+    fn eq(&self, other: &ReasonRead) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for ReasonRead {}
+
 impl ReasonRead {
     /// A read of all these reasons.
     pub(crate) fn of(wanted: Vec<StoredReason>) -> Arc<ReasonRead> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use super::copies::{Objects, download, is_damage};
 use super::lock;
 use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
 use crate::io::remote::Scratch;
-use crate::io::{Clock, Unavailable};
+use crate::io::{Clock, Unavailable, Waker};
 use crate::meters::Meters;
 use crate::problems::Code;
 use crate::types::FileNumber;
@@ -293,6 +293,8 @@ pub(crate) struct Fetcher {
     state: Mutex<State>,
     requested: Condvar,
     finished: Condvar,
+    /// Wakes the storage thread.
+    pub(super) waker: OnceLock<Waker>,
     /// Held while a chunk is written, so that the limits are exact.
     storing: Mutex<()>,
 }
@@ -475,6 +477,7 @@ impl Fetcher {
         }
         state.finished += 1;
         self.finished.notify_all();
+        self.waker.get().inspect(|waker| waker.wake());
         true
     }
 

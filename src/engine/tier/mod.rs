@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 pub(crate) use self::fetch::{Fetcher, Held, Limits, Need};
@@ -31,7 +31,7 @@ use crate::format::file_header::FileKind;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::index::runs::Run;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable, Waker};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
 use crate::types::FileNumber;
@@ -87,7 +87,6 @@ pub(crate) struct Tier {
     /// Segments are due that a kept checkpoint still needs for its replay.
     wants_checkpoint: AtomicBool,
     overdue: AtomicU64,
-    waker: OnceLock<Waker>,
     /// Whether the engine has ended. The offloader holds this lock while it replaces a file.
     is_closed: Mutex<bool>,
 }
@@ -215,7 +214,7 @@ impl Drop for OwnedTier {
 impl<R: Ring> Engine<R> {
     /// Reads these segments from the archive.
     pub(crate) fn open_tier(&mut self, tier: &Arc<Tier>, copies: Vec<RemoteCopy>) {
-        tier.waker.get_or_init(|| self.ring.waker());
+        tier.fetcher.waker.get_or_init(|| self.ring.waker());
         tier.fetcher.observe(self.clock.clone(), Arc::clone(&self.meters));
         copies.into_iter().for_each(|copy| tier.add(copy));
         // A survey also makes pushes independent of remote indexes, so the first must not wait for a check of the store.

@@ -161,7 +161,7 @@ impl<F: Fs> Offloader<F> {
         let tier = &self.node.tier;
         if lock(&tier.exchange).survey.is_none() {
             tier.wants_survey.store(true, SeqCst);
-            tier.waker.get().inspect(|waker| waker.wake());
+            tier.fetcher.waker.get().inspect(|waker| waker.wake());
         }
     }
 

@@ -7,7 +7,7 @@ use super::throttle::Hold;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ready::{Visibility, evaluate};
 use crate::broker::evidence::extend::taken_at;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
@@ -268,10 +268,10 @@ impl Task for Diagnose {
                 .need_next(self.cursors.iter().skip(self.results.len()).map(|(partition, _)| *partition))?;
             let diagnosis = dispatcher.diagnose(cx, *partition, group).map_err(|lookup| {
                 let following = self.cursors.iter().skip(self.results.len() + 1);
-                Block::look_ahead(lookup, following.map(|(id, group)| dispatcher.diagnose(cx, *id, group)))
+                Wait::look_ahead(lookup, following.map(|(id, group)| dispatcher.diagnose(cx, *id, group)))
             })?;
             self.results.push(diagnosis);
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }

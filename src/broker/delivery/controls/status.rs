@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::diagnosis::is_stuck;
 use crate::broker::delivery::Dispatcher;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -98,7 +98,7 @@ impl Task for ReadStatuses {
             self.statuses.push(queue.map(|queue| dispatcher.group_status(cx, queue, group)));
         }
         if self.statuses.len() < self.groups.len() {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         Ok(std::mem::take(&mut self.statuses))
     }
@@ -183,7 +183,7 @@ impl Task for ListControlled {
             }
         }
         if controls.len().max(histories.len()) == ROWS_PER_STEP {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         Ok(std::mem::take(&mut self.groups))
     }

@@ -18,6 +18,7 @@ use crate::broker::delivery::autopilot::partitions_wanted;
 use crate::broker::delivery::claim::{Stop, partitions_named};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::store::RETRY_US;
@@ -201,7 +202,6 @@ impl Dispatcher {
                     // More are loaded while the evaluated ones turn out not to be claimable.
                     let wanted = target.max(2 * evaluated).min(cx.state.store.batch());
                     cx.state
-                        .store
                         .prefetch(cold.current.ids.iter().take(wanted).inspect(|id| cold.requested = *id));
                 }
                 return Some((ahead, id));
@@ -232,9 +232,9 @@ impl Dispatcher {
                 && let Some(cold) = self.ready.cold(group)
             {
                 let next = cold.current.ids.iter().chain(cold.next.ids.iter()).take(wanted - ahead);
-                result = result.and(cx.state.need(next).map_err(|_| Stop::Yield));
+                result = Wait::both(result, cx.state.need(next));
             }
         }
-        result
+        result.map_err(Stop::Later)
     }
 }

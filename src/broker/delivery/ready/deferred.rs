@@ -18,6 +18,7 @@ use super::cold::IDLE_AHEAD;
 use super::list::List;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -41,6 +42,16 @@ pub(in crate::broker::delivery) enum Freshness {
     NeedsLookups,
     /// Updates remain.
     Behind,
+    /// Updates remain, and this partition has to be loaded first.
+    NeedsLoad(PartitionId),
+}
+
+impl Freshness {
+    /// What a pop waits for before it tries again.
+    pub(in crate::broker::delivery) fn wait(self, state: &State) -> Wait {
+        let Freshness::NeedsLoad(id) = self else { return Wait::Yield };
+        state.need([id]).err().unwrap_or(Wait::Yield)
+    }
 }
 
 #[derive(Debug)]
@@ -341,10 +352,7 @@ impl Dispatcher {
             return Freshness::NeedsLookups;
         }
         match self.refill(cx, keeper, group, IDLE_AHEAD) {
-            Some((0, next)) => {
-                drop(cx.state.need([next]));
-                Freshness::Behind
-            }
+            Some((0, next)) => Freshness::NeedsLoad(next),
             _ => Freshness::Current,
         }
     }

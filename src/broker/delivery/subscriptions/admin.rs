@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::{RECORDS_PER_STEP, Usage};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
@@ -77,7 +77,7 @@ impl Task for CountSubscriptions {
             *last_used = entry.last_used.max(*last_used);
         }
         self.selection.after = more;
-        more.map_or_else(|| Ok(std::mem::take(&mut self.groups)), |_| Err(Block::Yield.into()))
+        more.map_or_else(|| Ok(std::mem::take(&mut self.groups)), |_| Err(Wait::Yield.into()))
     }
 }
 
@@ -108,6 +108,6 @@ impl Task for DeleteSubscriptions {
             self.deleted += 1;
         }
         self.selection.after = more;
-        more.map_or(Ok(self.deleted), |_| Err(Block::Yield.into()))
+        more.map_or(Ok(self.deleted), |_| Err(Wait::Yield.into()))
     }
 }

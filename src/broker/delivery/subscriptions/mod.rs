@@ -23,7 +23,7 @@ use super::claim::Stop;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -190,7 +190,7 @@ pub(super) fn move_subscription(cx: &mut Staging<'_, impl Journal>, old: Subscri
 pub(in crate::broker) fn remember_groups(
     cx: &mut Staging<'_, impl Journal>,
     queue: QueueId,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let Some(queue) = cx.state.queues.get(&queue) else { return Ok(()) };
     let key =
         |group: &str| Subscriber::key(Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name)));
@@ -217,9 +217,9 @@ pub(in crate::broker) fn remember_groups(
             break;
         }
         if done == RECORDS_PER_STEP {
-            return Err(Block::Yield);
+            return Err(Wait::Yield);
         }
-        cx.room(DELTA_BYTES + group.len() as u64).map_err(|NoRoom| Block::Room)?;
+        cx.room(DELTA_BYTES + group.len() as u64).map_err(|NoRoom| Wait::Room)?;
         let last_used = Some(cx.stamp());
         cx.set_attribute(key, Subscriber { group, last_used });
     }

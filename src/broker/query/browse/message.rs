@@ -6,7 +6,7 @@ use smol_str::SmolStr;
 
 use super::standing::{Standing, Status, standing_of};
 use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::dead_letters::list::copy_of;
 use crate::broker::query::dead_letters::reasons::Reasons;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
@@ -84,7 +84,7 @@ pub(super) fn newest_letter(
     state: &State,
     partition: PartitionId,
     offset: Offset,
-) -> Result<Option<&DeadLetter>, Block> {
+) -> Result<Option<&DeadLetter>, Wait> {
     state.need_letters_of(partition, offset)?;
     Ok(state.letters_of(partition, offset).max_by_key(|letter| letter.failed))
 }
@@ -114,8 +114,8 @@ fn find_message(
     work: &mut MessageWork,
     queue: &Queue,
     partition: &Partition,
-) -> Result<Option<Message>, Block> {
-    let index = |lookup| Block::Index(vec![lookup]);
+) -> Result<Option<Message>, Wait> {
+    let index = |lookup| Wait::Index(vec![lookup]);
     let mut asked = Vec::new();
     let is_resident = cx.state.index.is_resident(&partition.spans, partition.start, None);
     let offset = work.offset.or_else(|| {
@@ -123,7 +123,7 @@ fn find_message(
         hits.first().map(|hit| hit.offset)
     });
     if !asked.is_empty() {
-        return Err(Block::Index(asked));
+        return Err(Wait::Index(asked));
     }
     let kept = offset.filter(|offset| *offset >= partition.start);
     let (offset, created, piece, letter) = match kept {
@@ -142,7 +142,7 @@ fn find_message(
                 work.found = walk_letters(cx, &mut work.walk)?.first().copied();
             }
             if work.found.is_none() && !work.walk.is_over() {
-                return Err(Block::Yield);
+                return Err(Wait::Yield);
             }
             work.found.iter().try_for_each(|key| cx.state.need_letter(key))?;
             let letter = work.found.and_then(|key| cx.state.letter(&key));

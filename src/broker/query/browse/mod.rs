@@ -27,7 +27,7 @@ use self::standing::{Standing, Status, standing_of};
 use super::survey::queues_with;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
@@ -218,7 +218,7 @@ pub(in crate::broker) fn browse(
                 Err(asked) => {
                     work.lookups += asked.len() as u64;
                     check_cost(cx, work.lookups)?;
-                    return Err(Block::Index(asked).into());
+                    return Err(Wait::Index(asked).into());
                 }
             }
             continue;
@@ -226,7 +226,7 @@ pub(in crate::broker) fn browse(
         left = left.saturating_sub(collect_one(cx, work)?);
         check_cost(cx, work.heads.unsure())?;
     }
-    Err(Block::Yield.into())
+    Err(Wait::Yield.into())
 }
 
 fn check_cost(cx: &Staging<'_, impl Journal>, lookups: u64) -> Result<(), BrokerError> {
@@ -242,7 +242,7 @@ fn finish_page(work: &mut BrowseWork) -> MessagePage {
 }
 
 /// Looks at one partition, or opens a queue; what it cost.
-fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<usize, Block> {
+fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<usize, Wait> {
     let Some(open) = &mut work.open else {
         let next = work.queues.as_ref().and_then(|queues| cx.state.queues.get(queues.last()?));
         cx.state.need_named(next.map(|queue| &*queue.name).zip(work.query.partition.as_deref()))?;

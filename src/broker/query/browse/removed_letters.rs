@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
@@ -81,7 +81,7 @@ impl Task for RemovedLetters {
             removed.push(RemovedLetter { group: Arc::clone(&group.name), failed });
         }
         if !asked.is_empty() {
-            return Err(Block::Index(asked).into());
+            return Err(Wait::Index(asked).into());
         }
         removed.sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
         Ok(removed)

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::dead_letters::list::copy_of;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::query::reads::times::first_from;
@@ -89,7 +89,7 @@ impl SearchStage {
         SearchStage { only_replays: true, ..SearchStage::new(query, None, at) }
     }
 
-    fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+    fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Wait> {
         let first = (self.at.queue, self.at.partition, self.at.offset);
         for letter in walk_letters(cx, &mut self.letters)?.iter().filter_map(|key| cx.state.letter(key)) {
             let place = cx
@@ -115,7 +115,7 @@ impl SearchStage {
     }
 
     /// Loads the current partition, and some that follow it.
-    fn load(&self, cx: &Staging<'_, impl Journal>) -> Result<(), Block> {
+    fn load(&self, cx: &Staging<'_, impl Journal>) -> Result<(), Wait> {
         let following = cx
             .state
             .queues
@@ -126,7 +126,7 @@ impl SearchStage {
     }
 
     /// The next message with the id in the current partition.
-    fn probe(&self, cx: &Staging<'_, impl Journal>, hash: IdHash) -> Result<Option<Offset>, Block> {
+    fn probe(&self, cx: &Staging<'_, impl Journal>, hash: IdHash) -> Result<Option<Offset>, Wait> {
         let Position { queue, partition: id, offset } = self.at;
         let dead =
             self.dead.range((queue, id, offset)..=(queue, id, Offset(u64::MAX))).next().map(|place| place.2);
@@ -144,7 +144,7 @@ impl SearchStage {
         let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
         asked.retain(|lookup| segments.contains(&lookup.segment()));
         if !asked.is_empty() {
-            return Err(Block::Index(asked));
+            return Err(Wait::Index(asked));
         }
         Ok(find(offset.max(partition.start), &mut asked).into_iter().chain(dead).min())
     }
@@ -217,7 +217,7 @@ impl Task for SearchStage {
         });
         if self.hash.is_some() && !self.letters.is_over() {
             self.find_letters(cx)?;
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         self.steps += 1;
         for _ in 0..UNITS_PER_STEP {
@@ -245,6 +245,6 @@ impl Task for SearchStage {
                 return Ok(Stage { next: Some(self.at), ..std::mem::take(&mut self.stage) });
             }
         }
-        Err(Block::Yield.into())
+        Err(Wait::Yield.into())
     }
 }

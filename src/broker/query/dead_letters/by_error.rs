@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::{LetterFilter, Walk, origin, walk_letters};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
 use crate::format::reason;
@@ -71,7 +71,7 @@ impl Task for CountByError {
         }
         self.counts.truncated = !self.walk.is_over();
         if self.counts.truncated && self.walk.units < MAX_UNITS && self.counts.groups.len() < MAX_GROUPS {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         Ok(std::mem::take(&mut self.counts))
     }

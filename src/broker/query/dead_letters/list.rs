@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 use super::stored::need_origin;
 use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, walk_letters};
 use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::DeadLetter;
 use crate::broker::state::journal::Journal;
@@ -117,7 +117,7 @@ pub(in crate::broker) fn dead_letters(
             break;
         }
         if walked {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         walked = work.walk.is_begun();
         match walk_letters(cx, &mut work.walk) {
@@ -157,7 +157,7 @@ pub(in crate::broker) fn dead_letters(
                 let mut asked: Vec<Lookup> = next.filter_map(|key| letter_row(cx, *key).err()).collect();
                 // Of one place the first answer reaches to the next ones.
                 asked.dedup_by_key(|lookup| (lookup.segment(), lookup.partition()));
-                return Err(Block::Index(asked).into());
+                return Err(Wait::Index(asked).into());
             }
         }
     }

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use smol_str::SmolStr;
 
 use self::reasons::Reasons;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
@@ -106,7 +106,7 @@ impl Walk {
 pub(in crate::broker) fn walk_letters(
     cx: &Staging<'_, impl Journal>,
     walk: &mut Walk,
-) -> Result<Vec<LetterKey>, Block> {
+) -> Result<Vec<LetterKey>, Wait> {
     let Some(below) = walk.below else {
         cx.state.need_letter_ids(walk.filter.id)?;
         cx.state.need(walk.filter.place)?;
@@ -185,7 +185,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
 
 /// Looks for copies with the transaction id: they carry it for as long as they are there, the messages that they
 /// are copies of may be gone.
-fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), Block> {
+fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), Wait> {
     let Some(hash) = walk.filter.transaction else { return Ok(()) };
     let (mut left, named) = (UNITS_PER_STEP, walk.named.get_or_insert_default());
     for _ in 0..SEARCHED_PER_STEP {
@@ -199,7 +199,7 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
         let mut asked = Vec::new();
         let hits = cx.query_ids(&query, |_| is_resident, &mut asked);
         if !asked.is_empty() {
-            return Err(Block::Index(asked));
+            return Err(Wait::Index(asked));
         }
         cx.state.need_letter_rows(hits.iter().filter_map(|hit| cx.state.row_of_copy(*id, hit.offset)))?;
         named.extend(

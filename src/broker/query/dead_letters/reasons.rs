@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{DeadLetter, State};
@@ -36,13 +36,13 @@ impl Reasons {
         Some((whole.as_ref().is_ok_and(|whole| whole.contains(text)), stored.bytes()))
     }
 
-    /// Requests the reasons of the first of these dead letters, as many as fit a batch. The command must return the block.
+    /// Requests the reasons of the first of these dead letters, as many as fit a batch.
     pub(in crate::broker) fn read<'a>(
         &mut self,
         cx: &Staging<'_, impl Journal>,
         letters: impl IntoIterator<Item = &'a DeadLetter>,
-    ) -> Block {
+    ) -> Wait {
         let stored = letters.into_iter().filter_map(|letter| cx.state.reasons.get(letter.id));
-        cx.wait_for_reasons(self.batch.insert(ReasonRead::of_first(stored.copied())))
+        Wait::Reasons(Arc::clone(self.batch.insert(ReasonRead::of_first(stored.copied()))))
     }
 }

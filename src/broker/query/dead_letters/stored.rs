@@ -4,7 +4,7 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::{LetterFilter, Walk};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::{LetterKey, State};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::{FIRST_LETTER, RowKey};
@@ -14,7 +14,7 @@ const ROWS_MIN: usize = 4;
 const ROWS_MAX: usize = 256;
 
 /// Loads the partition that a filter names, which knows its stored dead letters.
-pub(super) fn need_origin(state: &State, filter: &LetterFilter) -> Result<(), Block> {
+pub(super) fn need_origin(state: &State, filter: &LetterFilter) -> Result<(), Wait> {
     let names = filter.queue.as_deref().zip(filter.partition.as_deref());
     state.need_named(names.filter(|_| !state.store.letters.is_empty()))
 }
@@ -54,7 +54,7 @@ pub(super) fn merge_stored(
     walk: &mut Walk,
     range: Range<LetterKey>,
     keys: &mut Vec<LetterKey>,
-) -> Result<bool, Block> {
+) -> Result<bool, Wait> {
     let letters = &state.store.letters;
     if !letters.may_have(range.start.0) {
         return Ok(false);

@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 
 use super::{Bounds, ReadFault};
 use crate::broker::protocol::Reference;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::state::State;
 use crate::types::{PartitionId, WallTime};
 
@@ -118,7 +118,7 @@ pub(in crate::broker) fn changed(state: &State, work: &mut ChangedWork) -> Resul
             }
             if left == 0 {
                 work.open = Some((found, behind));
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             left -= 1;
             let Some(id) = partitions.next() else { break true };
@@ -129,7 +129,7 @@ pub(in crate::broker) fn changed(state: &State, work: &mut ChangedWork) -> Resul
                 return Err(state
                     .need_next(queue.partitions.behind(behind))
                     .err()
-                    .unwrap_or(Block::Yield)
+                    .unwrap_or(Wait::Yield)
                     .into());
             }
             behind = id;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::{Bounds, ReadFault, find_partition};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Piece, PopTicket};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -153,7 +153,7 @@ impl Waiting {
         cx.state.need_named(work.fetch.entries.iter().map(|entry| (&*entry.queue, &*entry.partition)))?;
         let mut left = UNITS_PER_STEP;
         while let Some(entry) = work.fetch.entries.get(work.found.len()) {
-            let Some(rest) = left.checked_sub(1) else { return Err(Block::Yield.into()) };
+            let Some(rest) = left.checked_sub(1) else { return Err(Wait::Yield.into()) };
             if work.open.as_ref().is_none_or(|open| open.pieces.is_empty())
                 && let Some((_, Some(partition))) = find_partition(cx.state, &entry.queue, &entry.partition)
             {
@@ -181,7 +181,7 @@ impl Waiting {
                         look_ahead(cx.state, work, &mut asked);
                     }
                     work.open = open;
-                    return Err(Block::Index(asked).into());
+                    return Err(Wait::Index(asked).into());
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Offsets by time.
 
 use super::{Bounds, ReadFault, find_partition};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::state::{Partition, State};
 use crate::index::Lookup;
 use crate::types::{Offset, WallTime};
@@ -57,11 +57,11 @@ pub(in crate::broker) fn times(state: &State, work: &mut TimesWork) -> Result<Ve
         };
         match first_at(state, query, &mut work.walked) {
             Ok(found) => work.found.push(found),
-            Err(lookup) => return Err(Block::Index(vec![lookup]).into()),
+            Err(lookup) => return Err(Wait::Index(vec![lookup]).into()),
         }
         work.walked = Offset(0);
     }
-    Err(Block::Yield.into())
+    Err(Wait::Yield.into())
 }
 
 fn first_at(state: &State, query: &TimeQuery, walked: &mut Offset) -> Result<TimeFound, Lookup> {

@@ -20,7 +20,7 @@ use super::fetch::{FetchEntry, FetchWork};
 use super::{Bounds, find_partition};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::step::{Block, Caller, Interrupt};
+use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
@@ -140,7 +140,7 @@ impl Waiting {
         let Some(queues) = queues else {
             // More came, or a queue went, since the first entries were read: nobody would wake it for that.
             *work = fresh;
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         };
         self.insert(Waiter { caller, work: fresh, due: ends, queues });
         Ok(())

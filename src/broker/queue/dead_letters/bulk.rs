@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use super::removal::{Replay, Replayed, replay_letter};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::reclaim::retention::Retention;
@@ -77,7 +77,7 @@ impl Task for SelectLetters {
         if self.walk.is_over() {
             Ok((std::mem::take(&mut self.oldest), self.matched))
         } else {
-            Err(Block::Yield.into())
+            Err(Wait::Yield.into())
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::broker::delivery::audience::restrict_message;
 use crate::broker::delivery::subscriptions::subscribe_recipient;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::replay::{Again, AskedAgain, stage_replayed};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
 use crate::broker::queue::backpressure::admit_pushes;
@@ -77,11 +77,11 @@ pub(in crate::broker) fn remove_letters(
     loop {
         while let Some(key) = work.left.last().copied() {
             if steps == 0 {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             steps -= 1;
             match cx.journal.fits(0, REMOVAL_BYTES) {
-                Fit::Later => return Err(Block::Room.into()),
+                Fit::Later => return Err(Wait::Room.into()),
                 Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => {}
             }
             cx.state.need_letter(&key)?;
@@ -93,7 +93,7 @@ pub(in crate::broker) fn remove_letters(
         }
         work.left = walk_letters(cx, &mut work.walk)?;
         if work.left.is_empty() && !work.walk.is_over() && std::mem::replace(&mut looked, true) {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
     }
 }
@@ -136,7 +136,7 @@ pub(in crate::broker) fn replay_letter(
     need_partitions(cx, [group])?;
     let plan = plan_push(cx, group);
     if !plan.asked.is_empty() {
-        return Err(Block::Index(plan.asked).into());
+        return Err(Wait::Index(plan.asked).into());
     }
     let Some(verdict) = plan.verdict(0) else { unreachable!("a move has one message") };
     if verdict.duplicate {
@@ -156,7 +156,7 @@ pub(in crate::broker) fn replay_letter(
     let records = records + audience.as_ref().map_or(0, |name| 4 * DELTA_BYTES + 2 * name.len() as u64);
     match cx.journal.fits(run_bytes, records + REMOVAL_BYTES) {
         Fit::Now => {}
-        Fit::Later => return Err(Block::Room.into()),
+        Fit::Later => return Err(Wait::Room.into()),
         Fit::Full { free_bytes, .. } => return Err(cx.storage_full(free_bytes).into()),
         Fit::TooLarge { limit } => {
             return Err(BrokerError::GroupTooLarge { bytes: run_bytes, limit }.into());

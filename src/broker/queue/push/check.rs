@@ -2,7 +2,7 @@
 
 use super::routing::{Routes, auto_partitions};
 use super::{need_partitions, plan_push, refuse_names};
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
@@ -67,7 +67,7 @@ impl Task for CheckPush {
             verdicts.push(own.collect());
         }
         if !lookups.is_empty() {
-            return Err(Block::Index(lookups).into());
+            return Err(Wait::Index(lookups).into());
         }
         Ok((std::mem::take(&mut self.handling), self.routes.restore(verdicts)))
     }

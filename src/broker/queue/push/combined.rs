@@ -7,7 +7,7 @@ use std::slice;
 
 use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
 use crate::broker::queue::growth::admit_if_ample;
 use crate::broker::queue::metering::count_push;
@@ -76,7 +76,7 @@ impl Task for CombinedPush {
             });
             results.push(match result {
                 Ok(verdict) => Ok(verdict),
-                Err(Interrupt::Blocked(Block::Room)) => return Err(Block::Room.into()),
+                Err(Interrupt::Blocked(Wait::Room)) => return Err(Wait::Room.into()),
                 // A result would wait for a commit, which a full disk may not accept.
                 Err(Interrupt::Failed(error))
                     if error.is_storage_full() && results.iter().flatten().all(Option::is_none) =>

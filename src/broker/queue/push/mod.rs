@@ -27,7 +27,7 @@ use super::growth::admit_growth;
 use super::metering::count_push;
 use super::quotas::admit_quotas;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PackedMessages, PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::Siblings;
@@ -174,7 +174,7 @@ pub(in crate::broker) fn push(
     let (mut probes, mut outcome) = (Vec::new().into_iter(), Ok(()));
     while let Some(rest @ [group, later @ ..]) = work.groups.get(work.verdicts.len()..) {
         if work.verdicts.len() == step_end {
-            return Err(Block::Yield.into());
+            return Err(Wait::Yield.into());
         }
         if probes.len() == 0 {
             probes = probe::probe(cx, rest).into_iter();
@@ -186,7 +186,7 @@ pub(in crate::broker) fn push(
             for (group, _) in later.iter().zip(probes).filter(|(_, unseen)| unseen.is_none()) {
                 plan.asked.append(&mut plan_push(cx, group).asked);
             }
-            return Err(Block::Index(plan.asked).into());
+            return Err(Wait::Index(plan.asked).into());
         }
         match store(cx, group, plan) {
             Ok(verdicts) => work.verdicts.push(verdicts),
@@ -208,7 +208,7 @@ pub(in crate::broker) fn push(
 pub(in crate::broker) fn need_partitions<'a>(
     cx: &Staging<'_, impl Journal>,
     pushes: impl IntoIterator<Item = &'a PushGroup>,
-) -> Result<(), Block> {
+) -> Result<(), Wait> {
     let mut others = BTreeSet::new();
     // Without partition tables, the iterator does not run.
     let own = cx.state.need_named(pushes.into_iter().map(|push| {
@@ -224,7 +224,7 @@ pub(in crate::broker) fn need_partitions<'a>(
     if others.is_empty() {
         return own;
     }
-    own.and(cx.state.need_named(others.iter().map(|(queue, name)| (*queue, name.as_str()))))
+    Wait::both(own, cx.state.need_named(others.iter().map(|(queue, name)| (*queue, name.as_str()))))
 }
 
 /// Checks a whole request against all limits. Returns its share of the quotas and backlogs, and the memory that it adds.
@@ -254,7 +254,7 @@ fn store(
     let (bytes, delta_bytes) = plan.cost(group);
     match if plan.idle() { Fit::Now } else { cx.journal.fits(bytes, delta_bytes) } {
         Fit::Now => Ok(stage_push(cx, group, plan)),
-        Fit::Later => Err(Block::Room.into()),
+        Fit::Later => Err(Wait::Room.into()),
         Fit::Full { free_bytes, .. } => Err(cx.storage_full(free_bytes).into()),
         Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
     }

@@ -2,7 +2,7 @@
 
 use crate::broker::protocol::evidence::LedgerCall;
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, Patch, PushGroup, PushVerdict, RequestError};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::tasks::ConfigureQueue;
@@ -70,7 +70,7 @@ fn a_full_commit_suspends_the_task_and_nothing_is_stored_twice() {
     let mut waits = 0;
     let task = loop {
         match bench.core.run_step(&mut task) {
-            Err(Interrupt::Blocked(Block::Room)) => waits += 1,
+            Err(Interrupt::Blocked(Wait::Room)) => waits += 1,
             done => break done.unwrap(),
         }
     };

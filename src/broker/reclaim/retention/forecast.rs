@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::{RUNS_PER_LOOK, RUNS_PER_UNIT, Stop, UNITS_PER_STEP, walk};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
@@ -75,7 +75,7 @@ impl CountExpiring {
                 }
                 match stop {
                     Stop::Ask(lookup) => return Err(lookup.into()),
-                    Stop::More => return Err(Block::Yield.into()),
+                    Stop::More => return Err(Wait::Yield.into()),
                     Stop::Kept(_) | Stop::Bound => {}
                 }
             }
@@ -99,7 +99,7 @@ impl Task for CountExpiring {
         let mut units = 0;
         while !self.queues.is_empty() && cx.now < deadline {
             if units >= UNITS_PER_STEP {
-                return Err(Block::Yield.into());
+                return Err(Wait::Yield.into());
             }
             let cost = self.count_next(cx, keeper)?;
             if cost.is_none() {

@@ -2,7 +2,7 @@
 
 use super::{RUNS_PER_LOOK, Retention, Stop, walk};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Block, NoRoom};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -44,14 +44,14 @@ impl Retention {
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         offset: Offset,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
         let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return Ok(()) };
         let from = offset.max(partition.start);
         // If rows are missing, the read itself requests them and comes back here.
         match expired_from(cx.state, partition, from, cutoff) {
             Ok(end) if end > from => {
-                self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Block::Room)
+                self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Wait::Room)
             }
             _ => Ok(()),
         }
@@ -64,7 +64,7 @@ impl Retention {
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         group: GroupId,
-    ) -> Result<bool, Block> {
+    ) -> Result<bool, Wait> {
         if self.limited.is_empty() {
             return Ok(false);
         }
@@ -80,19 +80,19 @@ impl Retention {
         {
             return Ok(false); // it receives only the last message
         }
-        let lookup = |lookup| Block::Index(vec![lookup]);
+        let lookup = |lookup| Wait::Index(vec![lookup]);
         let from = cx.state.cursor_or_seed(partition, consumer).map_err(lookup)?.next;
         let end = expired_from(cx.state, partition, from, cutoff).map_err(lookup)?;
         if end == from {
             return Ok(false);
         }
-        self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Block::Room)?;
+        self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Wait::Room)?;
         let start = cx.state.partitions.get(&id).map_or(end, |partition| partition.start);
         if start >= end || cx.state.ledger.contract(group).is_some() {
             return Ok(start > from);
         }
         // Another group's contract holds the messages, so this group skips them.
-        cx.room(DELTA_BYTES).map_err(|_| Block::Room)?;
+        cx.room(DELTA_BYTES).map_err(|_| Wait::Room)?;
         let state = CursorState { next: end, ..CursorState::default() };
         cx.stage(&Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Seek, state }));
         cx.meters.count(cx.state, queue, &[(Event::ExpiredUnread, end.0 - start.max(from).0)]);

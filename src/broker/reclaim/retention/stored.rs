@@ -74,7 +74,7 @@ impl Retention {
             && self.can_look_up()
             && let Some(zone) = self.stored.zone
         {
-            let next = self.stored.members.try_load(cx.state);
+            let next = self.stored.members.try_load(cx.state).map_err(|wait| cx.state.store.prefetch(wait));
             self.stored.is_waiting = next.is_err();
             let Ok(next) = next else { break };
             if let Some(id) = next {

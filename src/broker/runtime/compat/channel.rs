@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::command::{Command, Reply};
 use super::dispatch;
 use super::work::Work;
-use crate::broker::protocol::step::{Block, Interrupt};
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::runtime::handle::polls::release_of;
 use crate::broker::runtime::handle::relay::Relay;
@@ -170,7 +170,7 @@ impl ErasedCall for CommandCall {
 
     fn wake(&mut self, wakeup: Wakeup) -> Progress {
         let reply = dispatch::wake(wakeup, |work| self.work = work);
-        self.progress(reply.map(Some).ok_or(Block::Yield.into()))
+        self.progress(reply.map(Some).ok_or(Wait::Yield.into()))
     }
 
     fn fail(&mut self, error: RequestError) -> Progress {

@@ -28,7 +28,7 @@ impl<J: Journal> Core<J> {
         match self.with(|cx, features| execute(cx, &mut features.slots(), work)) {
             Ok(reply) => reply.map_or(Step::Silent, Step::Done),
             Err(Interrupt::Parked) => Step::Parked,
-            Err(Interrupt::Blocked(block)) => Step::Blocked(block),
+            Err(Interrupt::Blocked(wait)) => Step::Blocked(wait.released()),
             Err(Interrupt::Failed(error)) => Step::Done(Reply::Failed(error.released())),
         }
     }

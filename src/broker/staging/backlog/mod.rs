@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use self::holders::Holders;
 use self::window::Window;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Partition, Queue, State};
@@ -162,7 +162,7 @@ impl Backlog {
     }
 
     /// Measures stale partitions until `total` is exact.
-    fn refresh(&mut self, state: &State, queue: &Queue, budget: &mut usize) -> Result<(), Block> {
+    fn refresh(&mut self, state: &State, queue: &Queue, budget: &mut usize) -> Result<(), Wait> {
         let mut lookups: Vec<Lookup> = Vec::new();
         while *budget > 0
             && lookups.len() < STEP_LOOKUPS
@@ -192,8 +192,8 @@ impl Backlog {
         }
         lookups.iter().for_each(|lookup| _ = self.stale.insert(lookup.partition()));
         match (lookups.is_empty(), *budget) {
-            (false, _) => Err(Block::Index(lookups)),
-            (true, 0) => Err(Block::Yield),
+            (false, _) => Err(Wait::Index(lookups)),
+            (true, 0) => Err(Wait::Yield),
             (true, _) => Ok(()),
         }
     }
@@ -232,7 +232,7 @@ impl Backlogs {
         queue: QueueId,
         moved: &BTreeMap<CursorKey, Offset>,
         budget: &mut usize,
-    ) -> Result<(Size, Size), Block> {
+    ) -> Result<(Size, Size), Wait> {
         let backlog = self.queues.entry(queue).or_default();
         backlog.prepare(state, queue);
         let Some(queue) = state.queues.get(&queue) else { return Ok(Default::default()) };

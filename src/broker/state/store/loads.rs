@@ -1,15 +1,17 @@
 //! Asks for cold partitions, and takes them in when they have been read.
 //!
+//! A task returns the [`Wait`] that a `need` method gives it, and the scheduler pins and loads what that names.
+//! Background work has no task to suspend: it passes the wait to `Store::prefetch`, and asks again after the load.
+//!
 //! Invariant: a partition is not evicted while its id or the hash of its name is pinned. So a task gets further with
 //! every load, and a name that was found absent cannot be created and evicted unnoticed.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
 use super::{RETRY_US, Store};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::{Wait, Wanted};
 use crate::broker::state::names::NAMES_TOGETHER;
 use crate::broker::state::{Partition, Queue, State};
 use crate::engine::machine::Impossible;
@@ -17,42 +19,6 @@ use crate::engine::tables::fetch::{Hits, Query};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::is_letter;
 use crate::types::{LogTime, PartitionId};
-
-/// Partitions to load.
-#[derive(Clone, Debug, Default)]
-pub(in crate::broker) struct Wanted {
-    pub(in crate::broker) ids: Vec<PartitionId>,
-    /// Hashes of names.
-    pub(in crate::broker) names: Vec<u64>,
-    /// Those that a walk needs only briefly.
-    pub(in crate::broker) walked: Vec<PartitionId>,
-}
-
-impl Wanted {
-    pub(in crate::broker) fn len(&self) -> usize {
-        self.ids.len() + self.names.len() + self.walked.len()
-    }
-
-    pub(in crate::broker) fn add(&mut self, other: &Wanted) {
-        self.ids.extend(&other.ids);
-        self.names.extend(&other.names);
-        self.walked.extend(&other.walked);
-    }
-
-    pub(in crate::broker) fn dedup(&mut self) {
-        fn dedup<T: Ord>(list: &mut Vec<T>) {
-            list.sort_unstable();
-            list.dedup();
-        }
-        dedup(&mut self.ids);
-        dedup(&mut self.names);
-        dedup(&mut self.walked);
-    }
-
-    fn all_ids(&self) -> impl Iterator<Item = PartitionId> {
-        self.ids.iter().chain(&self.walked).copied()
-    }
-}
 
 /// What a batch could not read.
 #[derive(Debug, Default)]
@@ -73,11 +39,8 @@ impl Failures {
 
 #[derive(Debug, Default)]
 pub(super) struct Loads {
-    /// What the running step waits for. Only the storage thread uses these; `State` has to stay `Sync`.
-    wanted: Mutex<Wanted>,
-    is_wanted: AtomicBool,
     /// Partitions to load without waiting for them.
-    prefetched: Vec<PartitionId>,
+    prefetched: Wanted,
     pinned_ids: HashMap<PartitionId, u32>,
     /// With whether every partition that has the hash is in memory.
     pinned_names: HashMap<u64, (u32, bool)>,
@@ -92,27 +55,18 @@ pub(super) struct Loads {
 }
 
 impl Store {
-    /// Returns the block that the task must return.
-    #[cold]
-    pub(super) fn want(&self, wanted: &Wanted) -> Block {
-        self.loads.wanted.lock().unwrap_or_else(PoisonError::into_inner).add(wanted);
-        self.loads.is_wanted.store(true, Relaxed);
-        Block::Yield
+    /// Has the rows of a wait loaded without pinning them. It is ignored while many are queued.
+    pub(in crate::broker) fn prefetch(&mut self, wait: Wait) {
+        if let Wait::Tables(wanted) = wait
+            && self.loads.prefetched.len() < 8 * super::BATCH
+        {
+            // A name is known to be absent only if it was pinned during the whole read.
+            self.loads.prefetched.add(&Wanted { names: Vec::new(), ..*wanted });
+        }
     }
 
-    #[inline]
-    pub(in crate::broker) fn take_wanted(&mut self) -> Option<Wanted> {
-        let loads = &mut self.loads;
-        std::mem::take(loads.is_wanted.get_mut())
-            .then(|| std::mem::take(loads.wanted.get_mut().unwrap_or_else(PoisonError::into_inner)))
-    }
-
-    pub(in crate::broker) fn prefetch(&mut self, ids: impl Iterator<Item = PartitionId>) {
-        self.loads.prefetched.extend(ids);
-    }
-
-    pub(in crate::broker) fn take_prefetched(&mut self) -> Vec<PartitionId> {
-        std::mem::take(&mut self.loads.prefetched)
+    pub(in crate::broker) fn prefetched(&mut self) -> &mut Wanted {
+        &mut self.loads.prefetched
     }
 
     pub(in crate::broker) fn set_loading(&mut self, is_busy: bool, is_congested: bool) {
@@ -176,33 +130,36 @@ impl State {
 
     /// Suspends the task until these partitions are in memory. Call it in every step, before anything is staged.
     #[inline]
-    pub(in crate::broker) fn need(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Block> {
+    pub(in crate::broker) fn need(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
         if !self.store.is_used() {
             return Ok(());
         }
         let ids: Vec<_> = ids.into_iter().filter(|id| self.is_cold(*id)).collect();
-        if ids.is_empty() { Ok(()) } else { Err(self.store.want(&Wanted { ids, ..Wanted::default() })) }
+        if ids.is_empty() { Ok(()) } else { Err(Wait::Tables(Box::new(Wanted { ids, ..Wanted::default() }))) }
+    }
+
+    /// Has those of the partitions that are cold loaded, without waiting for them.
+    pub(in crate::broker) fn prefetch(&mut self, ids: impl IntoIterator<Item = PartitionId>) {
+        self.need(ids).unwrap_or_else(|wait| self.store.prefetch(wait));
     }
 
     /// Like `need`, for a follower, which also waits while changed partitions pile up.
-    pub(in crate::broker) fn need_all(
-        &self,
-        ids: impl IntoIterator<Item = PartitionId>,
-    ) -> Result<(), Block> {
+    pub(in crate::broker) fn need_all(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
         self.need(ids)?;
-        if self.store.loads.is_congested { Err(self.store.want(&Wanted::default())) } else { Ok(()) }
+        if self.store.loads.is_congested { Err(Wait::Tables(Box::default())) } else { Ok(()) }
     }
 
     /// Like `need` for the first partition of a walk. Some of the following ones are loaded with it.
     pub(in crate::broker) fn need_next(
         &self,
         mut ids: impl Iterator<Item = PartitionId>,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         let Some(first) = ids.next().filter(|id| self.is_cold(*id)) else { return Ok(()) };
         let following = ids.take(self.store.batch() - 1).filter(|id| !self.is_resident(*id));
-        Err(self
-            .store
-            .want(&Wanted { walked: [first].into_iter().chain(following).collect(), ..Wanted::default() }))
+        Err(Wait::Tables(Box::new(Wanted {
+            walked: [first].into_iter().chain(following).collect(),
+            ..Wanted::default()
+        })))
     }
 
     /// The hash of a name that is not in memory, if a cold partition may have it.
@@ -229,7 +186,7 @@ impl State {
     pub(in crate::broker) fn need_named<'a>(
         &self,
         names: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         if !self.store.is_used() {
             return Ok(());
         }
@@ -251,7 +208,7 @@ impl State {
             }
         }
         if wanted.len() > 0 || (has_new && self.store.loads.is_congested) {
-            Err(self.store.want(&wanted))
+            Err(Wait::Tables(Box::new(wanted)))
         } else {
             Ok(())
         }

@@ -1,7 +1,7 @@
 //! Visits a set of partitions over several steps, and loads the cold ones in batches.
 
 use super::BATCH;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::State;
 use crate::format::table::ids::IdSet;
 use crate::types::PartitionId;
@@ -48,13 +48,13 @@ impl PartitionWalk {
     }
 
     /// The next partition, once it is in memory or deleted.
-    pub(in crate::broker) fn load(&mut self, state: &State) -> Result<Option<PartitionId>, Block> {
+    pub(in crate::broker) fn load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
         let next = self.peek();
         state.need_next(self.upcoming.iter().rev().copied()).map(|()| next)
     }
 
     /// Like `load`, for background work: a partition that cannot be read is returned although it is cold.
-    pub(in crate::broker) fn try_load(&mut self, state: &State) -> Result<Option<PartitionId>, Block> {
+    pub(in crate::broker) fn try_load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
         match self.peek() {
             Some(id) if state.store.is_unreadable(id) => Ok(Some(id)),
             _ => self.load(state),

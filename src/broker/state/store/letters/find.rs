@@ -7,8 +7,7 @@ use std::ops::Range;
 use smol_str::SmolStr;
 
 use super::{Cached, Letters};
-use crate::broker::protocol::step::Block;
-use crate::broker::state::store::loads::Wanted;
+use crate::broker::protocol::step::{Wait, Wanted};
 use crate::broker::state::{DeadLetter, LetterKey, Queue, State};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::RowKey;
@@ -46,15 +45,12 @@ impl Letters {
 
 impl State {
     /// Suspends the task until all these rows are cached. It gives up those of its previous call, and of `need_next`.
-    pub(in crate::broker) fn need_letter_rows(
-        &self,
-        rows: impl Iterator<Item = RowKey>,
-    ) -> Result<(), Block> {
+    pub(in crate::broker) fn need_letter_rows(&self, rows: impl Iterator<Item = RowKey>) -> Result<(), Wait> {
         let mut walked: Vec<_> = rows.collect();
         let Some(cold) = walked.iter().position(|row| self.is_cold(*row)) else { return Ok(()) };
         // The task fails if the first one cannot be read.
         walked.swap(0, cold);
-        Err(self.store.want(&Wanted { walked, ..Wanted::default() }))
+        Err(Wait::Tables(Box::new(Wanted { walked, ..Wanted::default() })))
     }
 
     /// Whether `letter` answers without a read.
@@ -63,7 +59,7 @@ impl State {
     }
 
     /// Precedes `letter`. It also loads those that failed at about the same time.
-    pub(in crate::broker) fn need_letter(&self, key: &LetterKey) -> Result<(), Block> {
+    pub(in crate::broker) fn need_letter(&self, key: &LetterKey) -> Result<(), Wait> {
         if self.knows_letter(key) {
             Ok(())
         } else {
@@ -88,8 +84,8 @@ impl State {
     pub(in crate::broker) fn need_letter_ids(
         &self,
         ids: impl IntoIterator<Item = DeadLetterId>,
-    ) -> Result<(), Block> {
-        self.wanted_letters(ids).map_or(Ok(()), |wanted| Err(self.store.want(&wanted)))
+    ) -> Result<(), Wait> {
+        self.wanted_letters(ids).map_or(Ok(()), |wanted| Err(Wait::Tables(Box::new(wanted))))
     }
 
     pub(in crate::broker) fn letter_with_id(&self, id: DeadLetterId) -> Option<&DeadLetter> {
@@ -104,7 +100,7 @@ impl State {
         &self,
         partition: PartitionId,
         offset: Offset,
-    ) -> Result<(), Block> {
+    ) -> Result<(), Wait> {
         if self.store.letters.is_empty() {
             return Ok(());
         }
