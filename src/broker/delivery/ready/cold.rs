@@ -2,6 +2,10 @@
 //!
 //! Such partitions are served in rounds, each in the order of their ids, which is also their order on disk. A round has
 //! the position of its oldest member, so no partition waits for more than two rounds.
+//!
+//! Membership in a round means "evaluate this again". When an option changes what is ready, all stored partitions with
+//! unread messages join a round, including those that are in memory and have a timer. Only an evaluation takes a
+//! partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +18,7 @@ use crate::broker::delivery::autopilot::partitions_wanted;
 use crate::broker::delivery::claim::{Stop, partitions_named};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::store::RETRY_US;
@@ -112,6 +117,11 @@ impl Ready {
         });
     }
 
+    /// The number of groups that have cold partitions and none of them listed.
+    pub(in crate::broker::delivery) fn unfilled_groups(&self) -> usize {
+        self.unfilled.len()
+    }
+
     fn cold(&mut self, group: GroupId) -> Option<&mut ColdList> {
         self.lists.get_mut(&group)?.cold.as_deref_mut()
     }
@@ -146,9 +156,11 @@ impl Dispatcher {
         }
         for (group, slot) in slots {
             self.ready.change(group, |list, position| {
+                // The slot of a partition that awaits its evaluation is out of date.
+                let awaited = list.cold.as_mut().and_then(|cold| cold.take(id, Visibility::Never));
                 list.set(id, Visibility::Never, position);
                 let cold = list.cold.get_or_insert_default();
-                match slot {
+                match awaited.map_or(slot, Slot::Listed) {
                     Slot::Listed(position) => _ = cold.next_round(position).insert(id),
                     Slot::Timed(time) => cold.postpone(id, time, now),
                     Slot::Unknown => {}
@@ -190,7 +202,6 @@ impl Dispatcher {
                     // More are loaded while the evaluated ones turn out not to be claimable.
                     let wanted = target.max(2 * evaluated).min(cx.state.store.batch());
                     cx.state
-                        .store
                         .prefetch(cold.current.ids.iter().take(wanted).inspect(|id| cold.requested = *id));
                 }
                 return Some((ahead, id));
@@ -221,9 +232,9 @@ impl Dispatcher {
                 && let Some(cold) = self.ready.cold(group)
             {
                 let next = cold.current.ids.iter().chain(cold.next.ids.iter()).take(wanted - ahead);
-                result = result.and(cx.state.need(next).map_err(|_| Stop::Yield));
+                result = Wait::both(result, cx.state.need(next));
             }
         }
-        result
+        result.map_err(Stop::Later)
     }
 }

@@ -18,6 +18,7 @@ use super::cold::IDLE_AHEAD;
 use super::list::List;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -41,6 +42,16 @@ pub(in crate::broker::delivery) enum Freshness {
     NeedsLookups,
     /// Updates remain.
     Behind,
+    /// Updates remain, and this partition has to be loaded first.
+    NeedsLoad(PartitionId),
+}
+
+impl Freshness {
+    /// What a pop waits for before it tries again.
+    pub(in crate::broker::delivery) fn wait(self, state: &State) -> Wait {
+        let Freshness::NeedsLoad(id) = self else { return Wait::Yield };
+        state.need([id]).err().unwrap_or(Wait::Yield)
+    }
 }
 
 #[derive(Debug)]
@@ -182,7 +193,17 @@ impl Dispatcher {
         if let Some(work) = state.stored_work(queue, group) {
             self.ready.change_cold(group, |cold, position| cold.next_round(position).add_all(work));
         }
-        let changed = state.store.is_used().then(|| state.changed_in(queue));
+        let changed = state.store.is_used().then(|| {
+            let mut ids = state.changed_in(queue);
+            // A long poll for one partition keeps it in memory, and cannot wait for a round that only pops advance.
+            if let Some((queue, group)) = state.queues.get(&queue).zip(state.groups.get(&group)) {
+                let polled = self.parked.pinned(queue, &group.name);
+                polled
+                    .filter_map(|(name, _)| queue.partitions.get(&state.partitions, name))
+                    .for_each(|id| _ = ids.insert(id));
+            }
+            ids
+        });
         let scan =
             Scan { changed, queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
         self.ready.deferred.scans.insert(group, scan);
@@ -331,10 +352,7 @@ impl Dispatcher {
             return Freshness::NeedsLookups;
         }
         match self.refill(cx, keeper, group, IDLE_AHEAD) {
-            Some((0, next)) => {
-                drop(cx.state.need([next]));
-                Freshness::Behind
-            }
+            Some((0, next)) => Freshness::NeedsLoad(next),
             _ => Freshness::Current,
         }
     }
