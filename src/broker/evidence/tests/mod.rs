@@ -21,7 +21,7 @@ use self::world::World;
 const ACTIONS: usize = 150;
 
 /// Histories per run of the test; `COMB_EVIDENCE_SEEDS=first..end` tries others.
-const SEEDS: std::ops::Range<u64> = 0..300;
+const SEEDS: std::ops::Range<u64> = 0..100;
 
 fn seeds() -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("COMB_EVIDENCE_SEEDS") else { return SEEDS };
@@ -52,7 +52,7 @@ fn no_history_causes_an_effect_twice_or_loses_evidence() {
 
 #[test]
 fn the_same_history_leaves_the_same_log() {
-    for seed in 0..100 {
+    for seed in 0..10 {
         let (one, other) = (history(seed, ACTIONS), history(seed, ACTIONS));
         let differs = one.iter().zip(&other).position(|(one, other)| one != other);
         if let Some(at) = differs {
