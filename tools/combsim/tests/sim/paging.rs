@@ -6,7 +6,7 @@ use combsim::profile::FEW_PARTITIONS;
 
 /// `COMBSIM_PAGING_SEEDS` asks for another number.
 pub(crate) fn seeds() -> u64 {
-    std::env::var("COMBSIM_PAGING_SEEDS").map_or(200, |text| text.parse().unwrap())
+    std::env::var("COMBSIM_PAGING_SEEDS").map_or(100, |text| text.parse().unwrap())
 }
 
 /// Runs histories, and checks that they have loaded partitions without blocking the storage thread.

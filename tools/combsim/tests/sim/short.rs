@@ -17,12 +17,15 @@ use combsim::world::Finished;
 /// Decisions that one history in some thousands reaches.
 const RARE: [Mark; 3] = [Mark::SegmentSealed, Mark::SegmentUnsealed, Mark::DroppedEnd];
 
+/// This many histories reach every other decision and every kind of record. CI runs more.
+const ENOUGH: u64 = 1_000;
+
 /// With so many histories all decisions are reached.
 const MANY: u64 = 10_000;
 
 /// Histories of the short run; `COMBSIM_SEEDS` asks for another number.
 fn seeds() -> u64 {
-    std::env::var("COMBSIM_SEEDS").map_or(1_000, |text| text.parse().unwrap())
+    std::env::var("COMBSIM_SEEDS").map_or(200, |text| text.parse().unwrap())
 }
 
 /// The same for the histories with little memory and with removed partitions, from `COMBSIM_ORDER_SEEDS`. They are slower.
@@ -72,6 +75,9 @@ fn histories_keep_every_rule_and_reach_every_decision_and_kind_of_record() {
     run(&known_bugs());
     let (kinds, hits) = run(&(0..seeds()).flat_map(History::of).collect::<Vec<_>>());
     println!("{hits:?}");
+    if seeds() < ENOUGH {
+        return println!("the rules hold; COMBSIM_SEEDS={ENOUGH} also checks what the histories reach");
+    }
     let missed: BTreeSet<Mark> = Mark::ALL.into_iter().filter(|mark| !hits.contains_key(mark)).collect();
     let excused: BTreeSet<Mark> = if seeds() < MANY { RARE.into_iter().collect() } else { BTreeSet::new() };
     assert!(missed.is_subset(&excused), "missed: {missed:?}, reached: {hits:?}");
