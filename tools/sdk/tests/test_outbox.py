@@ -226,7 +226,7 @@ def test_urls_are_translated_for_libpq() -> None:
 
 
 DJANGO_LOCKS = """
-import asyncio, contextlib, math, sqlite3, sys, threading, time
+import asyncio, contextlib, math, sqlite3, sys, threading, time, unittest
 from django.conf import settings
 from django.db import connection, transaction
 from comb_worker import BlockingClient, outbox
@@ -253,6 +253,12 @@ for mode in ("DELETE", "WAL"):
         outbox.add(connection, mode, 2)
     thread.join()
     assert outbox.status(connection).pending == 0
+outbox._lock.WAIT_SECONDS = 0.5
+with transaction.atomic():
+    outbox.add(connection, "no gap", 3)
+with transaction.atomic(), unittest.TestCase().assertLogs("comb_worker", "WARNING") as logs:
+    asyncio.run(relay.drain())
+assert "transaction_mode" in str(logs.output)
 """
 
 

@@ -6,14 +6,26 @@ failures, so both sides go on without it if it is unavailable.
 """
 
 import contextlib
+import functools
 import os
 import sys
 import time
 from collections.abc import Iterator
 from typing import Any
 
+from .._transport import log
+
 # Limits what a suspended relay or a long transaction costs the other side.
 WAIT_SECONDS = 2
+
+
+@functools.cache
+def _warn_once(database: str) -> None:
+    log.warning(
+        "the transactions on %r leave the relay no gap, so some may fail with 'database is locked'; "
+        'in Django, set "OPTIONS": {"transaction_mode": "IMMEDIATE"}',
+        database,
+    )
 
 
 @contextlib.contextmanager
@@ -37,4 +49,7 @@ def locked(connection: Any, *, by_relay: bool) -> Iterator[None]:
                         resources.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a forked child may keep it open
                         break
                     time.sleep(0.002)
+                else:
+                    if by_relay:
+                        _warn_once(database)
         yield
