@@ -64,6 +64,7 @@ class Settings:
         self.queue, self.provider, self.style = self._options["queue"], take("provider"), take("style")
         self.push, self.headers = take("push"), take("headers", None)
         self.tasks = json.loads(Path(path).read_text()) if (path := take("produce", None)) else None
+        self._mail = take("mail", False)
         self.retry_for = take("retry_for", 30)
         self.relay, self.faults = take("relay", None), take("faults", None)
         self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
@@ -71,6 +72,8 @@ class Settings:
         self.worker = Worker(shutdown_timeout=take("shutdown_timeout"))
 
     def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any) -> None:
+        if self._mail:
+            self.worker.consume("mail", group="sender", lease=2)(consumer)
         if self._consume:
             self.worker.consume(**self._options)(consumer)
             return

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 from doubles import DECLINED, LOST_RESPONSE
-from shop import CONTRACT, Shop, kill, supervised, until
+from shop import CONTRACT, Shop, exit_status, kill, supervised, until
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -61,3 +61,17 @@ async def test_a_step_that_kills_the_process_is_suspended_and_frees_its_partitio
         await shop.client.step(shop.provider.keys["X"], "commit", by="on-call", reason="stored manually")
         await shop.reaches("X")
     assert (shop.provider.calls, await shop.dead_letters()) == (list("aXb"), [])
+
+
+async def test_a_new_deployment_runs_a_suspended_step(shop: Shop) -> None:
+    start = partial(shop.worker, confirmed=True, lease=2, contract={"terminal": {"afterAttempts": 4}})
+    shop.provider.database.fatal, workers = {"X"}, [start()]
+    await shop.push("X")
+    with supervised(workers, start):
+        await until(lambda: shop.log().count("keeps killing") >= 3)
+    workers[0].terminate()
+    await exit_status(workers[0])
+    shop.provider.database.fatal = set()
+    start()
+    await shop.reaches("X")
+    assert shop.log().count("keeps killing") < 15 and shop.provider.calls == ["X"]

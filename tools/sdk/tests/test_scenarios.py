@@ -77,6 +77,11 @@ class Steps(ProducerSteps):
             for order in names:
                 self._provider.script[order] = [named[it] if isinstance(it, str) else custom(**it) for it in calls]
 
+    def keeps_failing(self, orders: dict[str, float]) -> None:
+        """Every call for these orders fails after so many seconds."""
+        for names, seconds in orders.items():
+            self._provider.script |= {order: [BROKEN._replace(seconds=seconds)] * 100 for order in names}
+
     def respond(self, _: bool) -> None:
         """Lets the provider respond to held calls."""
         self._respond.set()
@@ -105,6 +110,10 @@ class Steps(ProducerSteps):
             orders = [f"broken-{len(self._provider.script) + n}" for n in range(count)]
             self._provider.script |= {order: [BROKEN] for order in orders}
             await self._shop.client.push_many(Push(QUEUE, {"id": order}, partition=partition) for order in orders)
+
+    async def push_mail(self, order: str) -> None:
+        """Pushes to the additional consumer of a worker with the setting `mail`."""
+        await self._shop.client.push("mail", {"id": order})
 
     async def take_lease(self, _: bool) -> None:
         """Leases the ready messages, like another worker."""

@@ -13,15 +13,15 @@ from ._transport import log
 # The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
 MAX_PROBE_SECONDS = 12
 # After a successful probe, pops stay at its position for this long, because the front may still be bad.
-STAY_SECONDS = 5
+STAY_SECONDS = 30
 MAX_REMEMBERED = 10_000
 # The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
 # healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
 FIRST_PROBES = 3
 # The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
 SEARCH_FACTORS, MANUAL_SEARCH_FACTORS = (64, 6), (6, 2)
-# Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
-FOLLOW_REPEATS_SECONDS = 10
+# Repeats are delivered before the rest of their partition, so they are deferred for this long after each step in it.
+DEFER_SECONDS = 10
 SEARCH_SECONDS = 0.25
 # A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
 # If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
@@ -50,8 +50,8 @@ class Breaker:
         self._count = self._probes = self._position = self._spare = 0
         self._probing = self._searching = False
         self._tolerance, self._tolerant_until = 1, 0.0
-        self._delay = self._probe_at = self._repeat_at = self._pop_at = self._stay_until = 0.0
-        self._followed, self._depth, self._follows_next, self._repeats_until = "", 0, False, 0.0
+        self._delay = self._probe_at = self._repeat_at = self._pop_at = self._stay_until = self._followed_at = 0.0
+        self._followed, self._depth, self._follows_next, self._defers_until = "", 0, False, 0.0
 
     @property
     def is_open(self) -> bool:
@@ -73,6 +73,17 @@ class Breaker:
         is_quick = self._searching and now < self._probe_at + self._delay and not follows
         self._pop_at = now + (SEARCH_SECONDS if is_quick else max(1, self._delay / MAX_PROBE_SECONDS))
         return self._followed if follows else None
+
+    def deferral(self, operation: str, partition: str) -> float | None:
+        """The delay for a repeat that is in the way of the search. It grows, so that the search gets past all."""
+        if not self.is_open or operation not in self._failed:
+            return None
+        now, self._position = time.monotonic(), 100  # from there, the daemon looks furthest for a new message
+        if not self._depth or now >= self._defers_until:
+            return None
+        if partition == self._followed:
+            self._follows_next, self._pop_at = True, now
+        return min(1 + now - self._followed_at, MAX_BACKOFF_SECONDS)
 
     @contextlib.contextmanager
     def admission(self, operation: str, partition: str) -> Iterator[bool]:
@@ -112,8 +123,9 @@ class Breaker:
         depth, width = SEARCH_FACTORS if resolves_itself else MANUAL_SEARCH_FACTORS
         if self._probes == FIRST_PROBES and is_new:
             self._followed, self._depth, self._probes = partition, depth * self._limit, self._probes + 1
-            self._repeats_until = now + FOLLOW_REPEATS_SECONDS
-        if self._depth and partition == self._followed and (is_new or now < self._repeats_until):
+            self._followed_at = now
+        if self._depth and partition == self._followed and is_new:
+            self._defers_until = now + DEFER_SECONDS
             self._depth, self._follows_next = self._depth - 1, True
             self._probe_at = self._repeat_at = self._pop_at = now
             self._position, self._spare = 100, self._depth // self._limit
@@ -124,9 +136,13 @@ class Breaker:
             self._delay = min(max(1, 2 * self._delay), MAX_BACKOFF_SECONDS)
         delay = SEARCH_SECONDS if self._searching else min(self._delay, MAX_PROBE_SECONDS)
         self._probe_at, self._repeat_at = now + delay, now + self._delay
-        self._position, self._probes = _position(self._probes, self._searching), self._probes + 1
+        self._position = _position(self._probes, self._searching)
+        # Only a new operation can start the search, so a repeat must not take its turn.
+        if self._probes != FIRST_PROBES:
+            self._probes += 1
         log.error(
-            "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s",
+            "pausing the effect on %r after repeated unknown outcomes; probing with one message in %g s. "
+            "If only some messages are bad, raise NoEffect for those that certainly had none, or increase pause_after",
             self._queue,
             delay,
         )

@@ -118,6 +118,7 @@ class EffectRunner(Subscription):
 
     async def prepare(self, session: Session) -> None:
         options, effect = self.options, self._effect
+        session.intake.has_effects = True
         self._ledger, self._late = Ledger(session, options, effect._confirmed is not None), asyncio.Queue()
         await self._ledger.detect()
         self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
@@ -169,6 +170,9 @@ class EffectRunner(Subscription):
             # In these two states the daemon withholds the message itself, and accepts no ack.
             if state not in ("attempt_open", "effect_indeterminate"):
                 batch.acks.append(ack_item(message, "retry", delay=CONTENTION_SECONDS))
+            return False
+        if deferral := self._breaker.deferral(operation["id"], message.partition):
+            batch.hand_back(message, deferral)
             return False
         try:
             data = self._decode(message.data)

@@ -22,6 +22,8 @@ POLL_SECONDS = 20
 BRIEF_SECONDS = 1
 # The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
 DRAIN_SECONDS = 10
+# The wait for effects grows with a suspect's deliveries, up to this many.
+MAX_DRAIN_FACTOR = 30
 # The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 DISCONNECT_SECONDS = 0.05
 RETURN_SECONDS = 3
@@ -50,6 +52,7 @@ class Intake:
         self.held = 0
         """The batches that were received and are not reported yet."""
         self.held_effects = 0
+        self.has_effects = False
 
     @property
     def is_open(self) -> bool:
@@ -106,10 +109,14 @@ class Intake:
             await asyncio.sleep(0.01)
         return condition()
 
-    async def drain(self, own_effects: int) -> None:
+    def separation(self, deliveries: int) -> float:
+        """How long a consumer's suspect and the effects wait for each other. It grows until it covers the crash."""
+        return DRAIN_SECONDS * min(deliveries, MAX_DRAIN_FACTOR) if self.has_effects else BRIEF_SECONDS
+
+    async def drain(self, own_effects: int, seconds: float) -> None:
         """Waits a limited time for the other batches."""
         await self._wait(lambda: self.held <= 1, BRIEF_SECONDS)
-        await self._wait(lambda: self.held_effects <= own_effects, DRAIN_SECONDS)
+        await self._wait(lambda: self.held_effects <= own_effects, seconds)
 
     async def empty(self) -> bool:
         """Whether all other batches end in time. One may need another message, so the wait is limited, but grows."""

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ._calls import Call, Overdue, call, late_result
 from ._client import pop_query
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
-from ._intake import BRIEF_SECONDS, POLL_SECONDS, Intake, until
+from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
 from ._messages import Json, Message, ack_item
 from ._threads import Threads
 from ._tracing import handling
@@ -42,6 +42,7 @@ class Session:
     intercept: Intercept | None = None
     threads: Threads = field(default_factory=Threads)
     aborted: asyncio.Future[CombError] = field(default_factory=asyncio.Future)
+    started_at: float = field(default_factory=time.monotonic)
 
     def abort(self, error: CombError) -> None:
         """Makes the worker raise this error without waiting for its handlers."""
@@ -281,11 +282,12 @@ class Subscription(ABC):
         if not self.reserves and await self._is_near_limit(session, batch.messages[0]):
             await self._handle_in_empty_worker(session, batch)
             return
-        await intake.drain(own_effects=int(self.reserves))
+        seconds = DRAIN_SECONDS if self.reserves else intake.separation(batch.messages[0].delivery_attempt)
+        await intake.drain(int(self.reserves), seconds)
         with contextlib.ExitStack() as timers:
             if not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
                 loop = asyncio.get_running_loop()
-                timers.callback(loop.call_later(BRIEF_SECONDS, intake.reopen, self.options.lease).cancel)
+                timers.callback(loop.call_later(seconds, intake.reopen, self.options.lease).cancel)
             await self._handle_each(session, batch, lambda: not session.stopping.is_set())
 
     async def _is_near_limit(self, session: Session, message: Message) -> bool:

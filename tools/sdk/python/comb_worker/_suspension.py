@@ -4,11 +4,15 @@ The effect has happened, so the daemon never gives up on the message. The worker
 after each crash without running the step. The operation's history holds the count, so all workers share it.
 """
 
+import time
+
 from ._messages import Json, Message, ack_item
 from ._subscription import MAX_BACKOFF_SECONDS, Session
 from ._transport import log
 
 CRASHES = 3
+# A worker that started during a suspension may have a fix, so it runs the step, unless that has crashed this often.
+MAX_CRASHES = 6
 # The history must have room for this many events after each of the crashes.
 SKIPPED_DELIVERIES = 15
 # The delay until the failures suffice for the review queue, which lets the partition continue.
@@ -24,6 +28,9 @@ async def suspension(session: Session, message: Message, operation: Json, contra
     crashed = [row.get("reason") == "the lease expired" for row in history if row["event"] == "failed"][-failures:]
     if sum(crashed) < CRASHES or not any(crashed[-SKIPPED_DELIVERIES:]):
         return None
+    budget, delay = contract["terminal"]["afterAttempts"], min(2 * lease, MAX_BACKOFF_SECONDS)
+    suspended_for = delay * min(crashed[::-1].index(True), failures - budget)
+    if sum(crashed) < MAX_CRASHES and time.monotonic() - session.started_at < suspended_for:
+        return None
     log.error("operation %s: %s", operation["id"], REASON)
-    is_quick = failures < contract["terminal"]["afterAttempts"]
-    return ack_item(message, "failed", REASON, QUICK_SECONDS if is_quick else min(2 * lease, MAX_BACKOFF_SECONDS))
+    return ack_item(message, "failed", REASON, QUICK_SECONDS if failures < budget else delay)

@@ -12,7 +12,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
 const MAX_PROBE_SECONDS: u32 = 12;
 /// After a successful probe, pops stay at its position for this long, because the front may still be bad.
-const STAY: Duration = Duration::from_secs(5);
+const STAY: Duration = Duration::from_secs(30);
 const MAX_REMEMBERED: usize = 10_000;
 /// The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
 /// healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
@@ -20,8 +20,8 @@ const FIRST_PROBES: usize = 3;
 /// The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
 const SEARCH_FACTORS: (usize, usize) = (64, 6);
 const MANUAL_SEARCH_FACTORS: (usize, usize) = (6, 2);
-/// Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
-const FOLLOW_REPEATS: Duration = Duration::from_secs(10);
+/// Repeats are delivered before the rest of their partition, so they are deferred for this long after each step in it.
+const DEFER: Duration = Duration::from_secs(10);
 const SEARCH_DELAY: Duration = Duration::from_millis(250);
 /// A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
 /// If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
@@ -63,7 +63,8 @@ struct State {
     depth: usize,
     spare: usize,
     follows_next: bool,
-    repeats_until: Instant,
+    followed_at: Instant,
+    defers_until: Instant,
 }
 
 impl State {
@@ -116,7 +117,8 @@ impl Breaker {
             depth: 0,
             spare: 0,
             follows_next: false,
-            repeats_until: now,
+            followed_at: now,
+            defers_until: now,
         };
         Breaker { queue, state: Mutex::new(state) }
     }
@@ -146,6 +148,22 @@ impl Breaker {
             }
             sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    /// The delay for a repeat that is in the way of the search. It grows, so that the search gets past all.
+    pub(crate) fn deferral(&self, operation: &str, partition: &str) -> Option<Duration> {
+        let (mut state, now) = (self.state(), Instant::now());
+        if !state.is_open() || !state.has_failed(operation) {
+            return None;
+        }
+        state.position = 100; // from there, the daemon looks furthest for a new message
+        if state.depth == 0 || now >= state.defers_until {
+            return None;
+        }
+        if partition == state.followed {
+            (state.follows_next, state.pop_at) = (true, now);
+        }
+        Some(MAX_BACKOFF.min(FIRST_DELAY + state.followed_at.elapsed()))
     }
 
     /// Repeats wait longer, because each uses up a failure budget.
@@ -193,9 +211,10 @@ impl Breaker {
             let (depth, width) = if resolves_itself { SEARCH_FACTORS } else { MANUAL_SEARCH_FACTORS };
             if state.probes == FIRST_PROBES && is_new {
                 (state.followed, state.depth) = (partition.to_owned(), depth * state.limit);
-                (state.repeats_until, state.probes) = (now + FOLLOW_REPEATS, state.probes + 1);
+                (state.followed_at, state.probes) = (now, state.probes + 1);
             }
-            if state.depth > 0 && partition == state.followed && (is_new || now < state.repeats_until) {
+            if state.depth > 0 && partition == state.followed && is_new {
+                state.defers_until = now + DEFER;
                 (state.depth, state.follows_next, state.position) = (state.depth - 1, true, 100);
                 (state.probe_at, state.repeat_at, state.pop_at) = (now, now, now);
                 state.spare = state.depth / state.limit;
@@ -211,10 +230,14 @@ impl Breaker {
                 state.delay.min(Duration::from_secs(MAX_PROBE_SECONDS.into()))
             };
             (state.probe_at, state.repeat_at) = (now + delay, now + state.delay);
-            (state.position, state.probes) = (position_of(state.probes, state.searching), state.probes + 1);
+            state.position = position_of(state.probes, state.searching);
+            // Only a new operation can start the search, so a repeat must not take its turn.
+            state.probes += usize::from(state.probes != FIRST_PROBES);
             tracing::error!(
                 queue = self.queue,
-                "pausing the effect after repeated unknown outcomes; probing with one message in {delay:?}"
+                "pausing the effect after repeated unknown outcomes; probing with one message in {delay:?}. \
+                 If only some messages are bad, return NoEffect for those that certainly had none, \
+                 or increase pause_after"
             );
         }
     }

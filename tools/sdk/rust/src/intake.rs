@@ -21,7 +21,9 @@ use crate::subscription::{Response, Session};
 /// A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
 pub(crate) const BRIEF: Duration = Duration::from_secs(1);
 /// The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
-const DRAIN: Duration = Duration::from_secs(10);
+pub(crate) const DRAIN: Duration = Duration::from_secs(10);
+/// The wait for effects grows with a suspect's deliveries, up to this many.
+const MAX_DRAIN_FACTOR: u32 = 30;
 /// The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT: Duration = Duration::from_millis(50);
 const RETURN_WITHIN: Duration = Duration::from_secs(3);
@@ -35,6 +37,7 @@ pub(crate) struct Intake {
     suspects: tokio::sync::Mutex<Suspects>,
     held: Hold,
     pub(crate) held_effects: Hold,
+    has_effects: bool,
 }
 
 #[derive(Default)]
@@ -60,6 +63,15 @@ struct AbandonedPoll {
 }
 
 impl Intake {
+    pub(crate) fn new(has_effects: bool) -> Intake {
+        Intake { has_effects, ..Intake::default() }
+    }
+
+    /// How long a consumer's suspect and the effects wait for each other. It grows until it covers the crash.
+    pub(crate) fn separation(&self, deliveries: u32) -> Duration {
+        if self.has_effects { DRAIN * deliveries.min(MAX_DRAIN_FACTOR) } else { BRIEF }
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         !*self.closed.borrow()
     }
@@ -138,9 +150,9 @@ impl<'a> Turn<'a> {
     }
 
     /// Waits a limited time for the other batches.
-    pub(crate) async fn drain(&self, own_effects: usize) {
+    pub(crate) async fn drain(&self, own_effects: usize, limit: Duration) {
         self.wait(|| self.is_alone(), BRIEF).await;
-        self.wait(|| self.session.intake.held_effects.clones() <= own_effects, DRAIN).await;
+        self.wait(|| self.session.intake.held_effects.clones() <= own_effects, limit).await;
     }
 
     /// Whether all other batches end in time. One may need another message, so the wait is limited, but grows.

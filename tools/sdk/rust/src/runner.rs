@@ -368,6 +368,9 @@ impl Handler for EffectRunner {
             _ if operation.owner_token.is_none() => return Ok(batch.end_with(later())),
             _ => {}
         }
+        if let delay @ Some(_) = self.breaker.deferral(&operation.id, &message.partition) {
+            return Ok(batch.end_with(message.ack(Status::Retry).delay(delay)));
+        }
         let work = match (self.effect.prepare)(message, operation.provider_key.clone()) {
             Ok(work) => work,
             Err(ack) => {

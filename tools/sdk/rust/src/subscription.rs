@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::breaker::Breaker;
 use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
-use crate::intake::{BRIEF, Hold, Intake, Turn};
+use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::transport::{Rejection, Transport, escape, segment};
 
@@ -121,6 +121,7 @@ pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
     pub(crate) stopping: watch::Receiver<bool>,
     pub(crate) intake: Arc<Intake>,
+    pub(crate) started_at: Instant,
     pub(crate) test: Option<Arc<TestRun>>,
 }
 
@@ -399,11 +400,12 @@ pub(crate) async fn handle_all<H: Handler>(
     if !H::RESERVES && Box::pin(is_near_limit(session, first)).await {
         return Box::pin(handle_in_empty_worker(handler, session, &mut turn, lease, messages)).await;
     }
-    turn.drain(H::RESERVES.into()).await;
+    let separation = if H::RESERVES { DRAIN } else { session.intake.separation(first.delivery_attempt) };
+    turn.drain(H::RESERVES.into(), separation).await;
     let mut work = Box::pin(handle_each(handler, session, lease, batch, messages));
     // Each crash costs an effect a failure, and its timeout limits the wait.
     if !H::RESERVES {
-        for limit in [BRIEF, handler.subscription().options.lease] {
+        for limit in [separation, handler.subscription().options.lease] {
             match timeout(limit, &mut work).await {
                 Ok(result) => return result,
                 Err(_) => turn.reopen(),

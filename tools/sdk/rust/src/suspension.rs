@@ -13,6 +13,8 @@ use crate::message::{Ack, Delivery, Operation, Status};
 use crate::subscription::{MAX_BACKOFF, Session};
 
 const CRASHES: usize = 3;
+/// A worker that started during a suspension may have a fix, so it runs the step, unless that has crashed this often.
+const MAX_CRASHES: usize = 6;
 /// The history must have room for this many events after each of the crashes.
 const SKIPPED_DELIVERIES: usize = 15;
 /// The delay until the failures suffice for the review queue, which lets the partition continue.
@@ -36,10 +38,17 @@ pub(crate) async fn suspension(
     let Operation { history, .. } = session.request(Method::GET, &path, ()).await?;
     let failed = history.iter().rev().filter(|row| row.event == "failed").take(failures);
     let crashed = failed.map(|row| row.reason.as_deref() == Some("the lease expired"));
-    if crashed.clone().filter(|it| *it).count() < CRASHES || !crashed.take(SKIPPED_DELIVERIES).any(|it| it) {
+    let (crashes, skipped) = (crashed.clone().filter(|it| *it).count(), crashed.take_while(|it| !it).count());
+    if crashes < CRASHES || skipped >= SKIPPED_DELIVERIES {
+        return Ok(None);
+    }
+    let delay = MAX_BACKOFF.min(2 * lease);
+    let delays = skipped.min(failures.saturating_sub(terms.failure_budget));
+    let suspended_for = delay * u32::try_from(delays).unwrap_or(0);
+    if crashes < MAX_CRASHES && session.started_at.elapsed() < suspended_for {
         return Ok(None);
     }
     tracing::error!(operation = operation.id, "{REASON}");
-    let delay = if failures < terms.failure_budget { QUICK } else { MAX_BACKOFF.min(2 * lease) };
+    let delay = if failures < terms.failure_budget { QUICK } else { delay };
     Ok(Some(message.ack(Status::Failed).reason(REASON).delay(Some(delay))))
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::consumer::Consumer;
@@ -15,6 +16,7 @@ use crate::dispatcher;
 use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
+use crate::intake::Intake;
 use crate::runner::EffectRunner;
 use crate::subscription::{Session, Subscription, Tasks};
 
@@ -90,7 +92,8 @@ impl Worker {
         let session = Session {
             transport: self.client.transport,
             stopping: stopping.subscribe(),
-            intake: Arc::default(),
+            intake: Arc::new(Intake::new(!self.effects.is_empty())),
+            started_at: Instant::now(),
             test: self.test,
         };
         let prepared =

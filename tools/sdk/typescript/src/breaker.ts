@@ -2,12 +2,12 @@
 
 import { show } from "./log.js";
 import { type Session } from "./session.js";
-import { nextDelay, now } from "./time.js";
+import { MAX_BACKOFF_SECONDS, nextDelay, now } from "./time.js";
 
 // The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.
 const MAX_PROBE_SECONDS = 12;
 // After a successful probe, pops stay at its position for this long, because the front may still be bad.
-const STAY_SECONDS = 5;
+const STAY_SECONDS = 30;
 const MAX_REMEMBERED = 10_000;
 // The first probes are followed by a search: a limited number of quick probes. A run of bad messages can hide the
 // healthy ones in every partition, so the search first follows one partition, and then spreads over the backlog.
@@ -15,8 +15,8 @@ const FIRST_PROBES = 3;
 // The probes of both parts, as multiples of the limit. There are fewer if each unknown outcome needs an operator.
 const SEARCH_FACTORS = { depth: 64, width: 6 };
 const MANUAL_SEARCH_FACTORS = { depth: 6, width: 2 };
-// Operations that have failed before can get in the way in the followed partition. They are repeated for this long.
-const FOLLOW_REPEATS_SECONDS = 10;
+// Repeats are delivered before the rest of their partition, so they are deferred for this long after each step in it.
+const DEFER_SECONDS = 10;
 const SEARCH_SECONDS = 0.25;
 // A successful probe shows that bad and healthy messages may be mixed, so it doubles the run that opens the breaker.
 // If it was in the followed partition, the rest of that search may be used for the runs in the other partitions.
@@ -50,7 +50,8 @@ export class Breaker {
   #depth = 0;
   #spare = 0;
   #followsNext = false;
-  #repeatsUntil = 0;
+  #followedAt = 0;
+  #defersUntil = 0;
 
   constructor(
     private readonly session: Session,
@@ -79,6 +80,15 @@ export class Breaker {
     const isQuick = !follows && this.#searching && now() < this.#probeAt + this.#delay;
     this.#popAt = now() + (isQuick ? SEARCH_SECONDS : Math.max(1, this.#delay / MAX_PROBE_SECONDS));
     return follows ? this.#followed : undefined;
+  }
+
+  /** The delay for a repeat that is in the way of the search. It grows, so that the search gets past all. */
+  deferral(operation: string, partition: string): number | undefined {
+    if (!this.isOpen || !this.#failed.has(operation)) return undefined;
+    this.#position = 100; // from there, the daemon looks furthest for a new message
+    if (!this.#depth || now() >= this.#defersUntil) return undefined;
+    if (partition === this.#followed) [this.#followsNext, this.#popAt] = [true, now()];
+    return Math.min(1 + now() - this.#followedAt, MAX_BACKOFF_SECONDS);
   }
 
   /** Runs `attempt` if the handler may be called, and returns false otherwise. */
@@ -121,10 +131,11 @@ export class Breaker {
     if (this.#probes === FIRST_PROBES && isNew) {
       this.#followed = partition;
       this.#depth = depth * this.limit;
-      this.#repeatsUntil = now() + FOLLOW_REPEATS_SECONDS;
+      this.#followedAt = now();
       this.#probes++;
     }
-    if (this.#depth && partition === this.#followed && (isNew || now() < this.#repeatsUntil)) {
+    if (this.#depth && partition === this.#followed && isNew) {
+      this.#defersUntil = now() + DEFER_SECONDS;
       this.#depth--;
       this.#followsNext = true;
       this.#probeAt = this.#repeatAt = this.#popAt = now();
@@ -139,10 +150,13 @@ export class Breaker {
     const delay = this.#searching ? SEARCH_SECONDS : Math.min(this.#delay, MAX_PROBE_SECONDS);
     this.#probeAt = now() + delay;
     this.#repeatAt = now() + this.#delay;
-    this.#position = positionOf(this.#probes++, this.#searching);
+    this.#position = positionOf(this.#probes, this.#searching);
+    // Only a new operation can start the search, so a repeat must not take its turn.
+    if (this.#probes !== FIRST_PROBES) this.#probes++;
     this.session.log.error(
       `pausing the effect on ${show(this.queue)} after repeated unknown outcomes; ` +
-        `probing with one message in ${delay} s`,
+        `probing with one message in ${delay} s. ` +
+        "If only some messages are bad, throw NoEffect for those that certainly had none, or increase pauseAfter",
     );
   }
 }

@@ -32,6 +32,7 @@ function retry(batch: Batch, message: Message, delay: number): false {
 export class Effect extends Subscription<EffectOptions> {
   protected override readonly breaker: Breaker;
   readonly reconciler: Reconciler | undefined;
+  readonly #startedAt = now();
 
   static async prepare(run: Run, queue: string, options: EffectOptions): Promise<Effect> {
     const ledger = new Ledger(run.background, queue, options.group, options.confirmed !== undefined);
@@ -55,6 +56,7 @@ export class Effect extends Subscription<EffectOptions> {
     private readonly mayReconcile: boolean,
   ) {
     super(run, queue, options, true);
+    run.intake.hasEffects = true;
     this.breaker = new Breaker(run.background, queue, options.pauseAfter ?? 5);
     this.reconciler =
       options.lookup && new Reconciler(run.background, ledger, terms, options.lookup.bind(options), this.concurrency);
@@ -90,6 +92,8 @@ export class Effect extends Subscription<EffectOptions> {
       if (state === "attempt_open" || state === "effect_indeterminate") return false;
       return retry(batch, message, CONTENTION_SECONDS);
     }
+    const deferral = this.breaker.deferral(id, message.partition);
+    if (deferral) return retry(batch, message, deferral);
     const decoded = this.decodeOrDeadLetter(batch, message);
     if (decoded) return this.#perform(batch, message, decoded.data);
     this.#deny(batch, operation, "invalid payload", false);
@@ -132,7 +136,7 @@ export class Effect extends Subscription<EffectOptions> {
     if (isDue && !record.localCommittedAt) {
       // A crash in this step must not count against the previous message.
       if (batch.steps.length) await batch.flush(session);
-      const ack = await suspension(session, message, record, this.terms, options.leaseSeconds);
+      const ack = await suspension(session, message, record, this.terms, this.#startedAt, options.leaseSeconds);
       if (ack) {
         batch.acks.push(ack);
         return false;

@@ -13,7 +13,9 @@ export const POLL_SECONDS = 20;
 // A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
 export const BRIEF_SECONDS = 1;
 // The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
-const DRAIN_SECONDS = 10;
+export const DRAIN_SECONDS = 10;
+// The wait for effects grows with a suspect's deliveries, up to this many.
+const MAX_DRAIN_FACTOR = 30;
 // The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT_SECONDS = 0.05;
 const RETURN_SECONDS = 3;
@@ -29,6 +31,7 @@ export class Intake {
   /** The batches that were received and are not reported yet. */
   held = 0;
   heldEffects = 0;
+  hasEffects = false;
 
   constructor(
     private readonly transport: Transport,
@@ -98,10 +101,15 @@ export class Intake {
     return condition();
   }
 
+  /** How long a consumer's suspect and the effects wait for each other. It grows until it covers the crash. */
+  separation(deliveries: number): number {
+    return this.hasEffects ? DRAIN_SECONDS * Math.min(deliveries, MAX_DRAIN_FACTOR) : BRIEF_SECONDS;
+  }
+
   /** Waits a limited time for the other batches. */
-  async drain(ownEffects: number): Promise<void> {
+  async drain(ownEffects: number, seconds: number): Promise<void> {
     await this.#wait(() => this.held <= 1, BRIEF_SECONDS);
-    await this.#wait(() => this.heldEffects <= ownEffects, DRAIN_SECONDS);
+    await this.#wait(() => this.heldEffects <= ownEffects, seconds);
   }
 
   /** Whether all other batches end in time. One may need another message, so the wait is limited, but grows. */

@@ -4,7 +4,7 @@ import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
 import { popQuery } from "./client.js";
 import { type Failure, isTransient, Rejected } from "./errors.js";
-import { BRIEF_SECONDS, POLL_SECONDS } from "./intake.js";
+import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
 import { show, stackOf, typeOf } from "./log.js";
 import {
@@ -216,9 +216,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async #handleSuspect(batch: Batch, messages: Message[]): Promise<void> {
     const { intake } = this.run;
     if (!this.reserve && (await this.#isNearLimit(messages[0]!))) return this.#handleInEmptyWorker(batch, messages);
-    await intake.drain(Number(this.reserve));
+    const seconds = this.reserve ? DRAIN_SECONDS : intake.separation(messages[0]!.deliveryAttempt);
+    await intake.drain(Number(this.reserve), seconds);
     // Each crash costs an effect a failure, and its timeout limits the wait.
-    const timer = this.reserve ? undefined : setTimeout(() => intake.reopen(this.#lease), BRIEF_SECONDS * 1000);
+    const timer = this.reserve ? undefined : setTimeout(() => intake.reopen(this.#lease), seconds * 1000);
     await this.#handleEach(batch, messages, () => !this.run.isStopping).finally(() => clearTimeout(timer));
   }
 

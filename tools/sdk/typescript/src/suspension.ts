@@ -10,9 +10,11 @@ import { ackItem, type Message, type Operation } from "./messages.js";
 import { type Session } from "./session.js";
 import { DEFAULT_LEASE_SECONDS } from "./subscription.js";
 import { type Terms } from "./terms.js";
-import { MAX_BACKOFF_SECONDS } from "./time.js";
+import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
 const CRASHES = 3;
+// A worker that started during a suspension may have a fix, so it runs the step, unless that has crashed this often.
+const MAX_CRASHES = 6;
 // The history must have room for this many events after each of the crashes.
 const SKIPPED_DELIVERIES = 15;
 // The delay until the failures suffice for the review queue, which lets the partition continue.
@@ -26,6 +28,7 @@ export async function suspension(
   message: Message,
   operation: Operation,
   { contract }: Terms,
+  startedAt: number,
   lease = DEFAULT_LEASE_SECONDS,
 ): Promise<Json | undefined> {
   const failures = Number(operation.localCommitFailures ?? 0);
@@ -33,8 +36,13 @@ export async function suspension(
   const { history = [] } = await session.request<Operation>("GET", `/api/v1/operations/${operation.id}`);
   const failed = history.filter(({ event }) => event === "failed").slice(-failures);
   const crashed = failed.map(({ reason }) => reason === "the lease expired");
-  if (crashed.filter(Boolean).length < CRASHES || !crashed.slice(-SKIPPED_DELIVERIES).includes(true)) return undefined;
+  const crashes = crashed.filter(Boolean).length;
+  const skipped = crashed.reverse().indexOf(true);
+  if (crashes < CRASHES || skipped >= SKIPPED_DELIVERIES) return undefined;
+  const budget = contract.terminal.afterAttempts;
+  const delay = Math.min(2 * lease, MAX_BACKOFF_SECONDS);
+  const suspendedFor = delay * Math.min(skipped, failures - budget);
+  if (crashes < MAX_CRASHES && now() - startedAt < suspendedFor) return undefined;
   session.log.error(`operation ${operation.id}: ${REASON}`);
-  const isQuick = failures < contract.terminal.afterAttempts;
-  return ackItem(message, "failed", REASON, isQuick ? QUICK_SECONDS : Math.min(2 * lease, MAX_BACKOFF_SECONDS));
+  return ackItem(message, "failed", REASON, failures < budget ? QUICK_SECONDS : delay);
 }

@@ -18,6 +18,7 @@ interface Settings extends Pick<
   provider: string;
   queue: string;
   consume: boolean;
+  mail?: boolean;
   lookup: boolean;
   confirmed: boolean;
   style: keyof typeof handlers;
@@ -127,8 +128,9 @@ function register(): Worker {
     timeoutSeconds: settings.timeout,
     backoffSeconds: settings.backoff,
   };
-  if (settings.consume)
-    return worker.consume(queue, { ...common, handler: ({ data, id }, call) => charge(data, id, call) });
+  const handler = ({ data, id }: Message<string>, call: Call) => charge(data, id, call);
+  if (settings.mail) worker.consume("mail", { group: "sender", leaseSeconds: 2, decode, handler });
+  if (settings.consume) return worker.consume(queue, { ...common, handler });
   return worker.effect(queue, {
     ...common,
     source,

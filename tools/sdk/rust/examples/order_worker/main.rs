@@ -26,6 +26,8 @@ struct Settings {
     queue: String,
     group: String,
     consume: bool,
+    /// Also consumes the queue `mail`.
+    mail: bool,
     lookup: bool,
     push: Vec<Value>,
     shutdown_timeout: f64,
@@ -246,7 +248,11 @@ async fn main() -> Result<(), BoxError> {
 
     let (timeout, lease) = (Duration::from_secs_f64(settings.timeout), Duration::from_secs(settings.lease));
     let options = Options::default().concurrency(settings.concurrency).batch(settings.batch).lease(lease);
-    let worker = Worker::new(client).shutdown_timeout(Duration::from_secs_f64(settings.shutdown_timeout));
+    let mut worker = Worker::new(client).shutdown_timeout(Duration::from_secs_f64(settings.shutdown_timeout));
+    if settings.mail {
+        let sender = Consumer::new("mail", "sender", |message| provider.consume(message));
+        worker = worker.consume(sender.options(Options::default().lease(Duration::from_secs(2))));
+    }
     let worker = if settings.consume {
         let consumer = Consumer::new(settings.queue, settings.group, |message| provider.consume(message));
         let consumer =
