@@ -1,7 +1,8 @@
 # The steps of .ci/run, which sources this file and calls them in the root of a clone.
 #
 # Lanes run in parallel, and the steps of one lane in order. A step that starts a daemon, has a deadline or downloads
-# belongs in `main`. The other lanes have the lowest priority, and compute while `main` waits.
+# belongs in `main`, or in `web` if it can run beside the step `test`. The other lanes have the lowest priority, and
+# compute while `main` waits.
 
 # Tests that need a kernel feature fail in CI if it is missing.
 export CI=true
@@ -122,7 +123,11 @@ step_test() {
 }
 
 step faults main build "failing disks and small containers"
-step_faults() { cargo test --workspace --test faults -- --ignored --test-threads 2; }
+step_faults() {
+    # The steps from here on have short deadlines, so the lane `web` must have ended.
+    after console
+    cargo test --workspace --test faults -- --ignored --test-threads 2
+}
 
 step power main build "power cuts under load"
 step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }
@@ -167,13 +172,13 @@ step_workers-released() { tools/compat/workers.sh -n 4; }
 step workers-install main build "installation of the worker libraries, and their examples"
 step_workers-install() { tools/sdk/install-test.sh; }
 
-step openapi main build "conformance to the OpenAPI document"
+step openapi web build "conformance to the OpenAPI document"
 step_openapi() { tools/conformance/run.sh; }
 
 step s3 main build "the archive on an S3 server"
 step_s3() { tools/archive/s3.sh; }
 
-step console main build "the web console in Chromium"
+step console web build "the web console in Chromium"
 step_console() { tools/console/check.sh; }
 
 step monitoring main build "alerts and dashboard"
