@@ -33,16 +33,26 @@ test("memory is shown with its parts, and rejections need attention", async (con
   await see("of 64 MiB (setting)");
   assert.equal(await page.getByText("being rejected").count(), 0);
 
+  // The partitions of small queues are not moved to disk.
+  let count = 0;
+  const item = () => ({ queue: `q${Math.floor(count / 40)}`, partition: `${count++}`.padEnd(200, "x"), payload: 1 });
   const fill = async () => {
-    for (let round = 0; ; round++) {
-      const partitions = Array.from({ length: 500 }, (_, index) => `${round}-${index}`.padEnd(200, "x"));
-      await own.call("push", { items: partitions.map((partition) => ({ queue: "orders", partition, payload: 1 })) });
-    }
+    while (count < 500_000) await own.call("push", { items: Array.from({ length: 500 }, item) });
   };
   await assert.rejects(fill, /memory\.limit/);
-  await page.goto(own.url);
-  await problem("Memory full").filter({ hasText: "memory.limit" }).getByRole("link", { name: "→" }).click();
-  await page.getByRole("alert").getByText("being rejected").waitFor();
+  // Background work can free a little memory, so each attempt fills it again.
+  await eventually("the rejections to be shown", async () => {
+    await assert.rejects(fill, /memory\.limit/);
+    await page.goto(own.url);
+    const link = problem("Memory full").filter({ hasText: "memory.limit" }).getByRole("link", { name: "→" });
+    try {
+      await link.click({ timeout: 8000 });
+      await page.getByRole("alert").getByText("being rejected").waitFor({ timeout: 8000 });
+      return true;
+    } catch {
+      return false;
+    }
+  });
   await page
     .getByRole("region", { name: "Memory" })
     .getByRole("row", { name: /Partitions.*MiB/ })
