@@ -311,15 +311,14 @@ fn the_pipeline_finds_what_a_bad_queue_did() {
 
 /// Runs a pipeline of spread Zipf pushes whose consumers start paused.
 fn paused_pipeline(fault: Fault, extra: &str) -> Value {
-    let common =
-        "pipeline --spread --zipf 1 --partitions 20 --batch 10 --rate 100 --producers 1 --ahead 1 --pause 1";
+    let common = "pipeline --spread --zipf 1 --partitions 20 --batch 10 --producers 1 --ahead 1 --pause 1";
     let words: Vec<&str> = common.split(' ').chain(extra.split(' ')).collect();
     combload(&serve(fault).address, &words).1
 }
 
 #[test]
 fn paused_consumers_catch_up_and_end_the_run() {
-    let line = paused_pipeline(Fault::None, "--seconds 600 --until-caught-up --pop-batch 5");
+    let line = paused_pipeline(Fault::None, "--rate 10 --seconds 600 --until-caught-up --pop-batch 5");
     assert_eq!(line["errors"], json!({}));
     assert!(line["backlog_after_pause"].as_u64().unwrap() > 10, "{line}");
     assert!(line["catch_up_ms"].is_u64() && line["never_sent"].is_null(), "{line}");
@@ -328,14 +327,14 @@ fn paused_consumers_catch_up_and_end_the_run() {
 
 #[test]
 fn catching_up_after_the_producers_stop_does_not_count() {
-    let line = paused_pipeline(Fault::None, "--seconds 0.9 --until-caught-up");
+    let line = paused_pipeline(Fault::None, "--rate 100 --seconds 0.9 --until-caught-up");
     assert_eq!(line["errors"], json!({"not_caught_up": 1}));
 }
 
 #[test]
 fn faults_are_detected_in_a_backlog_of_spread_pushes() {
     for (fault, error) in [(Fault::Lose, "lost"), (Fault::Reverse, "misordered")] {
-        let line = paused_pipeline(fault, "--seconds 1 --grace 2");
+        let line = paused_pipeline(fault, "--rate 100 --seconds 1 --grace 2");
         assert!(line["errors"][error].is_u64(), "{error}: {line}");
     }
 }
