@@ -131,9 +131,14 @@ async fn the_older_checkpoint_stands_in_where_the_newest_one_needs_what_is_gone(
         let damaged = copy(&daemon.data());
         fs::remove_file(damaged.path().join(&gone)).unwrap();
         let _ = fs::remove_file(damaged.path().join(&gone).with_extension("idx"));
-        let (_home, _target, said) = salvage(damaged.path());
+        let (_home, target, said) = salvage(damaged.path());
         let last = said.json()["lastSeq"].as_u64().unwrap_or_else(|| panic!("{gone}: {said:?}"));
-        assert!(older <= last && last <= newest, "{older}, {newest}: {said:?}");
+        assert!(older <= last, "{older}, {newest}: {said:?}");
+        // If the checkpoint's commit was the last one in its cursor file, no later commit needs that file.
+        if last > newest {
+            assert!(gone.starts_with("cursors/"), "{newest}: {said:?}");
+            assert!(messages(&target, &lane.queue) == messages(&daemon.data(), &lane.queue), "{said:?}");
+        }
     }
 }
 
