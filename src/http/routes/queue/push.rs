@@ -33,7 +33,8 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Find the duplicates among messages without storing any")
             .body::<PushRequest>()
             .returns::<Vec<PushCheck>>()
-            .example_body(PUSH_EXAMPLE),
+            .example_body(PUSH_EXAMPLE)
+            .strictness(Strictness::Lenient),
     ]
 }
 
