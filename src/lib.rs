@@ -58,6 +58,7 @@ pub mod archive;
 pub mod auth;
 #[doc(hidden)]
 pub mod broker;
+mod cache;
 mod cluster;
 #[doc(hidden)]
 pub mod config;

@@ -13,11 +13,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::cache::TokenCache;
 use super::jwks::Endpoint;
 use super::keys::{self, ALGORITHMS, Key};
 use super::subjects::Subjects;
 use super::{Identity, KeyError, Rejection, claims, files};
+use crate::cache::Cache;
 use crate::config::security::{AuthSettings, KeySource};
 use crate::io::Clock;
 use crate::problems::{Code, Problem};
@@ -25,6 +25,9 @@ use crate::types::WallTime;
 
 /// Minimum time between JWKS fetches that requests or failures cause.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum combined length of the cached tokens.
+const VERIFIED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Deserialize)]
 struct Header {
@@ -40,7 +43,7 @@ struct KeyRing {
     configured: Vec<Key>,
     /// `None` before the first successful fetch.
     fetched: Option<Vec<Key>>,
-    verified: RwLock<TokenCache>,
+    verified: RwLock<Cache<Arc<[u8]>, Arc<Identity>>>,
 }
 
 /// Verifies tokens. The default value rejects all of them.
@@ -151,7 +154,8 @@ impl Authenticator {
         }
         let claims = self.verify(&ring, str::from_utf8(token).map_err(|_| Rejection::Header)?)?;
         let identity = Arc::new(claims::validate(claims, &self.settings, &self.subjects, now)?);
-        ring.verified.write().unwrap_or_else(PoisonError::into_inner).insert(token, Arc::clone(&identity));
+        let mut verified = ring.verified.write().unwrap_or_else(PoisonError::into_inner);
+        verified.insert(token.into(), Arc::clone(&identity), token.len(), VERIFIED_BYTES_MAX);
         Ok(identity)
     }
 

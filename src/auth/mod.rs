@@ -3,7 +3,6 @@
 //! The public items are for tools that create tokens or read credentials.
 
 mod authenticator;
-mod cache;
 pub(crate) mod certificates;
 mod claims;
 pub(crate) mod files;

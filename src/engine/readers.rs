@@ -22,7 +22,6 @@
 //!
 //! Must not: be read from by the storage thread.
 
-mod decoded;
 mod prefetch;
 
 use std::fmt;
@@ -34,8 +33,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use self::decoded::Decoded;
 use self::prefetch::Prefetch;
+use crate::cache::Cache;
 use crate::format::file_header::FileKind;
 use crate::io::{CachedRead, Fs, FsFile, OpenMode, ReadAt, page_cache};
 use crate::log::content::Content;
@@ -50,6 +49,9 @@ const TABLE_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum memory for decoded runs. They also get no more than half as much as the tables.
 const DECODED_BYTES_MAX: usize = 16 << 20;
+
+/// Smaller reads are decoded again.
+const DECODED_BYTES_MIN: usize = 8 << 10;
 
 /// The readers of all segments that were not dropped.
 #[derive(Debug)]
@@ -76,7 +78,7 @@ impl<File: FsFile> Readers<File> {
             uses: 0,
             replacements: 0,
             table_bytes_max: TABLE_BYTES_MAX,
-            decoded: Decoded::default(),
+            decoded: Cache::default(),
         });
         let pool = Arc::new(Pool { open, files, freed: Condvar::new() });
         Readers { layout: layout.clone(), pool, segments: HashMap::new() }
@@ -242,7 +244,8 @@ struct Files<File> {
     /// Counts replaced files, so that a descriptor that was opened meanwhile is not kept.
     replacements: u64,
     table_bytes_max: usize,
-    decoded: Decoded,
+    /// Large runs of compressed segments by segment, position and size. Each pop of a part reads a run from its start.
+    decoded: Cache<(FileNumber, u64, usize), Bytes>,
 }
 
 impl<File> Files<File> {
@@ -355,7 +358,7 @@ impl<File> Pool<File> {
 
     fn close(&self, segment: FileNumber) {
         self.close_if(|open| open.segment == segment);
-        self.files().decoded.forget(segment);
+        self.files().decoded.retain(|key| key.0 != segment);
     }
 
     /// Closes files that nobody reads from. Whether there were any.
@@ -401,11 +404,11 @@ impl<File: FsFile> Borrowed<'_, File> {
     }
 
     fn is_cacheable(&self, bytes: usize) -> bool {
-        bytes >= decoded::READ_BYTES_MIN && self.content().is_compressed()
+        bytes >= DECODED_BYTES_MIN && self.content().is_compressed()
     }
 
     fn decoded(&self, position: u64, bytes: usize) -> Option<Bytes> {
-        self.is_cacheable(bytes).then(|| self.pool.files().decoded.get((self.segment, position, bytes)))?
+        self.is_cacheable(bytes).then(|| self.pool.files().decoded.get(&(self.segment, position, bytes)))?
     }
 
     fn remember(&self, position: u64, bytes: usize, data: impl FnOnce() -> Bytes) {
@@ -414,7 +417,7 @@ impl<File: FsFile> Borrowed<'_, File> {
             let bytes_max = DECODED_BYTES_MAX.min(files.table_bytes_max / 2);
             // The replaced file may have been a corrupt one.
             if files.entry_of(self.segment, self.content()).is_some() {
-                files.decoded.insert((self.segment, position, bytes), data, bytes_max);
+                files.decoded.insert((self.segment, position, bytes), data, bytes, bytes_max);
             }
         }
     }

@@ -32,7 +32,7 @@ const HEADER_BYTES_MAX: usize = 4 << 20;
 const WHAT: &str = "stub of an offloaded file";
 
 /// One of the two files of a segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Half {
     Messages,
     Index,

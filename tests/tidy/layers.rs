@@ -8,6 +8,7 @@ use crate::workspace::{Source, daemon, report};
 /// What each part of `src` may use of the others. Calls go down only.
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
+    ("cache", &[]),
     ("problems", &[]),
     ("format", &["types"]),
     ("io", &["types"]),
@@ -17,10 +18,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("meters", &["types", "format", "io"]),
     ("cursor", &["types", "format", "io"]),
     ("log", &["types", "format", "io"]),
-    ("engine", &["types", "format", "io", "meters", "log", "index", "cursor"]),
+    ("engine", &["types", "cache", "format", "io", "meters", "log", "index", "cursor"]),
     ("broker", &["types", "format", "io", "memory", "meters", "index", "engine", "auth", "encryption"]),
     ("config", &["types"]),
-    ("auth", &["types", "io", "config"]),
+    ("auth", &["types", "cache", "io", "config"]),
     ("encryption", &["types", "format", "io", "config", "auth"]),
     ("scrub", &["types", "format", "io", "meters", "config", "log", "engine", "broker"]),
     ("replication", &["types", "format", "io", "memory", "meters", "engine", "broker"]),

@@ -1,6 +1,5 @@
 //! Reads the logical bytes of a remote file from the cache.
 
-use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -8,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 
 use super::{Fetcher, Held, Need, lock};
+use crate::cache::Cache;
 use crate::format::stub::{CHUNK_BYTES, Half, RemoteCopy};
 use crate::io::{AlignedBuf, FsFile, ReadAt, Unavailable};
 use crate::log::content::Content;
@@ -74,24 +74,24 @@ impl FsFile for CachedFile {
     }
 }
 
-/// The most recently opened files, newest first.
+type OpenFile = Arc<Content<CachedFile>>;
+
+/// The most recently opened files.
 #[derive(Default)]
-pub(super) struct OpenFiles(Mutex<VecDeque<Arc<Content<CachedFile>>>>);
+pub(super) struct OpenFiles(Mutex<Cache<(Half, FileNumber), OpenFile>>);
 
 impl OpenFiles {
-    fn open(&self, file: &CachedFile) -> io::Result<Arc<Content<CachedFile>>> {
-        if let Some(open) = lock(&self.0).iter().find(|open| open.stored().id == file.id) {
-            return Ok(Arc::clone(open));
+    fn open(&self, file: &CachedFile) -> io::Result<OpenFile> {
+        if let Some(open) = lock(&self.0).get(&file.id) {
+            return Ok(open);
         }
         let opened = Arc::new(Content::new(file.clone())?);
-        let mut all = lock(&self.0);
-        all.truncate(OPEN_MAX - 1);
-        all.push_front(Arc::clone(&opened));
+        lock(&self.0).insert(file.id, Arc::clone(&opened), 1, OPEN_MAX);
         Ok(opened)
     }
 
     pub(super) fn close(&self, segment: FileNumber) {
-        lock(&self.0).retain(|open| open.stored().id.1 != segment);
+        lock(&self.0).retain(|id| id.1 != segment);
     }
 }
 
