@@ -166,3 +166,28 @@ fn nothing_new_uses_the_command_api() {
     }
     report("run a task instead; the released API loses the details of errors", &faults);
 }
+
+/// Lookups that cannot tell a deleted partition from one on disk.
+fn raw_lookups(text: &str) -> Vec<String> {
+    let text: String = text.split_whitespace().collect();
+    let calls = ["partitions", "cursors"]
+        .map(|map| [".get(", ".contains_key(", "["].map(|call| format!("state.{map}{call}")));
+    let by_name = ["state", "cx.state", "self.state"].map(|state| format!(".get(&{state}.partitions"));
+    calls.into_iter().flatten().chain(by_name).filter(|lookup| text.contains(lookup)).collect()
+}
+
+#[test]
+fn partitions_and_cursors_are_read_through_accessors() {
+    assert_eq!(
+        raw_lookups("cx.state\n  .cursors\n  .get(&key); names.get(&state.partitions, name)").len(),
+        2
+    );
+    let is_checked = |source: &Source| {
+        let inside = source.path.strip_prefix("src/broker/");
+        !source.is_test() && inside.is_some_and(|it| !it.starts_with("state/"))
+    };
+    let faults = daemon().filter(is_checked).flat_map(|source| {
+        raw_lookups(&source.text).into_iter().map(move |lookup| format!("{}: {lookup}", source.path))
+    });
+    report("use an accessor of src/broker/state/store/access.rs", &faults.collect::<Vec<_>>());
+}

@@ -378,7 +378,7 @@ impl Dispatcher {
                 failure.stage(cx, plan.key);
             }
             // What expired meanwhile was counted as that.
-            let kept = cx.state.partitions.get(&partition).map_or(Offset(0), |partition| partition.start);
+            let kept = cx.state.loaded(partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);
             self.drains.note(group, passed, cx.now);
             let conflated = plan.verdicts().iter().find_map(|verdict| verdict.conflated).unwrap_or_default();
@@ -431,9 +431,9 @@ pub(in crate::broker) fn plain_lease(
     partition: PartitionId,
     consumer: &str,
 ) -> Option<LeaseId> {
-    let queue = cx.state.partitions.get(&partition)?.queue;
+    let queue = cx.state.loaded(partition)?.queue;
     let key = (partition, *cx.state.queues.get(&queue)?.groups.get(consumer)?);
-    let cursor = cx.state.cursors.get(&key)?;
+    let cursor = cx.state.cursor(key)?;
     let lease = live_lease(&cursor, cx.now)?;
     let is_plain =
         contract_over(cx.view(), key, &cursor).is_none() && !cx.state.groups.get(&key.1)?.conflating;
@@ -453,7 +453,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     let no_partition = AckOutcome::Refused(AckRefusal::NoPartition(group.partition));
     // Copies of dead letters are no messages that anyone popped.
     let Some(partition) =
-        cx.state.partitions.get(&group.partition).filter(|partition| partition.dead_letters_of().is_none())
+        cx.state.loaded(group.partition).filter(|partition| partition.dead_letters_of().is_none())
     else {
         return no_partition;
     };
@@ -464,7 +464,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let key = (partition.id, *consumer);
-    let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursors.get(&key)) else {
+    let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursor(key)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let mut policy = cx.state.retry_policy(queue);
@@ -650,7 +650,7 @@ fn look_for(
 }
 
 fn take_back(cx: &Staging<'_, impl Journal>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
-    if let Some(partition) = cx.state.partitions.get(&plan.key.0) {
+    if let Some(partition) = cx.state.loaded(plan.key.0) {
         // As when the plan was made: whatever had to be looked up was then.
         let items = resolve(cx, partition, &plan.span, items, plan.is_remembered, &mut Vec::new());
         plan.unfile(&items, why);

@@ -41,7 +41,7 @@ pub(in crate::broker) fn restrict_message(
 fn after_foreign(cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) -> Option<CursorState> {
     cx.state.attributes.of::<Audience>(Owner::Partition(partition)).next()?;
     let group = cx.state.groups.get(&group)?;
-    let cursor = cx.state.cursor_or_seed(cx.state.partitions.get(&partition)?, group).ok()?;
+    let cursor = cx.state.cursor_or_seed(cx.state.loaded(partition)?, group).ok()?;
     let (range, name) = cx.state.audience_at(partition, cursor.next)?;
     (*name != *group.name && live_lease(&cursor, cx.now).is_none()).then(|| CursorState {
         next: range.end,

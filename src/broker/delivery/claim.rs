@@ -202,8 +202,7 @@ impl Dispatcher {
         if let (PopTarget::Partition { partition, .. }, Some((queue, group))) = (&pop.target, groups.first())
         {
             let queue = cx.state.queues.get(queue);
-            if let Some(partition) =
-                queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, partition))
+            if let Some(partition) = queue.and_then(|queue| cx.state.loaded_named(queue, partition))
                 && self.ready.is_listed(partition, *group)
             {
                 look(partition, *group);
@@ -351,9 +350,7 @@ impl Dispatcher {
         if cx.room(DELTA_BYTES).is_err() {
             return Taken::NoRoom;
         }
-        let (Some(known), Some(consumer)) =
-            (cx.state.partitions.get(&partition), cx.state.groups.get(&group))
-        else {
+        let (Some(known), Some(consumer)) = (cx.state.loaded(partition), cx.state.groups.get(&group)) else {
             unreachable!("partition {partition} is visible to group {group}, so both exist");
         };
         let Some(queue) = cx.state.queues.get(&known.queue) else {
@@ -500,7 +497,7 @@ fn missing_of(
     batch: u32,
     asked: &mut Vec<Lookup>,
 ) -> u32 {
-    let known = cx.state.partitions.get(&partition).zip(cx.state.groups.get(&group));
+    let known = cx.state.loaded(partition).zip(cx.state.groups.get(&group));
     let Some((partition, group)) = known else { return 0 };
     let Ok(cursor) = cx.state.cursor_or_seed(partition, group) else { return 0 };
     match wanted_range(cx, partition, group, cursor.next, batch) {
@@ -576,7 +573,7 @@ pub(super) fn partitions_named(
     group: GroupId,
 ) -> SmallVec<[PartitionId; 4]> {
     let queue = state.queues.get(&queue);
-    let own = queue.and_then(|queue| queue.partitions.get(&state.partitions, name));
+    let own = queue.and_then(|queue| state.loaded_named(queue, name));
     // What came back out of the lane is older than whatever is there.
     let ledger = &state.ledger;
     let lanes = (!ledger.lanes.is_empty()).then(|| ledger.lanes_named(group, name));

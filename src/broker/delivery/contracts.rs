@@ -76,9 +76,9 @@ fn history_of(state: &mut State, group: GroupId) -> u64 {
         return 0;
     }
     let ids = others.iter().take(COUNTED_PARTITIONS_MAX);
-    let unread = ids.filter_map(|id| state.partitions.get(&id)).map(|partition| {
+    let unread = ids.filter_map(|id| state.resident(id)).map(|partition| {
         let has_passed =
-            state.cursors.get(&(partition.id, group)).is_some_and(|cursor| cursor.next > partition.start);
+            state.cursor((partition.id, group)).is_some_and(|cursor| cursor.next > partition.start);
         (!has_passed).then(|| partition.next.0.saturating_sub(partition.start.0))
     });
     unread.sum::<Option<u64>>().map_or(0, |unread| unread + stored.messages)

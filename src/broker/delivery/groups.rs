@@ -176,11 +176,12 @@ impl Dispatcher {
             GroupChange::Subscribe { group, .. } => (group, None),
             GroupChange::Delete { group, queue, .. } => (group, queue.as_deref()),
             GroupChange::Seek { group, queue, partition, .. } => {
-                cx.state.need_named(partition.as_deref().map(|partition| (&**queue, partition)))?;
                 let Some(queue) = cx.state.queue_named(queue) else { return Ok(Vec::new()) };
                 reply.queue_known = true;
                 work.sought = match partition {
-                    Some(name) => queue.partitions.get(&cx.state.partitions, name).into_iter().collect(),
+                    Some(name) => {
+                        cx.state.partition_named(queue, name)?.map(|it| it.id).into_iter().collect()
+                    }
                     None => queue.partitions.ids().clone(),
                 };
                 return Ok(match (queue.id, queue.groups.get(group.as_str()).copied()) {
@@ -416,7 +417,7 @@ fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result
     for _ in 0..if is_first && walk.len() > FEW { 0 } else { CURSORS_PER_STEP } {
         let Some(partition) = walk.try_load(state)? else { return Ok(()) };
         work.reply.changed =
-            work.reply.changed.saturating_add(state.cursors.contains_key(&(partition, id)).into());
+            work.reply.changed.saturating_add(state.cursor((partition, id)).is_some().into());
         walk.advance();
     }
     Err(Wait::Yield)
@@ -430,7 +431,7 @@ fn seek_offset(
     skip: bool,
     walked: &mut Offset,
 ) -> Result<(Offset, u64), Interrupt> {
-    let Some(known) = state.partitions.get(&partition) else { return Ok((Offset(0), 0)) };
+    let Some(known) = state.loaded(partition) else { return Ok((Offset(0), 0)) };
     let asked = |lookup| Interrupt::Blocked(Wait::Index(vec![lookup]));
     let next = match to {
         SeekTo::End => known.next,
@@ -453,8 +454,7 @@ pub(super) fn seek(
     skip: bool,
     reply: &mut GroupReply,
 ) -> Result<(), Wait> {
-    let Some((queue, start)) = cx.state.partitions.get(&partition).map(|known| (known.queue, known.start))
-    else {
+    let Some((queue, start)) = cx.state.loaded(partition).map(|known| (known.queue, known.start)) else {
         return Ok(());
     };
     if cx.state.groups.get(&group).is_none_or(|group| group.queue != queue) {

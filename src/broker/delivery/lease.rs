@@ -35,7 +35,7 @@ pub(super) fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVe
     };
     let held = holders.iter().filter_map(|key| {
         cx.state.groups.get(&key.1)?; // gone with its queue, where the cursor may still be
-        let cursor = cx.state.cursors.get(key)?;
+        let cursor = cx.state.cursor(*key)?;
         let live = live_lease(&cursor, cx.now).filter(|live| live.id == lease)?;
         Some((*key, cursor, live))
     });

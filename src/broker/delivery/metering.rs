@@ -56,8 +56,7 @@ pub(in crate::broker) fn count_acked(
             [(Event::AckCompleted, completed), (Event::AckFailed, failed), (Event::AckRefused, refused)];
         let queue = cx
             .state
-            .partitions
-            .get(&group.partition)
+            .loaded(group.partition)
             .map(|partition| partition.queue)
             .filter(|queue| cx.sees_queue(*queue));
         cx.meters.count_part(cx.state, queue, Some(command), &events);
@@ -68,7 +67,7 @@ pub(in crate::broker) fn count_acked(
 pub(super) fn count_pop(cx: &mut Staging<'_, impl Journal>, pop: &Pop, reply: &PopReply) {
     cx.meters.begin(Event::PopRequests);
     for claim in &reply.claims {
-        let queue = cx.state.partitions.get(&claim.partition).map(|partition| partition.queue);
+        let queue = cx.state.loaded(claim.partition).map(|partition| partition.queue);
         cx.meters.count_part(cx.state, queue, Some(Event::PopRequests), &[]);
     }
     if reply.claims.is_empty() {

@@ -45,10 +45,10 @@ impl Watch {
             return;
         }
         self.next_warning = cx.now.plus_seconds(1);
-        let (group, cursor) = (cx.state.groups.get(&group), cx.state.cursors.get(&key).unwrap_or_default());
+        let (group, cursor) = (cx.state.groups.get(&group), cx.state.cursor(key).unwrap_or_default());
         tracing::warn!(
             queue = group.and_then(|group| cx.state.queues.get(&group.queue)).map(|queue| &*queue.name),
-            partition = cx.state.partitions.get(&partition).map(|partition| &*partition.name),
+            partition = cx.state.loaded(partition).map(|partition| &*partition.name),
             group = group.map(|group| &*group.name),
             offset = cursor.next.0,
             deliveries = cursor.attempts,
@@ -223,15 +223,14 @@ pub(super) fn note_single_delivery(
 /// The exhausted message of a cursor whose lease is over.
 fn poison_at(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<(CursorState, Offset, u32)> {
     cx.state.attributes.get::<Isolation>(cursor_owner(key))?;
-    let cursor = cx.state.cursors.get(&key).filter(|cursor| live_lease(cursor, cx.now).is_none())?;
+    let cursor = cx.state.resident_cursor(key).filter(|cursor| live_lease(cursor, cx.now).is_none())?;
     let (offset, deliveries) = cx.state.exhausted_message(key.0, cx.state.groups.get(&key.1)?, &cursor)?;
     Some((cursor, offset, deliveries))
 }
 
 /// Dead-letters or drops an exhausted message. The inner error says why that is not possible now.
 fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<Result<(), String>, Wait> {
-    let (Some((cursor, offset, deliveries)), Some(partition)) =
-        (poison_at(cx, key), cx.state.partitions.get(&key.0))
+    let (Some((cursor, offset, deliveries)), Some(partition)) = (poison_at(cx, key), cx.state.loaded(key.0))
     else {
         return Ok(Ok(()));
     };
@@ -261,7 +260,7 @@ pub(super) fn remove_head(
     offset: Offset,
     reason: Option<&str>,
 ) -> Result<Result<Option<DeadLetterId>, String>, Wait> {
-    let Some(partition) = cx.state.partitions.get(&key.0) else { return Ok(Ok(None)) };
+    let Some(partition) = cx.state.loaded(key.0) else { return Ok(Ok(None)) };
     let copy = match reason.map(|_| cx.fetch(partition, offset)) {
         Some(Fetched::Copy(copy)) => Some(copy),
         Some(Fetched::Load(block)) => return Err(block),

@@ -478,9 +478,7 @@ impl Dispatcher {
         if !self.ready.is_listed(partition, group) {
             return Served::Nobody;
         }
-        let (Some(partition), Some(known)) =
-            (cx.state.partitions.get(&partition), cx.state.groups.get(&group))
-        else {
+        let (Some(partition), Some(known)) = (cx.state.loaded(partition), cx.state.groups.get(&group)) else {
             return Served::Nobody;
         };
         let Some(queue) = cx.state.queues.get(&partition.queue) else { return Served::Nobody };

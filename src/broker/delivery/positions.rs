@@ -119,8 +119,7 @@ fn plan_one(
     let state = &*cx.state;
     let Some(queue) = state.queue_named(&position.queue) else { return Ok(Err(PositionError::NoQueue)) };
     let group = queue.groups.get(position.group.as_str()).and_then(|id| state.groups.get(id));
-    let partition =
-        queue.partitions.get(&state.partitions, &position.partition).and_then(|id| state.partitions.get(&id));
+    let partition = state.loaded_named(queue, &position.partition).and_then(|id| state.loaded(id));
     let end = partition
         .map_or_else(|| state.first_offset(queue.id, &position.partition), |partition| partition.next);
     let planned = Move { queue: queue.id, group: group.map(|group| group.id), target: None };

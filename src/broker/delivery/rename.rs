@@ -75,7 +75,7 @@ fn replays_to(state: &State, group: &str) -> Replays {
         state.attributes.range::<Audience>(..).filter(|(_, audience)| audience.group == group)
     {
         if let Owner::Partition(id) = key.owner
-            && let Some(partition) = state.partitions.get(&id)
+            && let Some(partition) = state.loaded(id)
         {
             replays.entry(partition.queue).or_default().push((key, audience.end));
         }

@@ -33,7 +33,7 @@ impl Task for ShortenLease {
             let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
             if let Some(&(_, group)) =
                 holders.find(|key| key.0 == partition && cx.state.groups.contains_key(&key.1))
-                && let Some(mut state) = cx.state.cursors.get(&(partition, group))
+                && let Some(mut state) = cx.state.resident_cursor((partition, group))
                 && let Some(lease) = live_lease(&state, cx.now)
                 && (state.next..lease.end).contains(&end)
             {
@@ -68,11 +68,9 @@ impl Task for SeekOffset {
         (dispatcher, keeper): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let state = &*cx.state;
-        state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = state.queue_named(&self.queue) else { return Ok(Ok(GroupReply::default())) };
         let mut reply = GroupReply { queue_known: true, ..GroupReply::default() };
-        let partition = queue.partitions.get(&state.partitions, &self.partition);
-        let Some(partition) = partition.and_then(|id| state.partitions.get(&id)) else {
+        let Some(partition) = state.partition_named(queue, &self.partition)? else {
             return Ok(Ok(reply));
         };
         let valid = partition.start..=partition.next;

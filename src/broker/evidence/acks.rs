@@ -200,7 +200,7 @@ impl EvidenceKeeper {
             state.lease = None;
             let reason = reason(items, offset);
             if let Some(retries_used) = changes.charge(offset, status, contract, reason) {
-                let is_lane = cx.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
+                let is_lane = cx.state.loaded(key.0).is_some_and(|known| known.lane_of().is_some());
                 if contract.terminal_route == Route::DeadLetter || !is_lane {
                     fate = Fate::Filed { offset, retries_used, reason };
                     changes.change(offset, |operation| {
@@ -224,7 +224,7 @@ impl EvidenceKeeper {
         }
         changes.credit_deliveries(cursor.next..decided.next);
         // In the review queue an operation can also settle without an ack, so its settlement time does not tell.
-        let is_lane = cx.state.partitions.get(&key.0).is_some_and(|known| known.lane_of().is_some());
+        let is_lane = cx.state.loaded(key.0).is_some_and(|known| known.lane_of().is_some());
         changes.note_ack_attempts(items, if is_lane { Offset(0) } else { decided.next });
         let lease_released = state.lease.is_none();
         let is_filed = |item: &Item<'_>| match fate {

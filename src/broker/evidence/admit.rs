@@ -416,7 +416,7 @@ fn holder(cx: &Staging<'_, impl Journal>, lease: LeaseId, partition: PartitionId
 fn was_passed(state: &State, group: GroupId, message: &Admission) -> bool {
     let key = (message.partition, group);
     let floor = state.ledger.floors.get(&key).copied();
-    let floor = floor.max(state.cursors.get(&key).map(|cursor| cursor.next));
+    let floor = floor.max(state.cursor(key).map(|cursor| cursor.next));
     floor.is_some_and(|floor| message.offset < floor)
 }
 

@@ -138,7 +138,7 @@ impl EvidenceKeeper {
             return Err(Wait::Index(asked));
         }
         let Some((archive, offset)) = found else { return Ok(None) };
-        let Some(partition) = cx.state.partitions.get(&archive) else { return Ok(None) };
+        let Some(partition) = cx.state.loaded(archive) else { return Ok(None) };
         Ok(match self.read_archived(cx, partition, offset)? {
             Ok(entry) => entry.map(|(_, operation)| operation),
             Err(Corrupt) => Some(Arc::new(unreadable(cx, id))),
@@ -265,7 +265,7 @@ impl EvidenceKeeper {
             self.fence_left = self.fence_left.max(operation.fence);
             // With its group a lane is gone at once, and its partition a little later.
             let lane = operation.lane.filter(|lane| is_lane_of(cx.state, *lane, operation.group));
-            let lane = lane.and_then(|lane| cx.state.partitions.get(&lane));
+            let lane = lane.and_then(|lane| cx.state.loaded(lane));
             let lane = lane.filter(|known| !cx.state.letters_from.contains_key(&known.id));
             if let Some((lane, next)) = lane.map(|known| (known.id, known.next)) {
                 cx.stage_one(&Delta::PartitionStart { partition: lane, start: next });
@@ -287,7 +287,7 @@ pub(super) fn may_be_archived(state: &State, ids: impl Iterator<Item = Operation
     let mut may = vec![false; hashes.clone().count()];
     for archive in archive_partitions(state) {
         // Segments that were complete before the archive's oldest entry, such as those of a backlog, hold none.
-        let oldest = state.partitions.get(&archive).and_then(|known| known.spans.iter().next());
+        let oldest = state.loaded(archive).and_then(|known| known.spans.iter().next());
         let has_like =
             state.index.may_know(archive, hashes.clone(), oldest.map_or(LogTime(0), |span| span.last_logged));
         may.iter_mut().zip(has_like).for_each(|(may, has_like)| *may |= has_like);
@@ -311,7 +311,7 @@ pub(super) fn is_awaited(cx: &Staging<'_, impl Journal>, operation: &Operation) 
 
 /// Whether a message can still come up to its group.
 pub(super) fn is_ahead(state: &State, group: GroupId, delivery: &Delivery) -> bool {
-    let known = state.partitions.get(&delivery.partition);
+    let known = state.loaded(delivery.partition);
     known.is_some_and(|known| delivery.offset >= known.start) && state.groups.contains_key(&group)
 }
 

@@ -189,7 +189,7 @@ impl Audit {
         keeper: &EvidenceKeeper,
     ) -> Result<bool, Wait> {
         let mut has_read = false;
-        for archive in archive_partitions(cx.state).filter_map(|id| cx.state.partitions.get(&id)) {
+        for archive in archive_partitions(cx.state).filter_map(|id| cx.state.loaded(id)) {
             let mut next = self.next_offset(cx, archive);
             if next < archive.next && !has_read {
                 (next, has_read) = (self.read_slice(cx, keeper, archive, next)?, true);

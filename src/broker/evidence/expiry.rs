@@ -42,7 +42,7 @@ impl EvidenceKeeper {
             }
             // Leased messages without an operation are about to be admitted.
             let undelivered = first_undelivered(cx.state, partition, group);
-            let lease = cx.state.cursors.get(&(partition.id, group.id)).and_then(|cursor| cursor.lease);
+            let lease = cx.state.cursor((partition.id, group.id)).and_then(|cursor| cursor.lease);
             if !contract.retention_overrides
                 || lease.is_some_and(|lease| lease.expires >= cx.now && lease.end >= undelivered)
             {
@@ -80,7 +80,7 @@ pub(in crate::broker) fn record_expiry(
     partition: PartitionId,
     start: Offset,
 ) -> Result<(), Wait> {
-    let Some(partition) = cx.state.partitions.get(&partition) else { return Ok(()) };
+    let Some(partition) = cx.state.loaded(partition) else { return Ok(()) };
     let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
     let groups = contracted_groups(cx.state, queue).into_iter();
     let given_up: Vec<_> =

@@ -89,7 +89,7 @@ impl EvidenceKeeper {
         limit: usize,
     ) -> Result<Vec<Arc<Operation>>, Wait> {
         let mut found = Vec::new();
-        for archive in archive_partitions(cx.state).filter_map(|id| cx.state.partitions.get(&id)) {
+        for archive in archive_partitions(cx.state).filter_map(|id| cx.state.loaded(id)) {
             let query = IdQuery { limit, ..IdQuery::newest(archive.id, IdHash(id.0)) };
             let mut asked = Vec::new();
             let hits = cx.query_ids(&query, |_| false, &mut asked);

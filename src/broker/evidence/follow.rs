@@ -43,7 +43,7 @@ impl EvidenceKeeper {
         let Some(contract) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else {
             return;
         };
-        let cursor = cx.state.cursors.get(&key).unwrap_or_default();
+        let cursor = cx.state.cursor(key).unwrap_or_default();
         if live_lease(&cursor, cx.now).is_some() {
             return;
         }
@@ -53,7 +53,7 @@ impl EvidenceKeeper {
         {
             return self.lapsed.push_back(key);
         }
-        let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
+        let start = cx.state.loaded(partition).map_or(Offset(0), |known| known.start);
         let next = cursor.next.max(start);
         let Some(operation) = ledger.at(group, partition, next) else { return };
         if retried(cx, key).is_some() {
@@ -76,7 +76,7 @@ impl EvidenceKeeper {
         key: CursorKey,
         offset: Offset,
     ) {
-        let is_lane = cx.state.partitions.get(&key.0).is_none_or(|known| known.lane_of().is_some());
+        let is_lane = cx.state.loaded(key.0).is_none_or(|known| known.lane_of().is_some());
         if !is_lane {
             self.move_soon(cx, key, offset);
         }
@@ -118,8 +118,8 @@ impl EvidenceKeeper {
 
 /// The operation of a cursor's next message after a retry within the provider's window, if it is due for one.
 fn retried(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operation>> {
-    let start = cx.state.partitions.get(&key.0)?.start;
-    let next = cx.state.cursors.get(&key).unwrap_or_default().next.max(start);
+    let start = cx.state.loaded(key.0)?.start;
+    let next = cx.state.cursor(key).unwrap_or_default().next.max(start);
     let known = cx.state.ledger.at(key.1, key.0, next)?;
     (known.effect == Effect::Unknown && retries_by_itself(cx, known)).then(|| {
         let mut retried = Operation::clone(known);
@@ -138,11 +138,11 @@ pub(in crate::broker) fn pass_aside(
     if ledger.contract(group).is_none() {
         return Ok(());
     }
-    let Some(cursor) = cx.state.cursors.get(&key) else { return Ok(()) };
+    let Some(cursor) = cx.state.cursor(key) else { return Ok(()) };
     if live_lease(&cursor, cx.now).is_some() {
         return Ok(());
     }
-    let start = cx.state.partitions.get(&partition).map_or(Offset(0), |known| known.start);
+    let start = cx.state.loaded(partition).map_or(Offset(0), |known| known.start);
     let from = cursor.next.max(start);
     let aside = ledger.within(group, partition, from..Offset(u64::MAX));
     let next = aside.fold(from, |next, (offset, operation)| {
@@ -169,7 +169,7 @@ pub(in crate::broker) fn skip_to(
     if cx.state.ledger.contract(group).is_none() {
         return Ok(next);
     }
-    let at = cx.state.cursors.get(&key).map(|cursor| cursor.next);
+    let at = cx.state.cursor(key).map(|cursor| cursor.next);
     if !skip {
         // It was no way forward when that was decided. Others may have moved the cursor back since.
         return Ok(at.map_or(next, |at| next.min(at)));
@@ -197,8 +197,11 @@ fn release_expired(
     cx: &mut Staging<'_, impl Journal>,
     key @ (partition, group): CursorKey,
 ) -> Result<(), NoRoom> {
-    let cursor =
-        cx.state.cursors.get(&key).filter(|_| cx.state.ledger.contract(group).is_some()).unwrap_or_default();
+    let cursor = cx
+        .state
+        .resident_cursor(key)
+        .filter(|_| cx.state.ledger.contract(group).is_some())
+        .unwrap_or_default();
     let Some(lease) = cursor.lease.filter(|lease| lease.expires < cx.now) else { return Ok(()) };
     note_unannounced_runs(cx, key, &lease)?;
     let charged = charged_for_expiry(cx, key, &lease);

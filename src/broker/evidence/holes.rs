@@ -61,7 +61,7 @@ fn passage(state: &State, (partition, group): CursorKey, offset: Offset) -> Pass
 pub(in crate::broker) fn close_hole(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
     let (partition, group) = key;
     let Some(target) = cx.state.ledger.last_intended(group, partition) else { return };
-    let Some(cursor) = cx.state.cursors.get(&key) else { return };
+    let Some(cursor) = cx.state.cursor(key) else { return };
     let Some(lease) = live_lease(&cursor, cx.now) else { return };
     let next = gate::advance(cursor.next, target, |offset| passage(cx.state, key, offset));
     if next == cursor.next {
@@ -81,7 +81,7 @@ pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_, impl Journal>, k
     if cx.state.ledger.contract(group).is_none() {
         return;
     }
-    let Some(cursor) = cx.state.cursors.get(&key) else { return };
+    let Some(cursor) = cx.state.cursor(key) else { return };
     let is_last = live_lease(&cursor, cx.now).is_some_and(|lease| lease.end == cursor.next);
     let last = cx.state.ledger.at(group, partition, cursor.next).filter(|_| is_last);
     let goes_aside = last.is_some_and(|operation| {

@@ -122,7 +122,7 @@ impl Backlogs {
 /// The shortest horizon among the archives that are not empty.
 fn shortest_horizon(state: &State) -> Option<u32> {
     let archives = state.ledger.archives.iter().filter_map(|queue| state.queues.get(queue));
-    let has_entries = |id| state.partitions.get(&id).is_some_and(|archive| archive.start < archive.next);
+    let has_entries = |id| state.loaded(id).is_some_and(|archive| archive.start < archive.next);
     archives
         .filter(|queue| queue.partitions.values().any(has_entries))
         .map(|queue| queue.options.retention_seconds)
@@ -169,7 +169,7 @@ fn scan_slice(state: &mut State, scan: &mut Scan) {
 /// A lower bound on the push time of the first message that the group has never passed. It needs no index lookup.
 fn waiting_since(state: &State, partition: PartitionId, group: &Group) -> Option<WallTime> {
     // Nothing is known of a partition that cannot be read.
-    let Some(partition) = state.partitions.get(&partition) else {
+    let Some(partition) = state.resident(partition) else {
         return state.is_cold(partition).then_some(WallTime(0));
     };
     let next = Some(first_unpassed(state, partition, group)).filter(|next| *next < partition.next)?;

@@ -36,7 +36,7 @@ impl EvidenceKeeper {
         calls: &[&AckItem],
     ) -> Option<Judged<'a>> {
         let live = live_lease(cursor, cx.now).filter(|live| lease == Reference::Id(live.id))?;
-        let (ledger, stored) = (&cx.state.ledger, cx.state.partitions.get(&partition)?);
+        let (ledger, stored) = (&cx.state.ledger, cx.state.loaded(partition)?);
         let completes = |(item, offset): (&Item<'_>, u64)| {
             item.status == AckStatus::Completed && item.found == Found::In(Offset(offset))
         };

@@ -66,7 +66,7 @@ fn try_to_park(
     if cx.state.ledger.contract(group).is_none() {
         return Ok(Ok(()));
     }
-    let stored = cx.state.cursors.get(&key);
+    let stored = cx.state.cursor(key);
     let cursor = stored.unwrap_or_default();
     let operation = cx.state.ledger.at(group, partition, offset).cloned();
     let operation = operation.filter(|operation| {
@@ -79,7 +79,7 @@ fn try_to_park(
     let Some(operation) = operation.filter(|_| live_lease(&cursor, cx.now).is_none()) else {
         return Ok(Ok(()));
     };
-    let Some(known) = cx.state.partitions.get(&partition) else { return Ok(Ok(())) };
+    let Some(known) = cx.state.loaded(partition) else { return Ok(Ok(())) };
     let is_dead_letter = is_bound_for_dead_letters(cx.state, &operation, partition, offset);
     if known.lane_of().is_some() && !is_dead_letter {
         return Ok(Ok(()));
@@ -156,7 +156,7 @@ pub(in crate::broker) fn stage_lane(
     offset: Offset,
     copy: &Copy,
 ) {
-    let known = cx.state.partitions.get(&partition).map(|known| (known.queue, known.name.clone()));
+    let known = cx.state.loaded(partition).map(|known| (known.queue, known.name.clone()));
     let Some((queue, name)) = known else { return };
     let mut operation = operation.clone();
     put_aside(&mut operation, partition, offset);
@@ -201,7 +201,7 @@ pub(in crate::broker) fn stage_lane(
 
 /// Whether this is still a lane of that group. One that went with its group may be in the table for a while.
 pub(super) fn is_lane_of(state: &State, lane: PartitionId, group: GroupId) -> bool {
-    let known = state.partitions.get(&lane).map(|known| known.name.clone());
+    let known = state.loaded(lane).map(|known| known.name.clone());
     known.is_some_and(|name| state.ledger.lanes.contains(&(group, name, lane)))
 }
 

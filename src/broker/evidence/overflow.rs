@@ -31,7 +31,7 @@ pub(super) fn can_list(
     let fits = |bytes| !matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. });
     let (record, messages) = (record_bytes(operation), operation.deliveries.len() as u64 + 1);
     // The first message of a batch has a higher limit: after a seek, all listed messages may be waiting for it.
-    let is_first = || cx.state.cursors.get(&key).is_some_and(|cursor| cursor.next == offset);
+    let is_first = || cx.state.cursor(key).is_some_and(|cursor| cursor.next == offset);
     fits(record + messages * (DELIVERY_BYTES + PASSING_BYTES)) || (is_first() && fits(8 * record))
 }
 
@@ -43,7 +43,7 @@ pub(super) fn end_batch_before(
 ) -> Result<(), Wait> {
     ledger_room(cx, 2 * DELTA_BYTES)?;
     let (partition, group) = key;
-    let Some(mut state) = cx.state.cursors.get(&key) else { return Ok(()) };
+    let Some(mut state) = cx.state.cursor(key) else { return Ok(()) };
     if offset > state.next {
         state.lease = state.lease.map(|lease| Lease { end: Offset(offset.0 - 1), ..lease });
         cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Extend, state }));

@@ -49,14 +49,14 @@ pub(super) fn is_delivered_under(
 
 /// Whether a cursor is held under this lease, and the lease is live.
 pub(super) fn holds(cx: &Staging<'_, impl Journal>, lease: LeaseId, key: CursorKey) -> bool {
-    let cursor = cx.state.cursors.get(&key);
+    let cursor = cx.state.resident_cursor(key);
     let live = cursor.and_then(|cursor| live_lease(&cursor, cx.now));
     live.is_some_and(|live| live.id == lease) && cx.state.groups.contains_key(&key.1)
 }
 
 /// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
 pub(super) fn end_lease(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
-    let lease = cx.state.cursors.get(&key).and_then(|cursor| cursor.lease);
+    let lease = cx.state.resident_cursor(key).and_then(|cursor| cursor.lease);
     let Some(lease) = lease.filter(|lease| lease.expires < cx.now) else { return };
     if cx.state.ledger.ends_with(key, lease.id) {
         cx.stage_lease_end(key, lease.id);

@@ -128,8 +128,7 @@ pub(in crate::broker) fn stage_replayed(
     operations: Vec<Again>,
 ) {
     let queue = cx.state.queue_named(queue).filter(|_| !operations.is_empty());
-    let Some(partition) = queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, partition))
-    else {
+    let Some(partition) = queue.and_then(|queue| cx.state.loaded_named(queue, partition)) else {
         return;
     };
     for Again { mut operation, alias, is_addressed } in operations {

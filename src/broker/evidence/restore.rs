@@ -180,7 +180,7 @@ fn put_in_doubt(operation: &mut Operation, time: WallTime) {
 
 /// The offsets of a partition that a group has yet to pass.
 fn unread(state: &State, group: &Group, partition: PartitionId) -> std::ops::Range<u64> {
-    let Some(known) = state.partitions.get(&partition) else { return 0..0 };
+    let Some(known) = state.loaded(partition) else { return 0..0 };
     state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
 }
 
@@ -227,10 +227,9 @@ pub(in crate::broker) fn doubt_fired_timers(
     queue: &str,
     partition: &str,
 ) {
-    let id =
-        cx.state.queue_named(queue).and_then(|queue| queue.partitions.get(&cx.state.partitions, partition));
+    let id = cx.state.queue_named(queue).and_then(|queue| cx.state.loaded_named(queue, partition));
     if let Some(id) = id
-        && let Some(end) = cx.state.partitions.get(&id).map(|partition| partition.next)
+        && let Some(end) = cx.state.loaded(id).map(|partition| partition.next)
     {
         cx.set_attribute(Owner::Partition(id), RestoredTimers(end));
     }
@@ -246,7 +245,7 @@ pub(super) fn doubt_if_restored(
     let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
         unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
-    let Some(partition) = cx.state.partitions.get(&message.partition).filter(|_| is_open) else {
+    let Some(partition) = cx.state.loaded(message.partition).filter(|_| is_open) else {
         return Ok(false);
     };
     let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);

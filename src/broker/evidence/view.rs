@@ -77,7 +77,7 @@ pub(in crate::broker) fn view_of(
     let lease_ends = lease.and_then(|id| {
         let holders = cx.state.leases.get(&id)?;
         let held = holders.iter().filter(|key| key.1 == operation.group && holds(cx, id, **key));
-        held.filter_map(|key| Some(cx.state.cursors.get(key)?.lease?.expires)).max()
+        held.filter_map(|key| Some(cx.state.cursor(*key)?.lease?.expires)).max()
     });
     let claim_ends = owner.filter(|owner| owner.lease.is_none()).map(|owner| owner.expires);
     OperationView {

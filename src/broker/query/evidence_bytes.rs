@@ -47,19 +47,18 @@ impl Task for MeasureEvidence {
     ) -> Result<Self::Output, Interrupt> {
         let archives = self.archives.get_or_insert_with(|| {
             let queues = cx.state.ledger.archives.iter().filter_map(|id| cx.state.queues.get(id));
-            let partitions =
-                queues.filter_map(|queue| cx.state.partitions.get(&queue.partitions.values().next()?));
+            let partitions = queues.filter_map(|queue| cx.state.loaded(queue.partitions.values().next()?));
             partitions
                 .map(|it| (it.id, Round::new(it.start, it.next), Tally::new(it.id, Offset(0))))
                 .collect()
         });
-        known.0.retain(|id, _| cx.state.partitions.contains_key(id));
+        known.0.retain(|id, _| cx.state.loaded(*id).is_some());
         let mut budget = UNITS_PER_STEP;
         while let Some((id, round, tally)) = archives.last_mut() {
             if !tally.advance(cx.state, &mut budget).map_err(|lookup| Wait::Index(vec![lookup]))? {
                 return Err(Wait::Yield.into());
             }
-            if let Some(archive) = cx.state.partitions.get(id) {
+            if let Some(archive) = cx.state.loaded(*id) {
                 let shares = known.0.entry(*id).or_default();
                 while let Some(offset) = shares.wanted(round, archive.start) {
                     if budget == 0 {

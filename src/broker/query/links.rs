@@ -32,7 +32,7 @@ fn locate(
     offset: Offset,
 ) -> Result<Option<Located>, Interrupt> {
     cx.state.need_letters_of(id, offset)?;
-    let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
+    let Some(partition) = cx.state.partition(id)? else { return Ok(None) };
     let piece = match cx.state.letters_of(id, offset).next() {
         Some(letter) => copy_of(cx, letter)?,
         None if (partition.start..partition.next).contains(&offset) => {

@@ -60,7 +60,7 @@ impl Task for ScanTraces {
             self.scanned = Some(time);
             let (def, wanted) = (trace.def(), self.wanted.as_ref());
             if wanted.is_none_or(|(name, _)| def.names.contains(&name.as_str()))
-                && let Some(partition) = cx.state.partitions.get(&def.partition)
+                && let Some(partition) = cx.state.loaded(def.partition)
                 && let Some(queue) =
                     cx.state.queues.get(&partition.queue).filter(|queue| cx.sees(&queue.name))
             {

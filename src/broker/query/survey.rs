@@ -289,7 +289,7 @@ pub(in crate::broker) fn survey(
         if let Some(open) = &mut work.open {
             open.weighing.finish_partition(cx.state, open.partitions.upcoming(), &mut left)?;
             if let Some(partition) = open.partitions.load(cx.state)? {
-                let known = cx.state.partitions.get(&partition);
+                let known = cx.state.loaded(partition);
                 let count = |known| {
                     count_partition(
                         cx,
@@ -305,12 +305,8 @@ pub(in crate::broker) fn survey(
                     None => 0,
                     Some(Ok(looks)) => looks,
                     Some(Err(lookup)) => {
-                        let following = open
-                            .partitions
-                            .upcoming()
-                            .iter()
-                            .rev()
-                            .filter_map(|id| cx.state.partitions.get(id));
+                        let following =
+                            open.partitions.upcoming().iter().rev().filter_map(|id| cx.state.resident(*id));
                         let state = &*cx.state;
                         let positions = following
                             .flat_map(|it| open.groups.keys().map(move |group| state.position(it, *group)));
@@ -480,7 +476,7 @@ fn count_partition(
         let parked_since = parked.iter().map(|message| message.since).min();
         parked_offsets.extend(parked.iter().map(|message| message.offset));
         looks += parked.len();
-        let stored = consumer.id().is_some_and(|id| cx.state.cursors.contains_key(&(partition.id, id)));
+        let stored = consumer.id().is_some_and(|id| cx.state.cursor((partition.id, id)).is_some());
         let Some(row) = open.groups.get_mut(consumer) else { continue };
         let (foreign, marks) = cx.state.count_foreign(partition.id, &row.name, cursor.next);
         looks += marks / 8;
@@ -571,7 +567,7 @@ fn count_partition(
 fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Result<Box<Survey>, Interrupt> {
     let mut left = PAIRS_PER_STEP;
     let created = |id: PartitionId, offset: Offset| -> Result<Option<WallTime>, Lookup> {
-        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
+        let Some(partition) = cx.state.resident(id) else { return Ok(None) };
         if offset >= partition.next {
             return Ok(None);
         }

@@ -48,10 +48,9 @@ impl Import {
     }
 
     fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Wait> {
-        cx.state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
-        let partition = queue.partitions.get(&cx.state.partitions, &self.partition);
+        let partition = cx.state.partition_named(queue, &self.partition)?.map(|it| it.id);
         let offset = |hits: &Ids| hits.iter().find(|hit| hit.id == self.id).map(|hit| hit.offset);
         let (since, mut lookups) = (cx.now.minus_seconds(window), Vec::new());
         let predecessors = cx.predecessors(queue, &self.partition, partition, &mut lookups);

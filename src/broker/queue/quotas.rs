@@ -25,7 +25,7 @@ pub(super) fn admit_quotas(
     }
     let mut demand = demand_of(cx, pushes, |push| {
         let queue = cx.state.queue_named(&push.queue);
-        let partition = queue.and_then(|queue| queue.partitions.get(&cx.state.partitions, &push.partition));
+        let partition = queue.and_then(|queue| cx.state.loaded_named(queue, &push.partition));
         ((RUN_HEADER_BYTES + push.entries.len()) as u64, partition.is_none())
     });
     if cx.awaits_measurement(&demand) {

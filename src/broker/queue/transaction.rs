@@ -441,7 +441,7 @@ fn lease_is_live(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> bool {
             if !cx.state.groups.contains_key(&holder.1) {
                 return false; // gone with its queue, where the cursor may still be
             }
-            let cursor = cx.state.cursors.get(holder);
+            let cursor = cx.state.cursor(*holder);
             cursor.and_then(|cursor| cursors::live_lease(&cursor, cx.now)).is_some()
                 && cx.sees_partition(holder.0)
         })
@@ -478,12 +478,7 @@ fn plan_acks<'a>(
         // Under a contract, the repeat of the ack that ended a lease succeeds. Here it would repeat everything else too.
         if let Reference::Id(named) = group.lease
             && plan.verdicts().iter().any(|verdict| verdict.noop)
-            && cx
-                .state
-                .cursors
-                .get(&plan.key())
-                .and_then(|cursor| cursor.lease)
-                .is_none_or(|held| held.id != named)
+            && cx.state.cursor(plan.key()).and_then(|cursor| cursor.lease).is_none_or(|held| held.id != named)
         {
             return Err(rejected(first, AckRefusal::Lease));
         }

@@ -23,10 +23,11 @@ pub(super) enum Stuck {
 }
 
 /// How many messages of a stretch count. A lease over offsets that are gone counts as one: the ids are asked for.
+/// A partition on disk gives 0; the caller counts those separately.
 pub(super) fn counts(cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, stretch: &Stretch) -> u64 {
     let state = &*cx.state;
     let Stretch { partition, base, end, .. } = *stretch;
-    let Some(partition) = state.partitions.get(&partition) else { return 0 };
+    let Some(partition) = state.resident(partition) else { return 0 };
     if !state.queues.contains_key(&partition.queue) {
         return 0;
     }
@@ -40,10 +41,10 @@ pub(super) fn counts(cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, s
 /// Whether a live lease is over offsets that are gone.
 fn is_leased(cx: &Staging<'_, Engine<impl Ring>>, partition: PartitionId, base: Offset, end: Offset) -> bool {
     let state = &*cx.state;
-    let Some(known) = state.partitions.get(&partition) else { return false };
+    let Some(known) = state.loaded(partition) else { return false };
     let Some(queue) = state.queues.get(&known.queue) else { return false };
     queue.groups.values().any(|group| {
-        let cursor = state.cursors.get(&(partition, *group));
+        let cursor = state.cursor((partition, *group));
         let lease = cursor.and_then(|cursor| live_lease(&cursor, cx.now).map(|lease| (cursor, lease)));
         lease.is_some_and(|(cursor, lease)| cursor.next < end && lease.end >= base)
     })
@@ -56,7 +57,7 @@ pub(super) fn kept_of(
     run: &RunHeader,
 ) -> Option<Kept> {
     let state = &*cx.state;
-    let Some(partition) = state.partitions.get(&run.partition) else {
+    let Some(partition) = state.loaded(run.partition) else {
         // Tombstones, and the ids that they lead to. Those of a deleted queue cannot be told from them.
         let is_needed = cx.tombstones_since().is_some_and(|since| run.logged >= since);
         return is_needed.then_some(Kept::Ids);

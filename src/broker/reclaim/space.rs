@@ -417,7 +417,7 @@ impl Space {
             }
             let live = counts(cx, segment, &stretch);
             weighing.live += live;
-            let queue = cx.state.partitions.get(&stretch.partition).map(|partition| partition.queue);
+            let queue = cx.state.resident(stretch.partition).map(|partition| partition.queue);
             if !cx.state.is_cold(stretch.partition)
                 && queue.is_none_or(|queue| !cx.state.queues.contains_key(&queue))
             {

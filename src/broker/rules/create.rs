@@ -48,8 +48,7 @@ pub(in crate::broker) fn partition_on_use(
     name: &str,
 ) -> PartitionId {
     let queue = queue_on_use(cx, queue);
-    let known =
-        cx.state.queues.get(&queue).and_then(|queue| queue.partitions.get(&cx.state.partitions, name));
+    let known = cx.state.queues.get(&queue).and_then(|queue| cx.state.loaded_named(queue, name));
     if let Some(partition) = known {
         return partition;
     }

@@ -55,7 +55,7 @@ fn dead_letter_partition(cx: &mut Staging<'_, impl Journal>, (partition, group):
     if let Some(known) = cx.state.groups.get(&group).and_then(|group| group.dead_letter_partition) {
         return known;
     }
-    let queue = cx.state.partitions.get(&partition).expect("a planned partition exists").queue;
+    let queue = cx.state.loaded(partition).expect("a planned partition exists").queue;
     let created = cx.stamp();
     let partition = cx.state.next_partition;
     cx.stage(&Delta::Partition(PartitionDef {
@@ -77,6 +77,6 @@ fn dead_letter_partition(cx: &mut Staging<'_, impl Journal>, (partition, group):
 fn home_of(state: &State, (partition, group): CursorKey, offset: Offset) -> (PartitionId, Offset) {
     let operation = state.ledger.at(group, partition, offset).filter(|known| known.lane == Some(partition));
     let first = operation.and_then(|known| known.deliveries.first());
-    let first = first.filter(|first| state.partitions.contains_key(&first.partition));
+    let first = first.filter(|first| state.loaded(first.partition).is_some());
     first.map_or((partition, offset), |first| (first.partition, first.offset))
 }

@@ -116,7 +116,7 @@ pub(in crate::broker) fn earlier_failures(state: &State, key: CursorKey, items: 
 
 /// Records a nack after its cursor record was staged. Takes `Nack::bytes`.
 pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: CursorKey, nack: Nack) {
-    let Some((cursor, group)) = cx.state.cursors.get(&key).zip(cx.state.groups.get(&key.1)) else {
+    let Some((cursor, group)) = cx.state.cursor(key).zip(cx.state.groups.get(&key.1)) else {
         return;
     };
     let mut retries: Retries = cx.state.attributes.get(cursor_owner(key)).cloned().unwrap_or_default();
@@ -188,7 +188,7 @@ pub(in crate::broker) fn stage_excuse(
 
 /// A time by which a message will have expired, if its queue limits the age of messages.
 fn expired_by(cx: &Staging<'_, impl Journal>, id: PartitionId, offset: Offset) -> Option<LogTime> {
-    let partition = cx.state.partitions.get(&id).filter(|partition| is_swept(partition))?;
+    let partition = cx.state.loaded(id).filter(|partition| is_swept(partition))?;
     let max_age = Cutoffs::of(cx.state, cx.state.queues.get(&partition.queue)?, cx.now).max_age?;
     let run = cx.state.runs(partition, offset.max(partition.start)).next().and_then(Result::ok);
     Some(run.map_or(partition.last_logged, |run| run.logged).plus_seconds(max_age.into()).plus_us(1))

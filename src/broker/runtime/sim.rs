@@ -103,7 +103,7 @@ thread_local! {
 }
 
 /// Sets `memory.partitions` for every broker that `run` starts on this thread. With 3, every step also counts as
-/// too long, so that it does only one kind of bulk work.
+/// too long, so that it does only one kind of bulk work. A step panics if it treats a partition on disk as absent.
 pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, Loads) {
     let (outer, before) = (RESIDENT.replace(Some(resident)), LOADS.get());
     let (result, after) = (run(), LOADS.get());

@@ -499,7 +499,7 @@ impl<R: Ring> Storage<R> {
 
     fn load(&mut self, mut job: Job, partition: PartitionId, offset: Offset) {
         let state = &self.core.state;
-        let partition_of = state.partitions.get(&partition);
+        let partition_of = state.loaded(partition);
         let Some(Ok(run)) = partition_of.and_then(|known| state.runs(known, offset).next()) else {
             // It was deleted between the decision and now: decide again.
             self.blocked.push_front(job);

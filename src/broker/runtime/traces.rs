@@ -32,7 +32,7 @@ impl<J: Journal> Host for Staging<'_, J> {
     }
 
     fn names_of(&self, partition: PartitionId) -> Option<(Arc<str>, SmolStr)> {
-        let partition = self.state.partitions.get(&partition)?;
+        let partition = self.state.loaded(partition)?;
         Some((Arc::clone(&self.state.queues.get(&partition.queue)?.name), partition.name.clone()))
     }
 

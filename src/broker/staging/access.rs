@@ -46,6 +46,6 @@ impl<J> Staging<'_, J> {
 
     pub(in crate::broker) fn sees_partition(&self, id: PartitionId) -> bool {
         self.scope().is_none()
-            || self.state.partitions.get(&id).is_some_and(|partition| self.sees_queue(partition.queue))
+            || self.state.loaded(id).is_some_and(|partition| self.sees_queue(partition.queue))
     }
 }

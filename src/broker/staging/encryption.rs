@@ -141,7 +141,7 @@ impl<J: Journal> Staging<'_, J> {
         if key == self.state.key_at(run.partition, run.base) {
             return;
         }
-        let Some(partition) = self.state.partitions.get(&run.partition) else { return };
+        let Some(partition) = self.state.loaded(run.partition) else { return };
         let (queue, start) = (partition.queue, change_at(run.partition, partition.start));
         // The queue without a name archives operations, whose bytes could resemble an envelope.
         if self.state.queues.get(&queue).is_none_or(|queue| queue.name.is_empty()) {

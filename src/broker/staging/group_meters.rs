@@ -86,7 +86,7 @@ impl<J: Journal> Staging<'_, J> {
 
     #[cold]
     pub(in crate::broker) fn count_rejected_acks(&mut self, partition: PartitionId, group: &str, count: u64) {
-        let queue = self.state.partitions.get(&partition).map(|partition| partition.queue);
+        let queue = self.state.loaded(partition).map(|partition| partition.queue);
         let queue =
             queue.filter(|queue| self.sees_queue(*queue)).and_then(|queue| self.state.queues.get(&queue));
         if let Some(meter) =

@@ -44,7 +44,7 @@ impl<J: Journal> Staging<'_, J> {
         let IdQuery { partition, hash, since, .. } = *query;
         let index = &self.state.index;
         // Unless retention has removed messages, only the segments of the spans can have the ids.
-        let segments = match index.lacks_filters(since).then(|| self.state.partitions.get(&partition)) {
+        let segments = match index.lacks_filters(since).then(|| self.state.resident(partition)) {
             Some(Some(known)) if known.start <= query.offsets.start => {
                 index.elsewhere_in(&known.spans, query)
             }

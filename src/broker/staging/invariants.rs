@@ -21,7 +21,7 @@ pub(super) fn check_record(state: &State, delta: &Delta<'_>) {
             def.partition
         ),
         Delta::PartitionStart { partition, start } => assert!(
-            state.partitions.get(partition).is_none_or(|known| *start <= known.next),
+            state.loaded(*partition).is_none_or(|known| *start <= known.next),
             "invariant violated: partition {partition} would start at {start}, after its end"
         ),
         Delta::Ledger(LedgerDelta::Contract(def)) => {
@@ -41,8 +41,8 @@ pub(super) fn check_record(state: &State, delta: &Delta<'_>) {
 fn check_cursor(state: &State, delta: &CursorDelta) {
     let reach =
         |cursor: CursorState| cursor.lease.map_or(cursor.next, |lease| cursor.next.max(lease.end.next()));
-    let Some(end) = state.partitions.get(&delta.partition).map(|partition| partition.next) else { return };
-    let stored = || state.cursors.get(&(delta.partition, delta.group)).unwrap_or_default();
+    let Some(end) = state.loaded(delta.partition).map(|partition| partition.next) else { return };
+    let stored = || state.cursor((delta.partition, delta.group)).unwrap_or_default();
     assert!(
         reach(delta.state) <= end || reach(delta.state) <= reach(stored()),
         "invariant violated: a cursor passes the end of its partition at {end}: {delta:?}"

@@ -67,8 +67,7 @@ impl<J: Journal> Staging<'_, J> {
         ids: &[(IdHash, MessageId)],
     ) -> Offset {
         let created = self.stamp();
-        let known =
-            self.state.partitions.get(&partition).expect("messages are staged for partitions that exist");
+        let known = self.state.loaded(partition).expect("messages are staged for partitions that exist");
         assert!(
             created > known.last_created,
             "invariant violated: the timestamps of partition {partition} fall"
@@ -104,7 +103,7 @@ impl<J: Journal> Staging<'_, J> {
     fn stage_contracted(&mut self, delta: &CursorDelta) {
         let key = (delta.partition, delta.group);
         let (partition, group) = key;
-        let before = self.state.cursors.get(&key).unwrap_or_default();
+        let before = self.state.cursor(key).unwrap_or_default();
         let next = delta.state.next;
         self.stage_one(&Delta::Cursor(*delta));
         let passes = self.state.ledger.within(group, partition, Offset(0)..next).next().is_some();

@@ -47,7 +47,7 @@ impl Tombstones {
             self.entries.push(Tombstone { key, value: (partition.id.0, partition.last_logged.0) });
         }
         let cursors = queue.groups.iter().filter_map(|(name, group)| {
-            let settled = state.cursors.get(&(partition.id, *group))?.settled;
+            let settled = state.cursor((partition.id, *group))?.settled;
             let key = Tombstone::cursor_key(state.log(), partition.id, name);
             Some(Tombstone { key, value: (queue.id.0, Tombstone::lease_digest(settled)) })
         });
@@ -155,10 +155,10 @@ impl<J: Journal> Staging<'_, J> {
         since: LogTime,
         asked: &mut Vec<Lookup>,
     ) -> Option<(PartitionId, IdHit)> {
-        let current = queue.partitions.get(&self.state.partitions, name);
+        let current = self.state.loaded_named(queue, name);
         let removed = self.predecessors(queue, name, current, asked);
         let is_recent =
-            |id: &PartitionId| self.state.partitions.get(id).is_some_and(|known| known.last_logged >= since);
+            |id: &PartitionId| self.state.loaded(*id).is_some_and(|known| known.last_logged >= since);
         let mut partitions = current.filter(is_recent).into_iter().chain(removed.since(since));
         partitions.find_map(|id| Some((id, self.find_in_any(std::iter::once(id), hash, since, asked)?)))
     }

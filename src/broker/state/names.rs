@@ -48,7 +48,7 @@ impl Names {
         (xxh3_64_with_seed(name.as_bytes(), self.seed) >> 32) as u32
     }
 
-    /// The partition of that name. Inside the daemon, `State::need_named` comes first.
+    /// The partition of that name. Inside the daemon, use `State::partition_named`.
     #[must_use]
     pub fn get(&self, partitions: &Table<PartitionId, Partition>, name: &str) -> Option<PartitionId> {
         let hash = self.hash(name);

@@ -136,7 +136,7 @@ impl SourceAck {
         let ack = |offset| TransactionAck { group: group.to_owned(), item: item(offset) };
         let held = lease_of(cx, partition, group).filter(|(_, live)| Some(live.id) == self.lease);
         let held = held.and_then(|(group, live)| {
-            let cursor = cx.state.cursors.get(&(partition, group.id))?;
+            let cursor = cx.state.cursor((partition, group.id))?;
             let first = if group.conflating { cursor.next.max(live.end) } else { cursor.next };
             Some((group.id, first.0, live.end.next().0.saturating_sub(first.0)))
         });
@@ -347,7 +347,7 @@ impl Rider for StateWrite<'_> {
             }
         }
         if let Some(key @ (partition, group)) = self.ended_claim
-            && let Some(cursor) = cx.state.cursors.get(&key)
+            && let Some(cursor) = cx.state.cursor(key)
         {
             let state = CursorState { lease: None, ..cursor };
             cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));

@@ -25,7 +25,7 @@ const ROWS_PER_STEP: usize = 1024;
 
 /// A partition that the caller can consume, with its queue.
 fn source<'a, J>(cx: &'a Staging<'_, J>, id: PartitionId) -> Option<(&'a Partition, &'a Queue)> {
-    let partition = cx.state.partitions.get(&id).filter(|partition| partition.dead_letters_of().is_none())?;
+    let partition = cx.state.loaded(id).filter(|partition| partition.dead_letters_of().is_none())?;
     let queue = cx.state.queues.get(&partition.queue)?;
     (!queue.name.is_empty() && cx.sees(&queue.name)).then_some((partition, queue))
 }
@@ -37,7 +37,7 @@ fn lease_of<'a, J>(
     group: &str,
 ) -> Option<(&'a Group, Lease)> {
     let group = cx.state.groups.get(source(cx, partition)?.1.groups.get(group)?)?;
-    Some((group, live_lease(&cx.state.cursors.get(&(partition, group.id))?, cx.now)?))
+    Some((group, live_lease(&cx.state.cursor((partition, group.id))?, cx.now)?))
 }
 
 /// The associated data of an encrypted value, which binds it to its row.

@@ -54,7 +54,7 @@ impl Feature for StreamSweep {
             };
             let live = StateId::split(row.key()).filter(|(id, partition, _)| {
                 Stream::with_id(cx, id.query).is_some_and(|stream| stream.query().state == *id)
-                    && (source(cx, *partition).is_some() || cx.state.is_cold(*partition))
+                    && (cx.state.is_cold(*partition) || source(cx, *partition).is_some())
             });
             if let Some((id, partition, _)) = live {
                 *position = id.end_of(partition);

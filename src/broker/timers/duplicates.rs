@@ -67,7 +67,7 @@ pub(super) fn repeats_id(
 ) -> bool {
     let is_acked = stored_copy(cx, message, 0, asked).is_some_and(|(partition, hit)| {
         moved.iter().filter(|(key, _)| key.0 == partition).any(|(key, next)| {
-            cx.state.cursors.get(key).is_some_and(|cursor| (cursor.next..*next).contains(&hit.offset))
+            cx.state.cursor(*key).is_some_and(|cursor| (cursor.next..*next).contains(&hit.offset))
         })
     });
     let is_inherited = replaced.and_then(timer_of).is_some_and(|old| {

@@ -109,7 +109,7 @@ pub(super) fn is_stuck(
     group: &Group,
     history: &FailureHistory,
 ) -> bool {
-    let cursor = cx.state.cursors.get(&(partition.id, group.id)).unwrap_or_default();
+    let cursor = cx.state.cursor((partition.id, group.id)).unwrap_or_default();
     let retry = cx.state.withheld_until(partition.id, group, &cursor, cx.now);
     let deliveries = history.failures.saturating_add(history.expired_leases);
     // A first retry that is still running may just be a long job.
@@ -130,7 +130,7 @@ impl Dispatcher {
         name: &str,
     ) -> Result<Diagnosis, Lookup> {
         let state = &*cx.state;
-        let known = state.partitions.get(&id).filter(|partition| cx.sees_queue(partition.queue));
+        let known = state.resident(id).filter(|partition| cx.sees_queue(partition.queue));
         let Some((partition, queue)) = known.and_then(|known| Some((known, state.queues.get(&known.queue)?)))
         else {
             return Ok(Diagnosis::default());
@@ -201,9 +201,9 @@ impl Dispatcher {
         group: &Group,
     ) -> Option<u64> {
         // A leased partition is in memory.
-        let id = queue.partitions.get(&cx.state.partitions, DEFAULT_PARTITION)?;
-        let lease = live_lease(&cx.state.cursors.get(&(id, group.id))?, cx.now)?;
-        let backlog = cx.state.partitions.get(&id)?.next.0.saturating_sub(lease.end.next().0);
+        let id = cx.state.resident_named(queue, DEFAULT_PARTITION)?;
+        let lease = live_lease(&cx.state.cursor((id, group.id))?, cx.now)?;
+        let backlog = cx.state.loaded(id)?.next.0.saturating_sub(lease.end.next().0);
         // Workers that do not use long polls show themselves by a later pop that leased nothing.
         let recent_us = cx.view().age_us(taken_at(lease.id)).min(ABSENT_SECONDS * 1_000_000);
         let has_empty_pop = group.holders == 1

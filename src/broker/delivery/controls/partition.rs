@@ -64,16 +64,15 @@ impl Task for ControlPartition {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        cx.state.need_named([(&*self.queue, &*self.partition)])?;
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(Rejection::NoQueue)) };
         let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(Rejection::NoGroup)) };
-        let Some(partition) = queue.partitions.get(&cx.state.partitions, &self.partition) else {
+        let Some(partition) = cx.state.partition_named(queue, &self.partition)?.map(|it| it.id) else {
             return Ok(Err(Rejection::NoPartition));
         };
         let key = (partition, group);
         skip_foreign(cx, key)?;
         let state = &*cx.state;
-        let Some((partition, group)) = state.partitions.get(&partition).zip(state.groups.get(&group)) else {
+        let Some((partition, group)) = state.loaded(partition).zip(state.groups.get(&group)) else {
             return Ok(Err(Rejection::NoPartition));
         };
         let cursor = state.cursor_or_seed(partition, group)?;

@@ -173,8 +173,7 @@ impl Task for ListControlled {
         let histories = slice_after::<FailureHistory>(cx.state, &mut self.last_history);
         for (key, history) in &histories {
             if let Owner::Cursor(partition, group) = key.owner
-                && let Some((partition, group)) =
-                    cx.state.partitions.get(&partition).zip(cx.state.groups.get(&group))
+                && let Some((partition, group)) = cx.state.loaded(partition).zip(cx.state.groups.get(&group))
                 && is_stuck(cx, partition, group, history)
                 && let Some(holdups) = self.add(cx, group.queue, Arc::clone(&group.name))
             {

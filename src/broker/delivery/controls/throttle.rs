@@ -68,7 +68,7 @@ impl Throttle {
         if let Some(end) = self.leases.remove(&partition) {
             self.lease_ends.remove(&(end, partition));
         }
-        if let Some(lease) = state.cursors.get(&(partition, group)).and_then(|cursor| cursor.lease) {
+        if let Some(lease) = state.resident_cursor((partition, group)).and_then(|cursor| cursor.lease) {
             self.leases.insert(partition, lease.expires);
             self.lease_ends.insert((lease.expires, partition));
         }

@@ -199,7 +199,7 @@ impl Dispatcher {
             if let Some((queue, group)) = state.queues.get(&queue).zip(state.groups.get(&group)) {
                 let polled = self.parked.pinned(queue, &group.name);
                 polled
-                    .filter_map(|(name, _)| queue.partitions.get(&state.partitions, name))
+                    .filter_map(|(name, _)| state.resident_named(queue, name))
                     .for_each(|id| _ = ids.insert(id));
             }
             ids

@@ -68,7 +68,7 @@ pub(in crate::broker) fn evaluate(
     partition: PartitionId,
     group: GroupId,
 ) -> Visibility {
-    let (Some(partition), Some(group)) = (state.partitions.get(&partition), state.groups.get(&group)) else {
+    let (Some(partition), Some(group)) = (state.loaded(partition), state.groups.get(&group)) else {
         return Visibility::Never;
     };
     let is_anothers = partition.lane_of().is_some_and(|owner| owner != group.id);
@@ -360,7 +360,7 @@ impl Dispatcher {
         partition: PartitionId,
     ) {
         if !self.parked.is_empty()
-            && let Some(queue) = cx.state.partitions.get(&partition).map(|partition| partition.queue)
+            && let Some(queue) = cx.state.resident(partition).map(|partition| partition.queue)
             && let Some(queue) = cx.state.queues.get(&queue)
             // With more groups, `look_at_change` wakes the polls.
             && queue.groups.len() <= INLINE_GROUPS
@@ -478,7 +478,7 @@ impl Dispatcher {
         units: &mut usize,
         fanned_out: &mut BTreeSet<QueueId>,
     ) {
-        let Some(known) = cx.state.partitions.get(&partition) else { return };
+        let Some(known) = cx.state.resident(partition) else { return };
         if known.dead_letters_of().is_some() {
             return;
         }

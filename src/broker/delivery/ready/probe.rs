@@ -19,10 +19,10 @@ impl Ready {
     pub(in crate::broker::delivery) fn promote_probe(&mut self, state: &State, group: GroupId, percent: u8) {
         let Some(order) = self.lists.get(&group).map(|list| list.order()) else { return };
         let skipped = order.len().min(RANGE) * usize::from(100_u8.saturating_sub(percent)) / 100;
-        let is_parked = |id: &PartitionId| state.partitions.get(id).is_none_or(|it| it.lane_of().is_some());
-        let is_new = |id: &PartitionId| state.cursors.get(&(*id, group)).is_none_or(|it| attempts(&it) == 0);
+        let is_parked = |id: &PartitionId| state.resident(*id).is_none_or(|it| it.lane_of().is_some());
+        let is_new = |id: &PartitionId| state.cursor((*id, group)).is_none_or(|it| attempts(&it) == 0);
         let mut candidates = (order.iter().rev().skip(skipped).take(CANDIDATES).map(|(_, id)| *id))
-            .filter(|id| !(state.is_cold(*id) || is_parked(id) || state.is_failing((*id, group))));
+            .filter(|id| !(is_parked(id) || state.is_failing((*id, group))));
         let chosen = candidates.clone().find(is_new).or_else(|| candidates.next());
         if let (Some(chosen), Some(&(front, _))) = (chosen, order.first()) {
             self.change(group, |list, _| {

@@ -94,9 +94,8 @@ pub(in crate::broker) fn read_message(
     cx: &Staging<'_, impl Journal>,
     work: &mut MessageWork,
 ) -> Result<Option<Box<Message>>, Interrupt> {
-    cx.state.need([work.partition])?;
     let none = || Ok(None);
-    let partition = cx.state.partitions.get(&work.partition);
+    let partition = cx.state.partition(work.partition)?;
     let Some(partition) = partition.filter(|partition| partition.dead_letters_of().is_none()) else {
         return none();
     };

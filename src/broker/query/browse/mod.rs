@@ -279,11 +279,11 @@ fn collect_partition(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> u
         work.open = None;
         return 1;
     };
-    let Some(partition) = cx.state.partitions.get(&id) else { return 1 };
+    let Some(partition) = cx.state.loaded(id) else { return 1 };
     let mut cost = 1 + open.unseen.len();
     let groups = &mut work.groups;
     open.unseen.retain(|group| {
-        let reads = cx.state.cursors.contains_key(&(id, *group));
+        let reads = cx.state.cursor((id, *group)).is_some();
         let name = cx.state.groups.get(group).filter(|_| reads).map(|group| Arc::clone(&group.name));
         groups.extend(name);
         !reads
@@ -315,7 +315,7 @@ fn collect_partition(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> u
 fn open_queue(state: &State, id: QueueId, partition: Option<&str>) -> Option<Open> {
     let queue = state.queues.get(&id)?;
     let partitions = match partition {
-        Some(name) => queue.partitions.get(&state.partitions, name).into_iter().collect(),
+        Some(name) => state.loaded_named(queue, name).into_iter().collect(),
         None => queue.partitions.ids().clone(),
     };
     Some(Open {
@@ -351,7 +351,7 @@ fn merge_head(
     work: &mut BrowseWork,
     head: &Head,
 ) -> Result<Option<Head>, Lookup> {
-    let Some(partition) = cx.state.partitions.get(&head.partition) else { return Ok(None) };
+    let Some(partition) = cx.state.loaded(head.partition) else { return Ok(None) };
     let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(None) };
     let Some(next) = next_messages(cx, work, queue, partition, head)? else { return Ok(None) };
     let Some(run) = next.run else {
@@ -505,7 +505,7 @@ fn first_created_after(
 fn others_asked(cx: &Staging<'_, impl Journal>, work: &BrowseWork, lookup: Lookup) -> Vec<Lookup> {
     let most = usize::try_from(work.wanted()).unwrap_or(usize::MAX).min(LOOKED_UP_AT_ONCE);
     let others = work.merge.iter().take(most).filter_map(|head| {
-        let partition = cx.state.partitions.get(&head.partition)?;
+        let partition = cx.state.resident(head.partition)?;
         let queue = cx.state.queues.get(&partition.queue)?;
         next_messages(cx, work, queue, partition, head).err()
     });

@@ -30,7 +30,7 @@ pub(crate) struct RemovedLetters {
 
 /// Whether a dead letter of this group may have been replayed or purged.
 pub(super) fn has_removed_letters(state: &State, group: &Group) -> bool {
-    let copies = group.dead_letter_partition.map(|id| state.partitions.get(&id));
+    let copies = group.dead_letter_partition.map(|id| state.loaded(id));
     copies.is_some_and(|copies| copies.is_none_or(|copies| copies.next.0 > group.letters.into()))
 }
 
@@ -63,8 +63,8 @@ impl Task for RemovedLetters {
         for group in
             ids.filter_map(|id| state.groups.get(id)).filter(|group| has_removed_letters(state, group))
         {
-            state.need(group.dead_letter_partition)?;
-            let copies = group.dead_letter_partition.and_then(|id| state.partitions.get(&id));
+            let Some(copies) = group.dead_letter_partition else { continue };
+            let copies = state.partition(copies)?;
             let Some(copies) = copies.filter(|copies| copies.last_logged >= self.logged) else { continue };
             let query = IdQuery { limit: COPIES_MAX, ..IdQuery::newest(copies.id, self.hash) };
             let hits = cx.query_ids(&query, |_| false, &mut asked);

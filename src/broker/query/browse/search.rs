@@ -107,10 +107,10 @@ impl SearchStage {
 
     /// The first partition of a queue at or after the position.
     fn next_partition(&self, cx: &Staging<'_, impl Journal>) -> Option<PartitionId> {
-        let (names, from) = (&cx.state.queues.get(&self.at.queue)?.partitions, self.at.partition);
+        let (queue, from) = (cx.state.queues.get(&self.at.queue)?, self.at.partition);
         match &self.query.partition {
-            Some(name) => names.get(&cx.state.partitions, name).filter(|id| *id >= from),
-            None => names.behind(PartitionId(from.0.saturating_sub(1))).next(),
+            Some(name) => cx.state.loaded_named(queue, name).filter(|id| *id >= from),
+            None => queue.partitions.behind(PartitionId(from.0.saturating_sub(1))).next(),
         }
     }
 
@@ -140,7 +140,7 @@ impl SearchStage {
             return Ok(dead);
         }
         self.load(cx)?;
-        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(None) };
+        let Some(partition) = cx.state.loaded(id) else { return Ok(None) };
         let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
         asked.retain(|lookup| segments.contains(&lookup.segment()));
         if !asked.is_empty() {
@@ -152,7 +152,7 @@ impl SearchStage {
     /// The next messages to read in the current partition, and their first offset.
     fn next_piece(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<(Offset, Piece)>, Interrupt> {
         let (state, id) = (&*cx.state, self.at.partition);
-        let Some(partition) = state.partitions.get(&id) else { return Ok(None) };
+        let Some(partition) = state.loaded(id) else { return Ok(None) };
         if let Some(offset) = state.first_dead(id, self.at.offset..partition.start)
             && let Some(letter) = newest_letter(state, id, offset)?
             && let Some(copy) = copy_of(cx, letter)?

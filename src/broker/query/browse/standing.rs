@@ -152,7 +152,7 @@ pub(super) fn standing_of(
         let mut is_reader = cursor.next < partition.next;
         if let Some(group) = consumer.id() {
             standing.unresolved.extend(cx.state.unresolved(partition.id, group, cursor.next));
-            is_reader |= cx.state.cursors.contains_key(&(partition.id, group));
+            is_reader |= cx.state.cursor((partition.id, group)).is_some();
         }
         if is_reader && let Some((group, _)) = cx.state.describe(consumer) {
             let lease = live_lease(&cursor, cx.now).map(|lease| (lease.end, cx.wall_of(lease.expires)));

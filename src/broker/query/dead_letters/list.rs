@@ -192,7 +192,7 @@ pub(in crate::broker::query) fn copy_of(
     cx: &Staging<'_, impl Journal>,
     letter: &DeadLetter,
 ) -> Result<Option<Piece>, Lookup> {
-    let Some(copies) = cx.state.partitions.get(&letter.copy_partition) else { return Ok(None) };
+    let Some(copies) = cx.state.loaded(letter.copy_partition) else { return Ok(None) };
     let at = letter.copy_offset;
     let run = cx.run_before(copies, at)?;
     Ok(run.map(|run| cx.piece(copies.id, &run, at, at)))

@@ -170,7 +170,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
         walk.named = Some(state.letter_with_id(id).map(DeadLetter::key).into_iter().collect());
     } else if filter.transaction.is_some() {
         let queue = match (filter.place, &filter.queue) {
-            (Some(place), _) => state.partitions.get(&place).map(|partition| partition.queue),
+            (Some(place), _) => state.loaded(place).map(|partition| partition.queue),
             (None, Some(queue)) => state.queue_named(queue).map(|queue| queue.id),
             (None, None) => None,
         };
@@ -192,8 +192,7 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
         let Some((id, end)) = walk.unsearched.last_mut() else { break };
         let is_resident = cx
             .state
-            .partitions
-            .get(id)
+            .loaded(*id)
             .is_none_or(|copies| cx.state.index.is_resident(&copies.spans, Offset(0), None));
         let query = IdQuery { offsets: Offset(0)..*end, limit: left, ..IdQuery::newest(*id, hash) };
         let mut asked = Vec::new();
@@ -254,7 +253,7 @@ fn letters_counted(state: &State, filter: &LetterFilter) -> Option<u64> {
             groups.filter(|known| *known.name == **group).map(|known| u64::from(known.letters)).sum()
         }
         (Some(Some(queue)), None, Some(partition)) => {
-            let partition = queue.partitions.get(&state.partitions, partition);
+            let partition = state.resident_named(queue, partition);
             partition.map_or(0, |partition| state.letters_in_partition(partition))
         }
         (_, _, Some(_)) => return None,

@@ -25,7 +25,7 @@ fn row_sets<'a>(state: &'a State, filter: &LetterFilter) -> Vec<&'a IdSet> {
     let Some(queue) = &filter.queue else { return vec![letters.rows()] };
     let Some(queue) = state.queue_named(queue) else { return Vec::new() };
     if let Some(name) = &filter.partition {
-        let id = queue.partitions.get(&state.partitions, name);
+        let id = state.resident_named(queue, name);
         return id.into_iter().flat_map(|id| letters.of_partition(id)).map(|pairs| &pairs.rows).collect();
     }
     let name = |group| state.group_of_letters(group).map(|group| &*group.name);

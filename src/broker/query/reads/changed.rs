@@ -133,7 +133,7 @@ pub(in crate::broker) fn changed(state: &State, work: &mut ChangedWork) -> Resul
                     .into());
             }
             behind = id;
-            let Some(known) = state.partitions.get(&id) else { continue };
+            let Some(known) = state.resident(id) else { continue };
             if entry.since.is_none_or(|since| known.last_created >= since) {
                 found.push(ChangedPartition {
                     id,

@@ -98,6 +98,6 @@ fn find_partition<'a>(
     partition: &str,
 ) -> Option<(&'a Queue, Option<&'a Partition>)> {
     let queue = state.queue_named(queue)?;
-    let partition = queue.partitions.get(&state.partitions, partition);
-    Some((queue, partition.and_then(|id| state.partitions.get(&id))))
+    let partition = state.loaded_named(queue, partition);
+    Some((queue, partition.and_then(|id| state.loaded(id))))
 }

@@ -155,7 +155,7 @@ impl Waiting {
         if self.queues.is_empty() {
             return;
         }
-        let Some(known) = cx.state.partitions.get(&partition) else { return };
+        let Some(known) = cx.state.resident(partition) else { return };
         let names = self.queues.get(&known.queue);
         let Some(woken) = names.and_then(|names| names.get(&known.name)).cloned() else { return };
         woken.into_iter().for_each(|ticket| self.resume(cx, ticket, true));

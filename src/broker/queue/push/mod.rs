@@ -305,7 +305,7 @@ pub(super) fn refuse_names(cx: &Staging<'_, impl Journal>, groups: &[PushGroup])
 /// The plan that stores a whole group, unless the probe is out of date or the group repeats an id.
 fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Unseen) -> Option<PushPlan> {
     let has_repeats = group.items.iter().any(|item| item.repeat_of.is_some());
-    state.partitions.get(&partition).filter(|known| known.next == next && !has_repeats)?;
+    state.loaded(partition).filter(|known| known.next == next && !has_repeats)?;
     let verdicts = group.items.iter().zip(next.0..).map(|(item, offset)| PushVerdict {
         id: item.id,
         offset: Offset(offset),
@@ -328,8 +328,8 @@ fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Uns
 pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> PushPlan {
     let queue = cx.state.queue_named(&group.queue);
     let partition = queue
-        .and_then(|queue| queue.partitions.get(&cx.state.partitions, &group.partition))
-        .and_then(|id| cx.state.partitions.get(&id));
+        .and_then(|queue| cx.state.loaded_named(queue, &group.partition))
+        .and_then(|id| cx.state.loaded(id));
     let window = queue.map_or(0, |queue| u64::from(queue.options.dedup_window_seconds));
     let since = cx.now.minus_seconds(window);
     let first = || queue.map_or(Offset(0), |queue| cx.state.first_offset(queue.id, &group.partition));

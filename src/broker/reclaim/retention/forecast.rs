@@ -60,7 +60,7 @@ impl CountExpiring {
             self.partitions.get_or_insert_with(|| PartitionWalk::ascending(queue.partitions.ids().clone()));
         let Some(id) = rest.load(state)? else { return Ok(None) };
         let mut runs = RUNS_PER_LOOK;
-        if let Some(partition) = state.partitions.get(&id).filter(|partition| is_swept(partition)) {
+        if let Some(partition) = state.loaded(id).filter(|partition| is_swept(partition)) {
             let unheld = keeper.expiry_limit(cx, partition, queue, partition.next).0;
             let limits = [(old.all, false), (old.completed, true), (new.all, false), (new.completed, true)];
             for (index, (cutoff, only_consumed)) in limits.into_iter().enumerate().skip(self.position.0) {

@@ -67,7 +67,7 @@ fn is_held(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition,
         if has_ids && state.ledger.contract(*group).is_some() {
             return true;
         }
-        let Some(cursor) = state.cursors.get(&(id, *group)) else { return false };
+        let Some(cursor) = state.cursor((id, *group)) else { return false };
         // Without its cursor, the group would skip the messages that are pushed before its start time.
         let start = state.groups.get(group).map(|group| group.start);
         matches!(start, Some(StartPolicy::From(time)) if time > cx.moment())
@@ -87,14 +87,14 @@ fn is_held(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition,
 
 /// An empty partition and its queue.
 fn empty(state: &State, id: PartitionId) -> Option<(&Queue, &Partition)> {
-    let partition = state.partitions.get(&id).filter(|partition| partition.start >= partition.next)?;
+    let partition = state.resident(id).filter(|partition| partition.start >= partition.next)?;
     Some((state.queues.get(&partition.queue)?, partition))
 }
 
 /// Drops a partition's list of predecessors when their ids have left the deduplication window.
 pub(super) fn forget_predecessors(cx: &mut Staging<'_, impl Journal>, id: PartitionId) -> Result<(), NoRoom> {
     let Some(known) = cx.state.attributes.get::<Predecessors>(Owner::Partition(id)) else { return Ok(()) };
-    let queue = cx.state.partitions.get(&id).and_then(|partition| cx.state.queues.get(&partition.queue));
+    let queue = cx.state.loaded(id).and_then(|partition| cx.state.queues.get(&partition.queue));
     let horizon = queue.map_or(0, |queue| queue.options.id_horizon_seconds());
     if known.since(cx.now.minus_seconds(horizon)).next().is_none() {
         cx.room(DELTA_BYTES)?;

@@ -416,7 +416,7 @@ impl Retention {
         id: PartitionId,
         units: &mut usize,
     ) -> Result<(), NoRoom> {
-        if !cx.state.partitions.get(&id).is_some_and(is_swept) {
+        if !cx.state.resident(id).is_some_and(is_swept) {
             *units = units.saturating_sub(1);
             return Ok(());
         }
@@ -481,7 +481,7 @@ impl Retention {
         units: &mut usize,
     ) -> Result<(), NoRoom> {
         *units = units.saturating_sub(1);
-        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+        let Some(partition) = cx.state.resident(id) else { return Ok(()) };
         let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
         if partition.start >= partition.next {
             return Ok(());
@@ -497,7 +497,7 @@ impl Retention {
         *units = units.saturating_sub(found.units);
         if found.start > partition.start {
             record_expiry(cx, id, found.start).map_err(|_| NoRoom)?;
-            let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+            let Some(partition) = cx.state.resident(id) else { return Ok(()) };
             let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
             let expired = Expired {
                 messages: found.start.0 - partition.start.0,

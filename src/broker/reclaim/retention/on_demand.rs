@@ -45,7 +45,7 @@ impl Retention {
         id: PartitionId,
         offset: Offset,
     ) -> Result<(), Wait> {
-        let Some(partition) = cx.state.partitions.get(&id) else { return Ok(()) };
+        let Some(partition) = cx.state.loaded(id) else { return Ok(()) };
         let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return Ok(()) };
         let from = offset.max(partition.start);
         // If rows are missing, the read itself requests them and comes back here.
@@ -68,7 +68,7 @@ impl Retention {
         if self.limited.is_empty() {
             return Ok(false);
         }
-        let known = cx.state.partitions.get(&id).zip(cx.state.groups.get(&group));
+        let known = cx.state.loaded(id).zip(cx.state.groups.get(&group));
         let Some((partition, consumer)) = known else { return Ok(false) };
         let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return Ok(false) };
         let queue = partition.queue;
@@ -87,7 +87,7 @@ impl Retention {
             return Ok(false);
         }
         self.look_for_expired(cx, keeper, id, end, None, &mut 0).map_err(|NoRoom| Wait::Room)?;
-        let start = cx.state.partitions.get(&id).map_or(end, |partition| partition.start);
+        let start = cx.state.loaded(id).map_or(end, |partition| partition.start);
         if start >= end || cx.state.ledger.contract(group).is_some() {
             return Ok(start > from);
         }

@@ -85,7 +85,7 @@ fn forgotten(cx: &Staging<'_, impl Journal>, position: usize, units: &mut usize)
         return None;
     }
     cx.state.groups.get(&group)?; // a deleted group's cursors go by themselves
-    let known = cx.state.partitions.get(&partition).filter(|known| !known.is_stored)?;
+    let known = cx.state.loaded(partition).filter(|known| !known.is_stored)?;
     if let Some(last) = cursor.next.0.checked_sub(1).map(Offset) {
         *units = units.saturating_sub(cx.state.queues.get(&known.queue)?.groups.len());
         if cx.state.knows_id(known, last, known.last_logged, cx.now) {

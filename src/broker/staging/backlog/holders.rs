@@ -27,7 +27,7 @@ pub(super) struct Holders(BTreeMap<Slowest, Size>);
 impl Holders {
     /// Charges a partition's window to its slowest groups.
     pub(super) fn add(&mut self, state: &State, queue: &Queue, id: PartitionId, window: &mut Window) {
-        let Some(partition) = state.partitions.get(&id) else { return };
+        let Some(partition) = state.loaded(id) else { return };
         let start = Offset(window.end().0 - window.size().messages);
         let is_slowest = |consumer: &Consumer| {
             state.position(partition, *consumer).is_ok_and(|cursor| cursor.next <= start)

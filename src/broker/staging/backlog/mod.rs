@@ -97,8 +97,7 @@ fn measure(
     budget: &mut usize,
 ) -> Result<bool, Lookup> {
     let is_shared = |partition: &&Partition| partition.dead_letters_of().or(partition.lane_of()).is_none();
-    let Some(partition) =
-        state.partitions.get(&id).filter(is_shared).filter(|_| !state.is_counted(queue.id, id))
+    let Some(partition) = state.resident(id).filter(is_shared).filter(|_| !state.is_counted(queue.id, id))
     else {
         *window = Window::default();
         return Ok(true);
@@ -202,7 +201,7 @@ impl Backlog {
     fn freed_by(&self, state: &State, queue: &Queue, moved: &BTreeMap<CursorKey, Offset>) -> Size {
         let partitions: BTreeSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
         let freed = partitions.iter().filter_map(|id| {
-            let (window, partition) = (self.windows.get(id)?, state.partitions.get(id)?);
+            let (window, partition) = (self.windows.get(id)?, state.loaded(*id)?);
             let positions = state.consumers(queue).map(|consumer| {
                 let moved = consumer.id().and_then(|group| moved.get(&(*id, group)).copied());
                 moved.unwrap_or_else(|| state.position(partition, consumer).unwrap_or_default().next)
@@ -305,7 +304,7 @@ impl Backlogs {
     /// Notes that a partition's messages or cursors change.
     pub(super) fn touch(&mut self, state: &State, id: PartitionId) {
         if !self.queues.is_empty()
-            && let Some(partition) = state.partitions.get(&id)
+            && let Some(partition) = state.loaded(id)
             && let Some(backlog) = self.queues.get_mut(&partition.queue)
         {
             backlog.stale.insert(id);

@@ -87,7 +87,7 @@ pub(in crate::broker::staging) struct Before {
 
 /// The size of a partition's spans up to the one that holds `offset`, if it is known.
 fn head_bytes(state: &State, partition: PartitionId, offset: Offset) -> Option<u64> {
-    let spans = state.partitions.get(&partition)?.spans.iter();
+    let spans = state.loaded(partition)?.spans.iter();
     spans.take_while(|span| span.base <= offset).map(|span| span.stored_bytes()).sum()
 }
 
@@ -128,7 +128,7 @@ impl Teams {
         if self.is_empty() {
             return None;
         }
-        let queue_of = |id: &PartitionId| state.partitions.get(id).map(|partition| partition.queue);
+        let queue_of = |id: &PartitionId| state.loaded(*id).map(|partition| partition.queue);
         let queue = match delta {
             Delta::PartitionStart { partition, start } => {
                 return Some(Before {

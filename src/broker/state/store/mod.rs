@@ -8,6 +8,7 @@
 //! - A partition that other state refers to stays changed (`State::can_store`), so only requests and walks meet cold ones.
 //! - Nothing here is in a commit, so every node decides for itself.
 
+mod access;
 mod checkpoint;
 pub(in crate::broker) mod counts;
 mod flush;
@@ -23,7 +24,8 @@ mod summary;
 pub(in crate::broker) mod walk;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Weak};
+use std::panic::Location;
+use std::sync::{Arc, OnceLock, Weak};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -161,6 +163,8 @@ pub(in crate::broker) struct Store {
     pub(in crate::broker) checkpoints_owed: u8,
     /// The last error of reading or writing, and when it happened.
     failure: Option<(String, LogTime)>,
+    /// The first code that expected a partition in memory while it was on disk.
+    pub(in crate::broker) missed_load: OnceLock<&'static Location<'static>>,
 }
 
 /// Numbers for operators.
