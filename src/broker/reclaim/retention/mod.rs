@@ -495,9 +495,17 @@ impl Retention {
         let mut found = find(cx.state, partition, queue, expired, cx.now);
         let parks = keep_evidence(cx, keeper, partition, queue, &mut found);
         *units = units.saturating_sub(found.units);
+        // The sweep waits for the positions that `report_unread` needs. A read that expires messages does not.
+        if expired <= partition.start
+            && found.start > partition.start
+            && let Some(lookup) = unknown_position(cx.state, queue, partition, found.start)
+            && answered != Some(lookup)
+        {
+            found = Found { start: partition.start, ask: Some(lookup), more: false, ..found };
+        }
         if found.start > partition.start {
             record_expiry(cx, id, found.start).map_err(|_| NoRoom)?;
-            let Some(partition) = cx.state.resident(id) else { return Ok(()) };
+            let Some(partition) = cx.state.loaded(id) else { return Ok(()) };
             let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(()) };
             let expired = Expired {
                 messages: found.start.0 - partition.start.0,
@@ -547,6 +555,14 @@ impl Retention {
     }
 }
 
+/// The lookup for a group without a cursor that may begin before `start`, unless its index file is unreadable.
+fn unknown_position(state: &State, queue: &Queue, partition: &Partition, start: Offset) -> Option<Lookup> {
+    let mut lookups = state.consumers(queue).filter_map(|consumer| state.position(partition, consumer).err());
+    lookups.find(|lookup| {
+        matches!(*lookup, Lookup::Created { segment, base, .. } if base < start && !state.index.is_unreadable(segment))
+    })
+}
+
 /// Lists a problem for each group that has not consumed the messages before `start`. Returns their sum over the groups.
 fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition, start: Offset) -> u64 {
     let report = |group: Option<&str>, count: u64| {
@@ -560,8 +576,13 @@ fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Part
     let (mut sum, mut has_readers) = (0, queue.name.is_empty() || cx.state.is_fetched(queue));
     for consumer in cx.state.consumers(queue) {
         has_readers = true;
-        let unread =
-            cx.state.position(partition, consumer).map_or(0, |cursor| start.0.saturating_sub(cursor.next.0));
+        let next = match cx.state.position(partition, consumer) {
+            Ok(cursor) => cursor.next,
+            // The group begins no later than the end of this span, and it has not read the last message.
+            Err(Lookup::Created { end, .. }) => end.min(Offset(partition.next.0 - 1)).max(partition.start),
+            Err(_) => start,
+        };
+        let unread = start.0.saturating_sub(next.0);
         if unread > 0
             && let Some((group, _)) = cx.state.describe(consumer)
         {
