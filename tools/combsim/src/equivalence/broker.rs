@@ -1,9 +1,10 @@
 //! A simulated daemon that serves HTTP requests, and keeps its state where a [`Placement`] says.
 
-use std::time::{Duration, Instant};
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use comb::broker::sim::with_few_partitions;
-use comb::config::Config;
+use comb::config::{Config, Settings};
 use comb::io::sim::Crash;
 use comb::unstable::{SimStore, SimTiering};
 use serde_json::{Value, json};
@@ -16,6 +17,12 @@ use crate::state::server::{Pending, Server};
 
 /// Maximum steps of one request.
 const STEPS_MAX: u64 = 20_000;
+
+/// Background work has ended after this many steps without I/O.
+const QUIET_STEPS: u64 = 16;
+
+/// Parsing the defaults is slow.
+static DEFAULTS: LazyLock<Settings> = LazyLock::new(|| Config::defaults().into());
 
 /// Where a broker keeps its state. By default, everything stays in memory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,7 +55,7 @@ fn start(machine: &Machine, placement: Placement) -> Result<(SimTiering, Server)
     let process = placement.partitions.map_or_else(start, |resident| with_few_partitions(resident, start).0);
     let mut process = process.map_err(unexpected)?;
     process.compresses = placement.compresses;
-    Ok((process.tiering(clock), Server::new(process, Config::defaults().into(), 2)))
+    Ok((process.tiering(clock), Server::new(process, DEFAULTS.clone(), 2)))
 }
 
 impl Broker {
@@ -77,11 +84,17 @@ impl Broker {
         Ok(())
     }
 
-    fn step(&mut self) {
+    /// Returns whether the step has committed, read or written anything.
+    fn step(&mut self) -> bool {
+        let before = (self.server.process.watermark(), self.server.jobs);
         self.machine.hands.advance_us(500);
-        self.server.step();
+        match self.placement.partitions {
+            Some(resident) => with_few_partitions(resident, || self.server.step()).0,
+            None => self.server.step(),
+        }
         while self.server.process.maintain() {}
         self.tiering.fetch(&self.archive);
+        before != (self.server.process.watermark(), self.server.jobs)
     }
 
     /// Moves the clock to this many seconds after the boot, and gives background work some steps.
@@ -92,6 +105,16 @@ impl Broker {
                 self.tiering.offload(&self.archive);
             }
             self.step();
+        }
+    }
+
+    /// Like `idle`, until background work such as retention has ended.
+    pub(super) fn settle(&mut self, second: u64) {
+        self.idle(second, 17);
+        for _ in 0..STEPS_MAX {
+            if !(0..QUIET_STEPS).any(|_| self.step()) {
+                break;
+            }
         }
     }
 
@@ -128,25 +151,17 @@ impl Broker {
         }
     }
 
-    /// A current listing. Some routes omit counts that take too much real time, so slow requests to them are repeated.
+    /// A current listing. Some routes cache their counts, and omit those that take too much real time.
     pub(super) fn list(&mut self, path: &str) -> Result<(u16, Value), Failure> {
         let route = format!("GET {path}");
-        let patience = match path {
-            "/metrics/prometheus" => Duration::from_secs(1),
-            "problems" | "console/queues" | "console/groups" => Duration::from_millis(300),
-            _ => return self.receive(&self.send(&route, &Value::Null)),
-        };
-        self.server.forget_counts(Config::defaults().into());
-        let mut repeats = 0..20;
-        loop {
-            let began = Instant::now();
-            let response = self.receive(&self.send(&route, &Value::Null))?;
-            let is_partial = response.1.get("queuesChecked") == Some(&Value::Bool(false));
-            if (began.elapsed() < patience && !is_partial) || repeats.next().is_none() {
-                return Ok(response);
-            }
-            self.idle(0, 200);
+        if !["/metrics/prometheus", "problems", "console/queues", "console/groups"].contains(&path) {
+            return self.receive(&self.send(&route, &Value::Null));
         }
+        self.server.forget_counts(DEFAULTS.clone());
+        self.server.pause_timeouts(true);
+        let response = self.receive(&self.send(&route, &Value::Null));
+        self.server.pause_timeouts(false);
+        response
     }
 
     /// The number of segment files that start with these bytes.

@@ -7,12 +7,14 @@ use serde_json::Value;
 use super::TICK;
 
 /// Fields and metrics that may differ, by a part of their name in lower case.
-const IGNORED: [&str; 7] = [
+const IGNORED: [&str; 8] = [
     // A replayed dead letter has a random transaction id.
     "txnhash",
     // Early seals and compaction change the number and size of stored runs.
     "segments",
     "bytes",
+    // Compaction removes the copies of purged dead letters, and a search says that it could not see them.
+    "caveats",
     // These are measured by the real clock, or more finely than the two clocks agree.
     "throughput",
     "pop_lag_milliseconds",
@@ -90,7 +92,13 @@ fn normalize(key: &str, value: &Value) -> Value {
             rows.into()
         }
         Value::Array(rows) => {
-            rows.iter().filter(|row| !is_about_stuck_partitions(key, row)).cloned().collect()
+            let mut rows: Vec<_> =
+                rows.iter().filter(|row| !is_about_stuck_partitions(key, row)).cloned().collect();
+            // One sweep can raise several problems, in the order in which it visits the partitions.
+            if key == "problems" {
+                rows.sort_by_key(|row| ["code", "group"].map(|key| row.get(key).map(Value::to_string)));
+            }
+            rows.into()
         }
         _ => value.clone(),
     }

@@ -54,8 +54,10 @@ pub fn run(seed: u64) -> Result<Broker, Failure> {
 
 fn play(action: &Action, tick: u64, brokers: [&mut Broker; 2]) -> Result<(), Failure> {
     let [expected, actual] = brokers.map(|broker| {
-        broker.idle(tick * TICK - 30, 60);
-        broker.idle(tick * TICK, 20);
+        // A sweep can miss a partition that moves to or from disk meanwhile, so several run before each action.
+        for early in [45, 30, 15, 0] {
+            broker.settle(tick * TICK - early);
+        }
         action.play(broker)
     });
     let differences = compare::differences(&expected?, &actual?);

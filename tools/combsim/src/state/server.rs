@@ -20,6 +20,8 @@ pub(crate) struct Server {
     pub(crate) process: Process,
     runtime: Runtime,
     app: Arc<App>,
+    /// The steps in which the maintenance or lookup thread had work.
+    pub(crate) jobs: u64,
 }
 
 impl Server {
@@ -28,13 +30,19 @@ impl Server {
             Builder::new_current_thread().enable_time().max_blocking_threads(blocking_threads).build();
         let app = App::with_settings(settings, Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
-        Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }
+        Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process, jobs: 0 }
     }
 
     /// Replaces the HTTP layer, whose cached counts expire by the real clock.
     pub(crate) fn forget_counts(&mut self, settings: Settings) {
         self.app = App::with_settings(settings, Arc::clone(self.process.handle.status()));
         self.app.ready(self.process.handle.clone());
+    }
+
+    /// Stops or restarts the real clock of the HTTP layer, and with it its timeouts.
+    pub(crate) fn pause_timeouts(&self, is_paused: bool) {
+        let _context = self.runtime.enter();
+        if is_paused { tokio::time::pause() } else { tokio::time::resume() }
     }
 
     /// Sends a request to a route such as `GET /health`. A null body is omitted.
@@ -86,7 +94,7 @@ impl Server {
 
     pub(crate) fn step(&mut self) {
         self.process.step_awake();
-        self.process.maintain();
+        self.jobs += u64::from(self.process.maintain());
         self.process.take_answers(|| {});
         self.run_tasks();
     }

@@ -25,6 +25,12 @@ fn a_history_pages_and_offloads() {
     assert!(broker.segments(b"CbRm") > 0, "nothing is offloaded");
 }
 
+/// After a restart, only an index file tells where the group `h` begins.
+#[test]
+fn messages_that_expire_before_a_group_has_a_cursor_are_reported() {
+    run(6).unwrap();
+}
+
 /// A broker with the group `g` and memory for this many partitions.
 fn paged(partitions: usize, segment_bytes: u64) -> Broker {
     let placement = Placement {
