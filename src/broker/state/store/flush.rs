@@ -1,5 +1,6 @@
 //! Writes changed partitions to a new table. They stay in memory until they are evicted.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use super::{BATCH, OpenTable, RETRY_US, Store};
@@ -15,7 +16,7 @@ use crate::format::table::ids::IdSet;
 use crate::format::table::row::PartitionRow;
 use crate::index::spans::Span;
 use crate::memory::buffer_bytes;
-use crate::types::{FileNumber, GroupId, LogTime, PartitionId};
+use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
 
 /// Maximum bytes of rows for one new table.
 const TABLE_BYTES: u64 = 32 << 20;
@@ -51,6 +52,8 @@ enum Obstacle {
 #[derive(Debug, Default)]
 pub(super) struct Flush {
     pass: Option<Pass>,
+    /// The failing partitions of each queue that the pass has kept in memory.
+    failing: BTreeMap<QueueId, usize>,
     rows: Rows,
     /// The partitions in `rows`, or in the table that is being written, that have not changed since.
     pub(super) live: IdSet,
@@ -195,6 +198,7 @@ impl State {
             flush.doublings =
                 if is_wasted { (flush.doublings + 1).min(4) } else { flush.doublings.saturating_sub(1) };
         }
+        flush.failing.clear();
         flush.unindexed = self.index.first_unindexed();
         flush.pass = Some(Pass {
             after: PartitionId(0),
@@ -297,10 +301,13 @@ impl State {
         let has_failure = groups
             .filter_map(|group| self.cursors.get(&(id, *group)))
             .any(|cursor| cursor.attempts > 0 || cursor.lease.is_some());
-        if keeps_failing
-            && (has_failure || attributes.iter().any(|record| record.kind == FailureHistory::KIND))
-        {
-            return Err(Obstacle::Failing);
+        if has_failure || attributes.iter().any(|record| record.kind == FailureHistory::KIND) {
+            // Each queue keeps some, so that the failures of one cannot hide that another is stuck.
+            let kept = self.store.flush.failing.entry(queue).or_default();
+            if keeps_failing || *kept < (self.store.limits.resident / 4).min(QUEUE_PARTITIONS_MIN / 2) {
+                *kept += 1;
+                return Err(Obstacle::Failing);
+            }
         }
         self.store.queues.entry(queue).or_default();
         self.update_summary(queue);
