@@ -336,7 +336,9 @@ impl Config {
     /// Never: the table's defaults are sound.
     #[must_use]
     pub fn defaults() -> Config {
-        load(std::iter::once(OsString::from("combd")), std::iter::empty()).expect("defaults are sound").config
+        static DEFAULTS: std::sync::OnceLock<Config> = std::sync::OnceLock::new();
+        let parse = || load(std::iter::once(OsString::from("combd")), std::iter::empty());
+        DEFAULTS.get_or_init(|| parse().expect("the defaults are valid").config).clone()
     }
 
     fn resolve(values: &Values) -> Result<Config, ConfigError> {

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -10,6 +11,7 @@ use super::handle::ack_and_pop::Report;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
 use super::status::Status;
+use super::storage::Storage;
 use crate::broker::delivery::controls::change::{Change, ChangeControls};
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
@@ -22,12 +24,17 @@ pub use crate::engine::compression::Compressor;
 use crate::engine::compression::Mode;
 use crate::engine::maintenance::Maintenance;
 use crate::format::attribute::controls::Limits;
-use crate::io::{Clock, Fs};
+use crate::io::{Clock, Fs, Ring};
 use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
 
 /// The daemon's relay, without a runtime.
 pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
     tokio::join!(wake_storage(handle.clone()), complete_tasks(handle, batches, 0));
+}
+
+/// Whether I/O is in progress, or the storage thread has work that is due within `horizon`.
+pub fn is_busy(storage: &Storage<impl Ring>, horizon: Duration) -> bool {
+    !storage.core.journal.is_idle() || storage.timeout.is_some_and(|timeout| timeout <= horizon)
 }
 
 /// The compression thread of assembled storage, as with `log.compression = "eager"`.

@@ -60,6 +60,12 @@ enum Command {
         #[arg(long, default_value = "0..100", value_parser = range)]
         seeds: std::ops::Range<u64>,
     },
+    /// Compare a broker in memory with one that pages, compresses, offloads and restarts.
+    Equivalence {
+        /// Range of seeds, excluding the end: `0..1000`.
+        #[arg(long, default_value = "0..100", value_parser = range)]
+        seeds: std::ops::Range<u64>,
+    },
     /// Run histories of three or five replicated nodes, with network and disk faults.
     Cluster {
         /// Range of seeds, excluding the end: `0..1000`.
@@ -102,6 +108,7 @@ fn main() -> ExitCode {
         Command::Damage { seeds } => damage(seeds),
         Command::State { seeds } => state(seeds),
         Command::Effects { seeds } => effects(seeds),
+        Command::Equivalence { seeds } => equivalence(seeds),
         Command::Cluster { seeds, threads, trace } => cluster(seeds, threads, trace),
         Command::Leave { seed, dir } => leave(seed, &dir),
         Command::Seed { history, trace } => one(&history, trace),
@@ -115,6 +122,20 @@ fn effects(mut seeds: std::ops::Range<u64>) -> ExitCode {
     }
     println!("the ledger, the provider and the application agree in every history");
     ExitCode::SUCCESS
+}
+
+fn equivalence(seeds: std::ops::Range<u64>) -> ExitCode {
+    let mut failed = 0;
+    for seed in seeds.clone() {
+        match std::panic::catch_unwind(|| combsim::equivalence::run(seed).map(drop)) {
+            Ok(Ok(())) => continue,
+            Ok(Err(failure)) => println!("seed {seed}: {failure}"),
+            Err(_) => println!("seed {seed}: a broker panicked"),
+        }
+        failed += 1;
+    }
+    println!("seeds {seeds:?}: {failed} failed");
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn state(seeds: std::ops::Range<u64>) -> ExitCode {

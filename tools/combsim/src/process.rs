@@ -6,6 +6,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::task::Context;
+use std::time::Duration;
 
 use comb::broker::handle::Handle;
 use comb::broker::sim::{Compressor, compressor};
@@ -109,6 +110,23 @@ impl Process {
     pub fn step_awake(&mut self) -> Option<Ended> {
         self.waker.wake();
         self.step()
+    }
+
+    /// Runs the storage thread and all waiting jobs, and skips ahead to work that is due within `horizon`. Returns whether such
+    /// work remains.
+    pub(crate) fn step_ahead(&mut self, horizon: Duration) -> bool {
+        let is_busy = |storage: &Storage<_>| comb::broker::sim::is_busy(storage, horizon);
+        if !is_busy(&self.storage) {
+            self.waker.wake();
+        }
+        self.run_relay();
+        let mut has_worked = self.compresses && self.compressor.step(&self.waker);
+        self.storage.step();
+        while self.maintain() {
+            has_worked = true;
+        }
+        self.run_relay();
+        has_worked || is_busy(&self.storage)
     }
 
     /// One job of the maintenance thread or one question to the lookup thread; whether there was one.

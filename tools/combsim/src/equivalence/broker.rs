@@ -18,10 +18,6 @@ use crate::state::server::{Pending, Server};
 /// Maximum steps of one request.
 const STEPS_MAX: u64 = 20_000;
 
-/// Background work has ended after this many steps without I/O.
-const QUIET_STEPS: u64 = 16;
-
-/// Parsing the defaults is slow.
 static DEFAULTS: LazyLock<Settings> = LazyLock::new(|| Config::defaults().into());
 
 /// Where a broker keeps its state. By default, everything stays in memory.
@@ -74,8 +70,12 @@ impl Broker {
         Ok(Broker { placement, machine, tiering, server, archive: SimStore::default() })
     }
 
-    pub(super) fn restart(&mut self, crash: Crash) -> Result<(), Failure> {
-        // Leases continue from the time of the last commit, which must be the same on both brokers.
+    /// Crashes and starts again.
+    ///
+    /// # Errors
+    /// The start fails.
+    pub fn restart(&mut self, crash: Crash) -> Result<(), Failure> {
+        // Leases continue from the time of the last commit, so without one they would last longer than on the other broker.
         let put = json!({"op": "put", "ns": "n", "key": "k", "value": 1, "ttlSeconds": 90_000});
         self.call("POST kv", &json!({"operations": [put]}))?;
         self.machine.disk.crash();
@@ -84,38 +84,28 @@ impl Broker {
         Ok(())
     }
 
-    /// Returns whether the step has committed, read or written anything.
-    fn step(&mut self) -> bool {
-        let before = (self.server.process.watermark(), self.server.jobs);
-        self.machine.hands.advance_us(500);
-        match self.placement.partitions {
-            Some(resident) => with_few_partitions(resident, || self.server.step()).0,
-            None => self.server.step(),
-        }
-        while self.server.process.maintain() {}
+    /// Returns whether work remains.
+    fn step(&mut self, horizon_ms: u64) -> bool {
+        let (process, horizon) = (&mut self.server.process, Duration::from_millis(horizon_ms));
+        let is_busy = match self.placement.partitions {
+            Some(resident) => with_few_partitions(resident, || process.step_ahead(horizon)).0,
+            None => process.step_ahead(horizon),
+        };
         self.tiering.fetch(&self.archive);
-        before != (self.server.process.watermark(), self.server.jobs)
+        is_busy
     }
 
-    /// Moves the clock to this many seconds after the boot, and gives background work some steps.
-    pub fn idle(&mut self, second: u64, steps: u64) {
+    /// Moves the clock to this many seconds after the boot, and runs background work such as retention to its end.
+    ///
+    /// # Panics
+    /// It does not end.
+    pub fn settle(&mut self, second: u64) {
         self.machine.hands.advance_us((second * 1_000_000).saturating_sub(self.machine.clock.boot_us()));
-        for step in 0..steps {
-            if self.placement.offloads && step % 8 == 0 {
-                self.tiering.offload(&self.archive);
-            }
-            self.step();
+        if self.placement.offloads {
+            self.tiering.offload(&self.archive);
         }
-    }
-
-    /// Like `idle`, until background work such as retention has ended.
-    pub(super) fn settle(&mut self, second: u64) {
-        self.idle(second, 17);
-        for _ in 0..STEPS_MAX {
-            if !(0..QUIET_STEPS).any(|_| self.step()) {
-                break;
-            }
-        }
+        // Work that waits for the archive is retried within this horizon.
+        assert!((0..STEPS_MAX).any(|_| !self.step(100)), "background work does not end");
     }
 
     /// Sends a request such as `GET dlq`. A relative path is below `/api/v1/`.
@@ -129,13 +119,19 @@ impl Broker {
     /// # Errors
     /// There is none.
     pub fn receive(&mut self, pending: &Pending) -> Result<(u16, Value), Failure> {
-        for step in 0..STEPS_MAX {
-            self.step();
+        let mut idle_steps = 0_u64;
+        for _ in 0..STEPS_MAX {
+            idle_steps = if self.step(1) { 0 } else { idle_steps + 1 };
+            self.server.run_tasks();
             if let Some(response) = pending.get() {
                 return Ok(response.clone());
             }
             // Listings and message reads run on real threads.
-            std::thread::sleep(Duration::from_micros((step * 4).min(2000)));
+            match idle_steps {
+                0 => {}
+                1..20 => std::thread::yield_now(),
+                _ => std::thread::sleep(Duration::from_millis(1)),
+            }
         }
         Err(unexpected("a request gets no response"))
     }

@@ -7,7 +7,9 @@ use serde_json::Value;
 use super::TICK;
 
 /// Fields and metrics that may differ, by a part of their name in lower case.
-const IGNORED: [&str; 8] = [
+const IGNORED: [&str; 9] = [
+    // A restart forgets it.
+    "lastpopat",
     // A replayed dead letter has a random transaction id.
     "txnhash",
     // Early seals and compaction change the number and size of stored runs.

@@ -1,7 +1,6 @@
 //! Plays one seeded history on two brokers, whose responses must be equal.
 //!
-//! One broker keeps everything in memory. The other moves partitions to disk, compresses and offloads. Both
-//! restart together, because a restart forgets recent events such as the time of the last pop.
+//! One broker keeps everything in memory. The other moves partitions to disk, compresses, offloads and restarts.
 //!
 //! They need different numbers of steps, so their clocks drift apart during an action. Each action therefore begins at a
 //! multiple of `TICK` on both, and every configured duration ends halfway between two actions. `compare` lists what
@@ -22,6 +21,8 @@ use crate::sequential::unexpected;
 /// Seconds between two actions. None of the daemon's fixed periods is close to a multiple of it.
 const TICK: u64 = 140;
 const ACTIONS: u64 = 30;
+/// A restart forgets the problems that are events of the last five minutes, so listings wait until those have expired.
+const EVENT_TICKS: u64 = 3;
 
 /// Runs the history of a seed, and returns the broker that keeps its state on disk.
 ///
@@ -39,11 +40,17 @@ pub fn run(seed: u64) -> Result<Broker, Failure> {
     let in_memory = Placement { segment_bytes: Some(1 << 20), ..Placement::default() };
     let (mut resident, mut paged) = (Broker::new(seed, in_memory)?, Broker::new(seed, placement)?);
     let mut history = vec![format!("{placement:?}")];
-    for (tick, action) in (1..).zip(actions::draw(&mut random, ACTIONS)) {
+    let (mut tick, mut restarted) = (0, None);
+    for action in actions::draw(&mut random, ACTIONS) {
         if random.one_in(12) {
             history.push("restart".to_owned());
             let crash = random.pick(&[Crash::Kill, Crash::Power]);
-            resident.restart(crash).and(paged.restart(crash))?;
+            paged.restart(crash)?;
+            restarted = Some(tick);
+        }
+        tick += 1;
+        if let (Action::List(_), Some(restarted)) = (&action, restarted) {
+            tick = tick.max(restarted + EVENT_TICKS);
         }
         history.push(format!("{tick}: {action}"));
         play(&action, tick, [&mut resident, &mut paged])

@@ -20,8 +20,6 @@ pub(crate) struct Server {
     pub(crate) process: Process,
     runtime: Runtime,
     app: Arc<App>,
-    /// The steps in which the maintenance or lookup thread had work.
-    pub(crate) jobs: u64,
 }
 
 impl Server {
@@ -30,7 +28,7 @@ impl Server {
             Builder::new_current_thread().enable_time().max_blocking_threads(blocking_threads).build();
         let app = App::with_settings(settings, Arc::clone(process.handle.status()));
         app.ready(process.handle.clone());
-        Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process, jobs: 0 }
+        Server { runtime: runtime.expect("a runtime without I/O needs no resources"), app, process }
     }
 
     /// Replaces the HTTP layer, whose cached counts expire by the real clock.
@@ -85,7 +83,7 @@ impl Server {
         pending
     }
 
-    fn run_tasks(&self) {
+    pub(crate) fn run_tasks(&self) {
         self.runtime.block_on(async {
             tokio::task::yield_now().await;
             tokio::task::yield_now().await;
@@ -94,7 +92,7 @@ impl Server {
 
     pub(crate) fn step(&mut self) {
         self.process.step_awake();
-        self.jobs += u64::from(self.process.maintain());
+        self.process.maintain();
         self.process.take_answers(|| {});
         self.run_tasks();
     }

@@ -28,7 +28,34 @@ fn a_history_pages_and_offloads() {
 /// After a restart, only an index file tells where the group `h` begins.
 #[test]
 fn messages_that_expire_before_a_group_has_a_cursor_are_reported() {
-    run(6).unwrap();
+    let mut broker = paged(4, 64 << 10);
+    push(&mut broker, 0..1);
+    broker.settle(10);
+    broker
+        .call("GET pop/queue/q/partition/other?consumerGroup=h&subscriptionMode=new", &Value::Null)
+        .unwrap();
+    broker.settle(20);
+    push(&mut broker, 0..1);
+    for (second, partitions) in [(30, 1..10), (40, 10..20)] {
+        push(&mut broker, partitions.clone());
+        for partition in partitions {
+            broker
+                .call(
+                    &format!("GET pop/queue/q/partition/p{partition}?consumerGroup=h&autoAck=true"),
+                    &Value::Null,
+                )
+                .unwrap();
+        }
+        broker.settle(second);
+    }
+    drain(&mut broker);
+    configure(&mut broker, &json!({"retentionEnabled": true, "retentionSeconds": 100}));
+    broker.settle(50);
+    broker.restart(comb::io::sim::Crash::Kill).unwrap();
+    (20..24).for_each(|round| broker.settle(round * 10));
+    let listed = broker.call("GET problems", &Value::Null).unwrap();
+    let mut problems = listed["problems"].as_array().unwrap().iter();
+    assert!(problems.any(|it| it["code"] == "expired_unread" && it["group"] == "h"), "{listed}");
 }
 
 /// A broker with the group `g` and memory for this many partitions.
@@ -75,7 +102,7 @@ fn a_shorter_delay_releases_every_partition() {
         let mut broker = paged(12, 64 << 10);
         configure(&mut broker, &before);
         push(&mut broker, 0..40);
-        broker.idle(10, 100);
+        broker.settle(10);
         configure(&mut broker, &after);
         assert_eq!(drain(&mut broker), 40, "{after}");
     }
@@ -88,10 +115,10 @@ fn a_shorter_delay_wakes_the_long_poll_of_a_stored_partition() {
     push(&mut broker, 0..40);
     let poll =
         broker.send("GET pop/queue/q/partition/p30?consumerGroup=g&wait=true&timeout=30000", &Value::Null);
-    broker.idle(0, 100);
+    broker.settle(0);
     configure(&mut broker, &json!({"delayedProcessing": 0}));
-    broker.idle(0, 100);
-    broker.idle(60, 0);
+    broker.settle(0);
+    broker.settle(60);
     assert_eq!(broker.receive(&poll).unwrap().1["messages"][0]["data"], 30);
 }
 
@@ -99,9 +126,9 @@ fn a_shorter_delay_wakes_the_long_poll_of_a_stored_partition() {
 fn a_longer_window_does_not_hide_quiet_partitions() {
     let mut broker = paged(4, 64 << 10);
     push(&mut broker, 0..40);
-    broker.idle(1000, 100);
+    broker.settle(1000);
     push(&mut broker, 0..39);
-    broker.idle(1010, 100);
+    broker.settle(1010);
     configure(&mut broker, &json!({"windowBuffer": 500}));
     assert_eq!(drain(&mut broker), 1);
 }
@@ -110,7 +137,7 @@ fn a_longer_window_does_not_hide_quiet_partitions() {
 fn the_lag_of_unread_partitions_needs_no_index_lookups() {
     let mut broker = paged(100, 256 << 10);
     (0..3).for_each(|batch| push(&mut broker, batch * 100..batch * 100 + 100));
-    broker.idle(10, 100);
+    broker.settle(10);
     let before = metric(&mut broker, "queen_index_lookups_total");
     let lag = broker.call("GET consumer-groups/g", &Value::Null).unwrap();
     assert_eq!(lag["q"]["partitions"].as_array().unwrap().len(), 300);
@@ -122,10 +149,10 @@ fn few_segments_are_sealed_early_and_the_partitions_still_leave_memory() {
     let mut broker = paged(4, 8 << 20);
     for batch in 0..20 {
         push(&mut broker, batch * 5..batch * 5 + 5);
-        broker.idle(0, 10);
+        broker.settle(0);
     }
     assert!(broker.segments(b"") <= 8, "{} segments", broker.segments(b""));
-    broker.idle(10, 100);
+    broker.settle(10);
     assert_eq!(metric(&mut broker, "queen_stored_partitions"), 100);
 }
 
@@ -138,7 +165,30 @@ fn idle_partitions_do_not_keep_memory_low() {
     let memory = |broker: &mut Broker| broker.call("GET status/memory", &Value::Null).unwrap();
     memory(&mut broker);
     (0..15).for_each(|batch| push(&mut broker, batch * 100..batch * 100 + 100));
-    (1..5).for_each(|round| broker.idle(round * 10, 50));
+    (1..5).for_each(|round| broker.settle(round * 10));
     let memory = memory(&mut broker);
     assert!(memory["fullness"].as_f64().unwrap() < 0.8, "{memory}");
+}
+
+#[test]
+fn the_failures_of_one_queue_do_not_hide_that_another_is_stuck() {
+    let mut broker = paged(8, 64 << 10);
+    for (queue, partitions) in [("noisy", 20), ("quiet", 1)] {
+        for partition in 0..partitions {
+            let item = json!({"queue": queue, "partition": format!("p{partition}"), "payload": 1});
+            broker.call("POST push", &json!({"items": [item]})).unwrap();
+            let popped = broker.call(&format!("GET pop/queue/{queue}"), &Value::Null).unwrap();
+            let mut ack = json!({"status": "failed", "retryAfterMs": 3_600_000});
+            for key in ["transactionId", "partitionId", "leaseId"] {
+                ack[key] = popped["messages"][0][key].clone();
+            }
+            broker.call("POST ack", &ack).unwrap();
+        }
+    }
+    push(&mut broker, 0..40);
+    (1..4).for_each(|round| broker.settle(round * 10));
+    assert!(metric(&mut broker, "queen_stored_partitions") > 50);
+    let listed = broker.call("GET group-controls", &Value::Null).unwrap();
+    let queues: Vec<_> = listed["groups"].as_array().unwrap().iter().map(|row| &row["queue"]).collect();
+    assert_eq!(queues, ["noisy", "quiet"], "{listed}");
 }
