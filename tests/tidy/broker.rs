@@ -131,8 +131,8 @@ fn a_cycle_in_the_real_sources_is_found() {
     assert!(found.iter().any(|fault| fault.starts_with("cycle")), "{found:?}");
 }
 
-/// The files whose released signatures hold types of the command API. Do not add to this list.
-const COMPAT_USERS: [&str; 7] = [
+/// The files whose released signatures hold types of the command API, and its one test. Do not add to this list.
+const COMPAT_USERS: [&str; 8] = [
     "released.rs",
     "runtime/compat/",
     "runtime/core.rs",
@@ -140,6 +140,7 @@ const COMPAT_USERS: [&str; 7] = [
     "runtime/handle/relay.rs",
     "runtime/start.rs",
     "runtime/storage.rs",
+    "runtime/tests/dispatch.rs",
 ];
 
 #[test]
@@ -149,11 +150,12 @@ fn nothing_new_uses_the_command_api() {
         methods.lines().filter_map(|line| line.strip_prefix("    fn ")?.split('(').next()).collect();
     assert!(methods.contains(&"push"));
     let mut faults = Vec::new();
-    for source in daemon().filter(|source| !source.is_test()) {
+    for source in daemon() {
         if COMPAT_USERS.iter().any(|user| source.path.starts_with(&format!("src/broker/{user}"))) {
             continue;
         }
-        for path in outline(&source.path, &source.text).paths {
+        // Without the attribute, the outline includes inline test modules.
+        for path in outline(&source.path, &source.text.replace("#[cfg(test)]", "")).paths {
             if let [_, "broker", "runtime", "compat", ..] | [_, "broker", "command" | "core" | "handle", ..] =
                 *segments(&path)
             {
@@ -163,6 +165,9 @@ fn nothing_new_uses_the_command_api() {
         let code = source.text.split_whitespace().collect::<String>().replace("handle()?", "handle");
         let called = methods.iter().filter(|method| code.contains(&format!("handle.{method}(")));
         faults.extend(called.map(|method| format!("{} calls Handle::{method}", source.path)));
+        let used =
+            ["core.execute(", "core.answers", "core.resumed"].into_iter().filter(|it| code.contains(it));
+        faults.extend(used.map(|member| format!("{} uses {member}", source.path)));
     }
     report("run a task instead; the released API loses the details of errors", &faults);
 }

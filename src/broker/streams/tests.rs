@@ -6,8 +6,7 @@ use super::read::{ReadState, Selection};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::{Configure, Patch, Transaction};
-use crate::broker::queue::tasks::ConfigureQueue;
-use crate::broker::runtime::compat::command::Command;
+use crate::broker::queue::tasks::{ConfigureQueue, DeleteQueue};
 use crate::broker::tests::bench::{Bench, entry_at, named, pop, span, spans};
 use crate::format::row::Space;
 use crate::format::stream::STATE;
@@ -60,7 +59,7 @@ fn retention_keeps_an_empty_partition_while_it_has_state() {
 #[test]
 fn the_state_of_a_deleted_queue_is_freed_in_steps_across_a_restart() {
     let mut bench = with_state();
-    bench.done(Command::DeleteQueue { queue: "q".into(), force: false });
+    bench.run_task(DeleteQueue { queue: "q".into(), force: false });
     bench.core.now = bench.core.now.plus_seconds(60);
     bench.core.sweep();
     assert!((1..1000).contains(&rows(&bench)));

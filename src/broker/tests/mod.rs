@@ -3,4 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 pub(super) mod bench;
+pub(super) mod harness;
+mod journal;
 pub(super) mod scripted;

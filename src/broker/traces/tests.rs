@@ -2,9 +2,8 @@
 
 use super::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
 use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Block;
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::protocol::step::Wait;
+use crate::broker::queue::tasks::DeleteQueue;
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::Bench;
 use crate::types::{PartitionId, TraceId};
@@ -23,15 +22,8 @@ fn trace(message: &str, names: &[&str], data: &str) -> NewTrace {
     }
 }
 
-fn record(bench: &mut Bench, new: NewTrace) {
-    assert!(matches!(bench.done(Command::Trace(new)), Reply::Trace));
-}
-
 fn list(bench: &mut Bench, of: TracesOf, limit: usize, offset: usize) -> TracePage {
-    match bench.done(Command::Traces(TraceQuery { of, limit, offset })) {
-        Reply::Traces(page) => page,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(TraceQuery { of, limit, offset })
 }
 
 fn data(page: &TracePage) -> Vec<&str> {
@@ -39,14 +31,7 @@ fn data(page: &TracePage) -> Vec<&str> {
 }
 
 fn names(bench: &mut Bench, limit: usize, offset: usize) -> NamesPage {
-    let mut work = Work::new(Command::TraceNames(NamesWork::new(limit, offset)));
-    loop {
-        match bench.run(&mut work) {
-            Step::Blocked(Block::Yield) => {}
-            Step::Done(Reply::TraceNames(page)) => return page,
-            other => panic!("{other:?}"),
-        }
-    }
+    bench.run_task(NamesWork::new(limit, offset))
 }
 
 fn of_message(message: &str) -> TracesOf {
@@ -60,9 +45,9 @@ fn of_name(name: &str) -> TracesOf {
 #[test]
 fn traces_are_found_by_message_and_by_name_oldest_first_and_in_pages() {
     let mut bench = Bench::new();
-    record(&mut bench, trace("m1", &["a", "b"], "1"));
-    record(&mut bench, trace("m2", &["a"], "2"));
-    record(&mut bench, trace("m1", &["a"], "3"));
+    bench.run_task(trace("m1", &["a", "b"], "1"));
+    bench.run_task(trace("m2", &["a"], "2"));
+    bench.run_task(trace("m1", &["a"], "3"));
     assert_eq!(data(&list(&mut bench, of_message("m1"), 10, 0)), ["1", "3"]);
     let page = list(&mut bench, of_name("a"), 1, 1);
     assert_eq!((data(&page), page.total), (vec!["2"], 3));
@@ -79,7 +64,7 @@ fn names_are_passed_over_in_bounded_steps() {
     let mut bench = Bench::new();
     bench.core.settings.traces_bytes = 1 << 30;
     for n in 0..9000 {
-        record(&mut bench, trace("m", &[&format!("n{n}")], "0"));
+        bench.run_task(trace("m", &[&format!("n{n}")], "0"));
     }
     let page = names(&mut bench, 2, 8998);
     assert_eq!(page.total, 9000);
@@ -94,7 +79,7 @@ fn the_oldest_traces_make_room_and_the_limit_holds() {
     let limit = bench.core.settings.traces_bytes;
     let large = "7".repeat(10_000);
     for n in 0..300 {
-        record(&mut bench, trace(&format!("m{n}"), &["a"], if n % 2 == 0 { "1" } else { &large }));
+        bench.run_task(trace(&format!("m{n}"), &["a"], if n % 2 == 0 { "1" } else { &large }));
         assert!(bench.core.state.traces.bytes() <= limit);
     }
     let kept = bench.core.state.traces.len();
@@ -108,7 +93,7 @@ fn the_oldest_traces_make_room_and_the_limit_holds() {
 fn a_smaller_limit_than_before_is_reached_in_bounded_steps() {
     let mut bench = Bench::new();
     for _ in 0..1100 {
-        record(&mut bench, trace("m", &[], "0"));
+        bench.run_task(trace("m", &[], "0"));
     }
     bench.core.settings.traces_bytes = 0;
     let mut sweeps = 0;
@@ -117,16 +102,15 @@ fn a_smaller_limit_than_before_is_reached_in_bounded_steps() {
         sweeps += 1;
     }
     assert_eq!((sweeps, bench.core.state.traces.bytes()), (3, 0));
-    let mut work = Work::new(Command::Trace(trace("m", &[], "0")));
-    assert!(matches!(bench.run(&mut work), Step::Done(_)), "the newest is kept whatever the limit");
+    assert!(bench.try_task(trace("m", &[], "0")).is_ok(), "the newest is kept whatever the limit");
 }
 
 #[test]
 fn traces_go_when_they_are_too_old_and_many_at_a_time() {
     let mut bench = Bench::new();
-    record(&mut bench, trace("m1", &["a"], "1"));
+    bench.run_task(trace("m1", &["a"], "1"));
     bench.pass(30);
-    record(&mut bench, trace("m1", &["a"], "2"));
+    bench.run_task(trace("m1", &["a"], "2"));
     bench.pass(7 * DAY - 1);
     bench.core.sweep();
     assert_eq!(bench.core.state.traces.len(), 2, "the first one is over its time, by less than one sweep");
@@ -143,12 +127,11 @@ fn traces_go_when_they_are_too_old_and_many_at_a_time() {
 fn no_trace_is_taken_where_pushes_find_no_space() {
     let mut bench = Bench::new();
     bench.core.journal.inner.full_above = Some(0);
-    let refused = bench.done(Command::Trace(trace("m", &[], "0")));
-    assert!(matches!(refused, Reply::Failed(BrokerError::StorageFull { .. })), "{refused:?}");
+    let error = bench.rejection(trace("m", &[], "0"));
+    assert!(matches!(error, BrokerError::StorageFull { .. }), "{error:?}");
     bench.core.journal.inner.full_above = None;
     bench.core.journal.inner.fit = Some(Fit::Later);
-    let mut work = Work::new(Command::Trace(trace("m", &[], "0")));
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    assert_eq!(bench.blocked(&mut trace("m", &[], "0")), Wait::Room);
     assert_eq!(bench.records(), 0);
 }
 
@@ -157,11 +140,11 @@ fn a_trace_names_its_queue_as_long_as_it_is_there() {
     let mut bench = Bench::new();
     bench.push("orders", "eu", &["m1"]);
     let partition = bench.partition("orders", "eu");
-    record(&mut bench, NewTrace { partition, ..trace("m1", &[], "0") });
+    bench.run_task(NewTrace { partition, ..trace("m1", &[], "0") });
     let of = || TracesOf::Message(partition, "m1".to_owned());
     let row = list(&mut bench, of(), 1, 0).rows.remove(0);
     assert_eq!((row.queue.as_deref(), row.partition.as_deref()), (Some("orders"), Some("eu")));
-    bench.done(Command::DeleteQueue { queue: "orders".to_owned(), force: false });
+    bench.run_task(DeleteQueue { queue: "orders".to_owned(), force: false });
     let row = list(&mut bench, of(), 1, 0).rows.remove(0);
     assert_eq!((row.queue, row.partition), (None, None));
 }

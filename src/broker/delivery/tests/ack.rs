@@ -1,11 +1,10 @@
 use bytes::Bytes;
 
+use crate::broker::delivery::ack::AckWork;
 use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
 use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, because, hash, item, with};
 use crate::format::entry::{self, Entry};
@@ -438,13 +437,13 @@ fn an_ack_that_waits_for_room_keeps_what_is_done() {
     let p2 = bench.partition("q2", "p");
     bench.lease_as(lease, p2, G, 0);
     let items = vec![with(lease, item(p, "0", Completed)), with(lease, item(p2, "a", Completed))];
-    let mut work = Work::new(Command::Ack(AckCall { group: G.to_owned(), items }));
+    let mut work = AckWork::new(AckCall { group: G.to_owned(), items });
     bench.core.journal.now_left.set(Some(1));
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     assert_eq!((next(&bench, p), next(&bench, p2)), (1, 0));
     bench.pass(31); // the lease ends while it waits
     bench.core.journal.now_left.set(None);
-    let Step::Done(Reply::Ack(verdicts)) = bench.run(&mut work) else { panic!() };
+    let verdicts = bench.run_task(work);
     assert_eq!(refusals(&verdicts), [None, Some(AckRefusal::Lease)]);
     assert!(!verdicts[0].noop);
 }
@@ -465,13 +464,11 @@ fn a_cold_payload_is_loaded_before_anything_is_staged() {
     bench.core.journal.inner.cold = true;
     let before = bench.records();
     let items = vec![with(lease, because("cold", item(p, "1", DeadLetter)))];
-    let mut work = Work::new(Command::Ack(AckCall { group: G.to_owned(), items }));
-    let step = bench.run(&mut work);
-    let Step::Blocked(Block::Load { partition, offset }) = step else { panic!("{step:?}") };
-    assert_eq!((partition, offset), (p, Offset(1)));
+    let mut work = AckWork::new(AckCall { group: G.to_owned(), items });
+    assert_eq!(bench.blocked(&mut work), Wait::Load { partition: p, offset: Offset(1) });
     assert_eq!(bench.records(), before);
     bench.core.loaded.insert((p, Offset(0)), Ok(Bytes::from(entries)));
-    let Step::Done(Reply::Ack(verdicts)) = bench.run(&mut work) else { panic!() };
+    let verdicts = bench.run_task(work);
     assert!(verdicts[0].dead_lettered);
     bench.core.journal.inner.cold = false;
     let page = bench.all_letters();

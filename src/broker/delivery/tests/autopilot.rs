@@ -1,7 +1,7 @@
 //! What is chosen for a pop that leaves its size to the broker.
 
+use crate::broker::delivery::tasks::ReturnLease;
 use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopReply};
-use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, waiting};
 
 const OPEN: Open = Open { batch: true, partitions: true, autopilot: true };
@@ -126,6 +126,6 @@ fn a_consumer_is_busy_until_its_last_partition_is_done() {
     assert_eq!(holders(&bench), 2);
     bench.complete(GROUP, &other);
     assert_eq!(holders(&bench), 1);
-    bench.silent(Command::Return { lease: wide.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(wide.lease.unwrap(), None));
     assert_eq!(holders(&bench), 0);
 }

@@ -2,7 +2,6 @@
 
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
 use crate::broker::protocol::{AckStatus, Patch};
-use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans};
 use crate::types::QUEUE_MODE_GROUP;
 
@@ -430,10 +429,8 @@ fn names_that_are_too_long_are_refused_before_anything_is_staged() {
         named(&"y".repeat(412), discovery(Some("n"), None)),
     ];
     for request in cases {
-        match bench.done(Command::Pop(request)) {
-            Reply::Failed(error) => assert!(error.to_string().contains("448"), "{error}"),
-            other => panic!("{other:?}"),
-        }
+        let error = bench.rejection(request);
+        assert!(error.to_string().contains("448"), "{error}");
     }
     assert_eq!(bench.records(), 0);
     bench.pop(named("12345678901", pop(&long)));

@@ -1,8 +1,9 @@
 //! Groups that get the newest message of a partition only.
 
-use crate::broker::protocol::pop::{Conflation, Open, Pop};
-use crate::broker::protocol::{AckStatus, BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::delivery::groups::GroupWork;
+use crate::broker::delivery::tasks::ReturnLease;
+use crate::broker::protocol::pop::{Conflation, Open, Pop, PopReply};
+use crate::broker::protocol::{AckStatus, BrokerError, GroupChange, Patch, RequestError, SeekTo};
 use crate::broker::tests::bench::{
     Bench, GROUP, ack_item, discovery, named, pinned, pop, span, spans, waiting,
 };
@@ -101,21 +102,21 @@ fn a_discovery_is_conflating_where_all_of_its_groups_are() {
 #[test]
 fn a_conflating_group_never_commits_at_delivery() {
     let mut bench = Bench::new();
-    let refused = |reply: Reply| match reply {
-        Reply::Failed(error @ BrokerError::ConflatingCommit { .. }) => error.to_string(),
+    let refused = |reply: Result<PopReply, RequestError>| match reply {
+        Err(RequestError::Broker(error @ BrokerError::ConflatingCommit { .. })) => error.to_string(),
         other => panic!("{other:?}"),
     };
     let blind = |pop| Pop { auto_ack: true, ..pop };
     let early = bench.park(waiting(blind(pinned("n.q", "p"))));
     bench.pop(newest(pop("n.q")));
-    let text = refused(bench.done(Command::Pop(blind(pop("n.q")))));
+    let text = refused(bench.try_task(blind(pop("n.q"))));
     assert!(
         text.starts_with("conflation cannot be combined with autoAck: group \"g\" of queue \"n.q\""),
         "{text}"
     );
-    refused(bench.done(Command::Pop(blind(discovery(Some("n"), None)))));
+    refused(bench.try_task(blind(discovery(Some("n"), None))));
     bench.push("n.q", "p", 2);
-    let (caller, reply) = bench.core.answers.pop().unwrap();
+    let (caller, reply) = bench.wake::<Pop>().pop().unwrap();
     assert_eq!(caller, early, "it came before the group was there");
     refused(reply);
     assert_eq!(bench.spans(newest(pop("n.q"))), span("p", 1, 1), "and nothing was taken");
@@ -268,7 +269,7 @@ fn a_seek_moves_a_conflating_group() {
             to,
             skip: false,
         };
-        assert!(matches!(bench.done(Command::Group(change)), Reply::Group(_)));
+        bench.run_task(GroupWork::new(change));
         let reply = bench.pop(newest(pop("q")));
         assert_eq!((spans(&reply), reply.conflation), (expected, APPLIED));
     }
@@ -280,7 +281,7 @@ fn a_claim_that_nobody_received_costs_no_attempt() {
     let mut bench = Bench::new();
     bench.push("q", "p", 3);
     let lost = bench.pop(newest(pop("q")));
-    bench.silent(Command::Return { lease: lost.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(lost.lease.unwrap(), None));
     let reply = bench.pop(newest(pop("q")));
     assert_eq!((spans(&reply), reply.claims[0].attempt), (span("p", 2, 2), 1));
 }

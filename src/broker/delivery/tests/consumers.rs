@@ -4,7 +4,8 @@ use super::subscriptions::{forget, new, requests};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::query::survey::{Survey, SurveyQuery};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::query::survey_slice::TakeSurvey;
+use crate::broker::queue::tasks::DeleteQueue;
 use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, discovery, named, pinned, pop, span};
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::delta::Delta;
@@ -15,8 +16,7 @@ const QUEUE: &str = "n.t";
 
 pub(in crate::broker) fn full_survey(bench: &mut Bench) -> Survey {
     let query = SurveyQuery { groups: true, pairs: 100, unread_us: Some(0), ..SurveyQuery::default() };
-    let Reply::Survey(survey) = bench.done(Command::Survey(query)) else { panic!("the survey failed") };
-    *survey
+    bench.run_task(TakeSurvey::new(query)).survey
 }
 
 /// Creates the queue with a short completed retention, and one message that another group consumes.
@@ -71,7 +71,7 @@ fn deleting_a_subscribed_group_releases_its_messages() {
         for queue in [None, Some(QUEUE)] {
             let mut bench = Bench::new();
             bench.pop(request.clone());
-            bench.done(Command::DeleteQueue { queue: QUEUE.to_owned(), force: false });
+            bench.run_task(DeleteQueue { queue: QUEUE.to_owned(), force: false });
             consumed_by_another_group(&mut bench);
             assert_eq!(kept_after_sweep(&mut bench), 1);
             forget(&mut bench, queue);

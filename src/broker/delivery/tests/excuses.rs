@@ -5,7 +5,6 @@ use crate::broker::delivery::ack::AckWork;
 use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{
     AckCall, AckItem, AckStatus, Configure, Patch, RequestError, Transaction, TransactionAck,
 };
@@ -59,12 +58,9 @@ impl Bench {
         let acks =
             items(reply, Completed).into_iter().map(|item| TransactionAck { group: GROUP.to_owned(), item });
         let pushes = vec![self.group_named("sink", "p", &[1], &[id])];
-        let mut work =
-            TransactionWork::new(Transaction { acks: acks.collect(), pushes, ..Transaction::default() });
-        self.drive(|core| match core.run_step(&mut work) {
-            Err(Interrupt::Failed(RequestError::BacklogFull(_))) => Ok(()),
-            result => result.map(drop),
-        });
+        let transaction = Transaction { acks: acks.collect(), pushes, ..Transaction::default() };
+        let result = self.try_task(TransactionWork::new(transaction));
+        assert!(matches!(result, Ok(_) | Err(RequestError::BacklogFull(_))), "{result:?}");
     }
 }
 

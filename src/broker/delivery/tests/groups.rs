@@ -2,7 +2,9 @@
 
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::pop::{Pop, StartRequest};
+use crate::broker::protocol::step::Wait;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
+use crate::broker::tests::harness::wait_of;
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
 fn new(pop: Pop) -> Pop {
@@ -141,23 +143,15 @@ fn a_poll_about_to_end_still_registers_its_group() {
 
 #[test]
 fn a_pop_that_waits_for_room_keeps_the_instant_at_which_it_arrived() {
-    use crate::broker::protocol::step::{Block, Caller};
-    use crate::broker::runtime::compat::command::Command;
-    use crate::broker::runtime::compat::work::{Step, Work};
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
-    let mut work = Work::new(Command::Pop(new(pop("q"))));
+    let mut work = new(pop("q"));
     bench.core.journal.room = Some(0);
-    assert!(matches!(bench.core.execute(Caller(99), &mut work), Step::Blocked(Block::Room)));
+    assert_eq!(wait_of(bench.core.run_step(&mut work)), Wait::Room);
     assert!(bench.registered("q", GROUP).is_none());
     bench.core.journal.room = None;
     bench.push("q", "p", 1);
-    match bench.core.execute(Caller(99), &mut work) {
-        Step::Done(crate::broker::runtime::compat::command::Reply::Pop(reply)) => {
-            assert_eq!(spans(&reply), span("p", 1, 1))
-        }
-        other => panic!("{other:?}"),
-    }
+    assert_eq!(spans(&bench.core.run_step(&mut work).unwrap()), span("p", 1, 1));
 }
 
 #[test]

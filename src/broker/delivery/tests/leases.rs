@@ -1,20 +1,18 @@
 //! Leases that are extended and handed back.
 
+use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
 use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckStatus, ExtendReply, Patch, Reference};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::staging::task::Task;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, pop, span, spans, waiting};
+use crate::broker::tests::harness::wait_of;
 use crate::types::{LeaseId, WallTime};
 
 const NOT_RENEWED: ExtendReply = ExtendReply { renewed: 0, expires: None, left: None, refusal: None };
 
 fn extend(bench: &mut Bench, lease: Reference<LeaseId>, seconds: u32) -> ExtendReply {
-    match bench.done(Command::Extend { lease, seconds }) {
-        Reply::Extend(reply) => reply,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(ExtendLease(lease, seconds))
 }
 
 fn id(reply: &PopReply) -> Reference<LeaseId> {
@@ -104,7 +102,7 @@ fn a_claim_handed_back_is_delivered_again_as_if_for_the_first_time() {
         bench.push("q", partition, 2);
     }
     let lost = bench.pop(Pop { partitions: 2, ..pop("q") });
-    bench.silent(Command::Return { lease: lost.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(lost.lease.unwrap(), None));
     let cursor = bench.cursor("q", "a", GROUP);
     assert_eq!((cursor.next.0, cursor.lease, cursor.attempts, cursor.retries_used), (0, None, 0, 0));
     let reply = bench.pop(Pop { partitions: 2, ..pop("q") });
@@ -120,7 +118,7 @@ fn a_claim_handed_back_keeps_the_attempts_before_it() {
     bench.ack(&first, &ids[0], AckStatus::Failed);
     let second = bench.pop(pop("q"));
     assert_eq!(second.claims[0].attempt, 2);
-    bench.silent(Command::Return { lease: second.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(second.lease.unwrap(), None));
     assert_eq!(bench.pop(pop("q")).claims[0].attempt, 2);
     assert_eq!(bench.cursor("q", "p", GROUP).retries_used, 1);
 }
@@ -131,7 +129,7 @@ fn a_claim_handed_back_goes_to_whoever_waits() {
     bench.push("q", "p", 1);
     let lost = bench.pop(pop("q"));
     let caller = bench.park(waiting(pop("q")));
-    bench.silent(Command::Return { lease: lost.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(lost.lease.unwrap(), None));
     let answers = bench.answers();
     assert_eq!((answers[0].0, spans(&answers[0].1)), (caller, span("p", 0, 0)));
     assert_eq!(answers[0].1.claims[0].attempt, 1);
@@ -144,13 +142,13 @@ fn only_the_live_holder_can_hand_back() {
     let stale = bench.pop(Pop { lease_seconds: Some(1), ..pop("q") });
     bench.pass_ms(1_001);
     let records = bench.records();
-    bench.silent(Command::Return { lease: stale.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(stale.lease.unwrap(), None));
     let holder = bench.pop(pop("q"));
-    bench.silent(Command::Return { lease: stale.lease.unwrap(), only: None });
-    bench.silent(Command::Return { lease: LeaseId(9), only: None });
+    bench.run_task(ReturnLease(stale.lease.unwrap(), None));
+    bench.run_task(ReturnLease(LeaseId(9), None));
     assert_eq!(bench.records(), records + 2, "the claim, and the expiry in the failure history");
     bench.ack(&holder, &ids[0], AckStatus::Completed);
-    bench.silent(Command::Return { lease: holder.lease.unwrap(), only: None });
+    bench.run_task(ReturnLease(holder.lease.unwrap(), None));
     let lease = bench.cursor("q", "p", GROUP).lease.map(|lease| lease.id);
     assert_eq!(lease, holder.lease, "something was acknowledged, so somebody has it");
 }
@@ -161,19 +159,17 @@ fn extensions_and_returns_wait_for_room() {
     bench.push("q", "p", 1);
     let reply = bench.pop(pop("q"));
     let lease = reply.lease.unwrap();
-    for command in
-        [Command::Extend { lease: Reference::Id(lease), seconds: 100 }, Command::Return { lease, only: None }]
-    {
-        let mut work = Work::new(command);
+    fn needs_one_record(bench: &mut Bench, mut task: impl Task) {
         bench.core.journal.room = Some(0);
-        assert!(matches!(bench.core.execute(Caller(9), &mut work), Step::Blocked(Block::Room)));
+        assert_eq!(wait_of(bench.core.run_step(&mut task)), Wait::Room);
         bench.core.journal.room = Some(1);
-        assert!(!matches!(bench.core.execute(Caller(9), &mut work), Step::Blocked(_)));
+        bench.core.run_step(&mut task).unwrap();
         assert_eq!(bench.core.journal.room, Some(0));
     }
+    needs_one_record(&mut bench, ExtendLease(Reference::Id(lease), 100));
+    needs_one_record(&mut bench, ReturnLease(lease, None));
     assert!(bench.core.state.leases.is_empty());
-    let mut work = Work::new(Command::Return { lease, only: None });
-    assert!(matches!(bench.core.execute(Caller(9), &mut work), Step::Silent), "nothing to do needs no room");
+    assert!(bench.core.run_step(&mut ReturnLease(lease, None)).is_ok(), "nothing to do needs no room");
 }
 
 #[test]

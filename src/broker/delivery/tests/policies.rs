@@ -1,21 +1,25 @@
 //! Queue policies and scoped replay, with a manual clock.
 
 use crate::broker::delivery::ack::AckWork;
+use crate::broker::delivery::groups::GroupWork;
+use crate::broker::delivery::tasks::ReturnLease;
 use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::settings::{PolicyPatch, QueueDefaults};
-use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{
-    AckCall, BrokerError, Configure, GroupChange, Patch, SeekTo, Transaction, TransactionAck,
+    AckCall, Configure, GroupChange, Patch, RequestError, SeekTo, Transaction, TransactionAck,
 };
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+use crate::broker::queue::push::PushWork;
 use crate::broker::queue::queues::configure;
 use crate::broker::queue::tasks::ConfigureQueue;
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop, span, spans, waiting};
+use crate::broker::tests::harness::wait_of;
 use crate::format::attribute::policy::{Audience, BacklogLimit, Backoff, Isolation, Retries, RetryScope};
 use crate::types::WallTime;
 
@@ -54,18 +58,18 @@ impl Bench {
         self.answers().remove(0).1
     }
 
-    fn accepts(&mut self, command: Command) -> bool {
-        !matches!(self.done(command), Reply::Failed(BrokerError::Overloaded { .. }))
+    fn accepts(&mut self, task: impl Task) -> bool {
+        !matches!(self.try_task(task), Err(RequestError::BacklogFull(_)))
     }
 
     fn accepts_sizes(&mut self, partition: &str, sizes: &[usize]) -> bool {
         let (group, _) = self.group_of("q", partition, sizes);
-        self.accepts(Command::Push(vec![group]))
+        self.accepts(PushWork::new(vec![group]))
     }
 
     fn seek_to_start(&mut self) {
         let (group, queue, to) = (GROUP.to_owned(), "q".to_owned(), SeekTo::Time(WallTime(0)));
-        self.done(Command::Group(GroupChange::Seek { group, queue, partition: None, to, skip: false }));
+        self.run_task(GroupWork::new(GroupChange::Seek { group, queue, partition: None, to, skip: false }));
     }
 
     fn drain(&mut self, request: &Pop) -> Vec<u64> {
@@ -197,7 +201,7 @@ fn max_deliveries_counts_nacks_but_not_undelivered_claims() {
         let mut bench = queue(&["a"], |policy| policy.max_deliveries = Patch::Set(limit));
         for _ in 0..limit {
             let lease = bench.pop(pop("q")).lease.unwrap();
-            bench.silent(Command::Return { lease, only: None });
+            bench.run_task(ReturnLease(lease, None));
             let reply = bench.pop(pop("q"));
             bench.ack(&reply, "a", status);
             bench.run_spawned();
@@ -271,9 +275,9 @@ fn backlog_bytes_are_measured_again_after_recovery() {
 #[test]
 fn a_waiting_push_keeps_its_share_of_the_backlog() {
     let mut bench = limited(&["a"], 3, 0);
-    let mut first = Work::new(Command::Push(vec![bench.group_of("q", "other", &[1, 1]).0]));
+    let mut first = PushWork::new(vec![bench.group_of("q", "other", &[1, 1]).0]);
     bench.core.journal.room = Some(0);
-    assert!(matches!(bench.core.execute(Caller(1), &mut first), Step::Blocked(Block::Room)));
+    assert_eq!(wait_of(bench.core.run_step(&mut first)), Wait::Room);
     bench.core.journal.room = None;
     assert!(!bench.accepts_sizes("p", &[1]));
     drop(first);
@@ -289,7 +293,7 @@ fn a_transaction_may_use_the_capacity_that_its_acks_free() {
         let (acks, pushes) =
             (vec![TransactionAck { group: GROUP.to_owned(), item }], vec![bench.group_of("q", "p", sizes).0]);
         assert_eq!(
-            bench.accepts(Command::Transaction(Transaction { acks, pushes, ..Transaction::default() })),
+            bench.accepts(TransactionWork::new(Transaction { acks, pushes, ..Transaction::default() })),
             accepted
         );
         assert_eq!(bench.cursor("q", "p", GROUP).next.0, u64::from(accepted));

@@ -1,11 +1,12 @@
 //! Parked polls: whose turn it is, how they end, what they cost.
 
+use crate::broker::delivery::tasks::CancelPoll;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopTicket};
-use crate::broker::protocol::step::{Block, Caller};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::protocol::step::{Caller, Wait};
+use crate::broker::queue::push::PushWork;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
+use crate::broker::tests::harness::wait_of;
 
 #[test]
 fn waiters_are_served_in_the_order_of_their_arrival() {
@@ -35,7 +36,7 @@ fn pinned_waiters_come_first() {
     let wide = bench.park(waiting(Pop { partitions: 2, ..pop("q") }));
     let narrow = bench.park(waiting(pinned("q", "b")));
     let pushes = ["a", "b"].map(|partition| bench.group_of("q", partition, &[1]).0);
-    bench.done(Command::Push(pushes.into()));
+    bench.run_task(PushWork::new(pushes.into()));
     assert_eq!(bench.served(), [(narrow, span("b", 0, 0)), (wide, span("a", 0, 0))]);
 }
 
@@ -46,7 +47,7 @@ fn as_many_waiters_as_possible_are_served_at_once() {
     let callers: Vec<Caller> =
         (0..3).map(|_| bench.park(waiting(Pop { partitions: 9, ..pop("q") }))).collect();
     let pushes = ["a", "b", "c", "d"].map(|partition| bench.group_of("q", partition, &[1]).0);
-    bench.done(Command::Push(pushes.into()));
+    bench.run_task(PushWork::new(pushes.into()));
     let served = bench.served();
     assert_eq!(served.iter().map(|(caller, _)| *caller).collect::<Vec<_>>(), callers);
     assert_eq!(served.iter().map(|(_, spans)| spans.len()).collect::<Vec<_>>(), [2, 1, 1]);
@@ -136,10 +137,10 @@ fn a_pop_whose_client_left_before_it_was_decided_claims_nothing() {
 fn a_poll_that_is_cancelled_is_forgotten() {
     let mut bench = Bench::new();
     let caller = bench.park(waiting(pop("q")));
-    bench.silent(Command::Gone(PopTicket(caller.0)));
-    bench.silent(Command::Gone(PopTicket(caller.0)));
+    bench.run_task(CancelPoll(PopTicket(caller.0)));
+    bench.run_task(CancelPoll(PopTicket(caller.0)));
     assert!(bench.core.features.dispatcher.parked.is_empty());
-    bench.core.answers.clear();
+    bench.answers();
     bench.push("q", "p", 1);
     assert!(bench.answers().is_empty());
     assert_eq!(bench.spans(pop("q")), span("p", 0, 0));
@@ -169,10 +170,7 @@ fn parked_polls_are_limited() {
     for _ in 0..2 {
         bench.park(waiting(pop("q")));
     }
-    match bench.done(Command::Pop(waiting(pop("q")))) {
-        Reply::Failed(error) => assert_eq!(error, BrokerError::TooManyPolls { limit: 2 }),
-        other => panic!("{other:?}"),
-    }
+    assert_eq!(bench.rejection(waiting(pop("q"))), BrokerError::TooManyPolls { limit: 2 });
     bench.push("q", "p", 1);
     assert_eq!(bench.served().len(), 1);
     bench.park(waiting(pop("q")));
@@ -225,7 +223,7 @@ fn ten_thousand_polls_leave_nothing_behind() {
         bench.pass_ms(20_000);
         assert!(bench.core.features.dispatcher.parked.is_empty());
         assert_eq!(bench.core.features.dispatcher.parked.index_entries(), 0);
-        bench.core.answers.clear();
+        bench.answers();
         for index in 0..10_000 {
             let name = format!("n.{index}");
             if bench.core.state.queue_named(&name).is_some() {
@@ -256,19 +254,18 @@ fn a_pop_waits_for_room_with_nothing_done() {
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
     bench.pop(pop("other"));
-    for request in [pop("new"), pop("q"), pop("other")] {
+    for mut request in [pop("new"), pop("q"), pop("other")] {
         bench.core.journal.room = Some(0);
         let records = bench.records();
-        let mut work = Work::new(Command::Pop(request));
-        let step = bench.core.execute(Caller(77), &mut work);
-        if matches!(step, Step::Done(_)) {
+        let step = bench.core.run_step(&mut request);
+        if step.is_ok() {
             assert_eq!(bench.records(), records, "nothing to be had needs no room");
             continue;
         }
-        assert!(matches!(step, Step::Blocked(Block::Room)));
+        assert_eq!(wait_of(step), Wait::Room);
         assert_eq!(bench.records(), records);
         bench.core.journal.room = None;
-        assert!(matches!(bench.core.execute(Caller(77), &mut work), Step::Done(Reply::Pop(_))));
+        bench.core.run_step(&mut request).unwrap();
         bench.core.settle();
     }
 }
@@ -301,7 +298,7 @@ fn waiters_that_find_no_room_are_served_when_there_is_some() {
     let callers = [bench.park(waiting(pop("q"))), bench.park(waiting(pop("q")))];
     for partition in ["a", "b"] {
         let (group, _) = bench.group_of("q", partition, &[1]);
-        bench.core.execute(Caller(0), &mut Work::new(Command::Push(vec![group])));
+        bench.core.run_step(&mut PushWork::new(vec![group])).unwrap();
     }
     bench.core.journal.room = Some(1);
     bench.core.settle();
@@ -321,7 +318,7 @@ fn a_waiter_that_found_no_room_keeps_its_turn() {
     bench.pop(pop("q"));
     let waiter = bench.park(waiting(pop("q")));
     let (group, _) = bench.group_of("q", "p", &[1]);
-    bench.core.execute(Caller(0), &mut Work::new(Command::Push(vec![group])));
+    bench.core.run_step(&mut PushWork::new(vec![group])).unwrap();
     bench.core.journal.room = Some(0);
     bench.core.settle();
     bench.core.journal.room = None;
@@ -334,7 +331,7 @@ fn a_queue_that_appears_without_room_registers_its_waiters_later() {
     let mut bench = Bench::new();
     let caller = bench.park(waiting(discovery(Some("n"), None)));
     let (group, _) = bench.group_of("n.t", "p", &[1]);
-    bench.core.execute(Caller(0), &mut Work::new(Command::Push(vec![group])));
+    bench.core.run_step(&mut PushWork::new(vec![group])).unwrap();
     bench.core.journal.room = Some(0);
     bench.core.settle();
     assert!(bench.core.wants_room() && bench.registered("n.t", GROUP).is_none());

@@ -2,9 +2,10 @@
 
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckStatus, Patch};
+use crate::broker::query::browse::message::MessageWork;
 use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::DeadLetterQuery;
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::query::dead_letters::list::{DeadLetterQuery, ListWork};
+use crate::broker::queue::push::PushWork;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop};
 use crate::index::id_query::{EXAMINED, IdQuery};
 
@@ -33,12 +34,12 @@ fn acks_dedup_and_message_search_examine_few_copies_of_a_repeated_id() {
     assert_eq!(bench.try_acks("latest", vec![item.clone()])[0].conflated, Some(49_999));
     assert!(bench.try_acks("latest", vec![item.clone()])[0].noop);
 
-    let found = bench.done(Command::Message(partition, item.hash.unwrap()));
-    assert!(matches!(found, Reply::Message(Some(message)) if message.offset.0 == 49_999));
+    let found = bench.run_task(MessageWork::new(partition, item.hash.unwrap()));
+    assert_eq!(found.unwrap().offset.0, 49_999);
 
     bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(60));
     let again = bench.group_named("q", "p", &[1], &["x"]);
-    let Reply::Push(verdicts) = bench.done(Command::Push(vec![again])) else { panic!() };
+    let verdicts = bench.run_task(PushWork::new(vec![again]));
     assert_eq!((verdicts[0][0].duplicate, verdicts[0][0].offset.0), (true, 49_999));
     assert!(EXAMINED.get() < 50, "{} copies were examined", EXAMINED.get());
 
@@ -62,7 +63,7 @@ fn a_search_that_takes_several_steps_finds_every_dead_letter_with_an_id() {
         limit: 1,
         offset: 0,
     };
-    let Reply::DeadLetters(page) = bench.done(Command::DeadLetters(query)) else { panic!() };
+    let page = bench.run_task(ListWork::new(query));
     assert_eq!((page.total, page.rows[0].offset.0), (1250, 1249));
 }
 
@@ -76,7 +77,7 @@ fn copies_from_before_a_time_do_not_use_up_the_limit_of_a_search() {
     // The first push shares a resident segment with old copies, and the second one seals it.
     for _ in 0..2 {
         bench.push_named("q", "p", &["x", "x"]);
-        bench.done(Command::Message(partition, hash)); // performs the lookups
+        bench.run_task(MessageWork::new(partition, hash)); // performs the lookups
         assert_eq!(
             bench.core.with(|cx, _| cx.query_ids(&query, |_| false, &mut Vec::new()))[0].offset.0,
             500

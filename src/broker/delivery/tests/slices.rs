@@ -1,18 +1,20 @@
 //! Large operations do a bounded amount of work per storage step, and pops stay correct while they run.
 
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::ready::deferred::SLICE;
 use crate::broker::protocol::pop::{Pop, PopReply, StartRequest};
-use crate::broker::protocol::step::{Block, Caller};
-use crate::broker::protocol::{BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::{BrokerError, GroupChange, Patch, RequestError, SeekTo};
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::tasks::{ConfigureQueue, DeleteQueue};
+use crate::broker::staging::task::Task;
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans, waiting};
 use crate::types::WallTime;
 
 /// Several times more than a step may process.
 const MANY: usize = 16 * SLICE;
 
-/// Maximum number of evaluations and records in one turn of a command, or in one tick.
+/// Maximum number of evaluations and records in one turn of a task, or in one tick.
 const WORK_MAX: usize = 3 * SLICE;
 
 impl Bench {
@@ -28,28 +30,27 @@ impl Bench {
         result
     }
 
-    /// One turn of a command. Index rows stay in memory.
-    fn turn(&mut self, work: &mut Work) -> Option<Reply> {
+    /// One turn of a task. Index rows stay in memory.
+    fn turn<T: Task>(&mut self, work: &mut T) -> Option<Result<T::Output, RequestError>> {
         self.bounded(|bench| {
-            let step = bench.core.execute(Caller(u64::MAX), work);
+            let step = bench.core.run_step(work);
             bench.core.settle();
             match step {
-                Step::Done(reply) => Some(reply),
-                Step::Blocked(Block::Yield) => None,
-                other => panic!("{other:?}"),
+                Ok(output) => Some(Ok(output)),
+                Err(Interrupt::Failed(error)) => Some(Err(error)),
+                Err(Interrupt::Blocked(Wait::Yield)) => None,
+                Err(other) => panic!("{other:?}"),
             }
         })
     }
 
-    /// Runs a command to its end without any background work.
-    fn sliced(&mut self, command: Command) -> Reply {
-        let mut work = Work::new(command);
-        (0..MANY).find_map(|_| self.turn(&mut work)).expect("the command ends")
+    /// Runs a task to its end without any background work.
+    fn sliced<T: Task>(&mut self, mut work: T) -> Result<T::Output, RequestError> {
+        (0..MANY).find_map(|_| self.turn(&mut work)).expect("the task ends")
     }
 
     fn sliced_pop(&mut self, pop: Pop) -> PopReply {
-        let Reply::Pop(reply) = self.sliced(Command::Pop(pop)) else { panic!("the pop failed") };
-        reply
+        self.sliced(pop).unwrap()
     }
 
     fn sliced_spans(&mut self, pop: Pop) -> Spans {
@@ -62,10 +63,8 @@ impl Bench {
         let mut groups: Vec<_> = groups.collect();
         // Generated ids need no duplicate check in the sealed index.
         groups.iter_mut().for_each(|group| group.items[0].minted = true);
-        let mut work = Work::new(Command::Push(groups));
-        assert!(
-            (0..MANY).any(|_| matches!(self.core.execute(Caller(0), &mut work), Step::Done(Reply::Push(_))))
-        );
+        let mut work = PushWork::new(groups);
+        assert!((0..MANY).any(|_| self.core.run_step(&mut work).is_ok()));
         self.core.settle();
     }
 
@@ -85,7 +84,7 @@ impl Bench {
     fn set_delay(&mut self, seconds: u32) {
         let mut change = crate::broker::protocol::Configure { queue: "q".to_owned(), ..Default::default() };
         change.options.delayed_processing_seconds = Patch::Set(seconds);
-        self.sliced(Command::Configure(change));
+        self.sliced(ConfigureQueue(change, Default::default())).unwrap();
     }
 }
 
@@ -120,7 +119,9 @@ fn registration_seek_and_restart_deliver_partitions_in_id_order() {
     let mut bench = large_queue();
     assert_eq!(bench.drain_numbers(&pop("q")), all());
     let (group, queue, to) = (GROUP.to_owned(), "q".to_owned(), SeekTo::Time(WallTime(0)));
-    bench.sliced(Command::Group(GroupChange::Seek { group, queue, partition: None, to, skip: false }));
+    bench
+        .sliced(GroupWork::new(GroupChange::Seek { group, queue, partition: None, to, skip: false }))
+        .unwrap();
     assert_eq!(bench.drain_numbers(&pop("q")), all());
     let mut bench = bench.restart(1000);
     assert!(bench.core.features.dispatcher.ready().evaluations <= WORK_MAX);
@@ -134,8 +135,8 @@ fn a_pop_during_a_scan_finds_the_only_message_in_the_last_partition() {
     bench.spread("q", [MANY - 1]);
     let last = (MANY - 1).to_string();
     assert_eq!(bench.sliced_spans(Pop { start, ..pop("q") }), span(&last, 1, 1));
-    let mut work = Work::new(Command::Pop(named("h", pinned("q", &last))));
-    let Some(Reply::Pop(reply)) = bench.turn(&mut work) else { panic!("a pinned pop waits for no scan") };
+    let mut work = named("h", pinned("q", &last));
+    let Some(Ok(reply)) = bench.turn(&mut work) else { panic!("a pinned pop waits for no scan") };
     assert_eq!(spans(&reply), span(&last, 0, 1));
 }
 
@@ -181,7 +182,7 @@ fn a_deleted_group_is_freed_in_slices() {
     let mut bench = large_queue();
     bench.drain_numbers(&pop("q"));
     let change = GroupChange::Delete { group: GROUP.to_owned(), queue: None, forget: true, force: false };
-    bench.sliced(Command::Group(change));
+    bench.sliced(GroupWork::new(change)).unwrap();
     assert!(bench.core.has_deferred() && bench.core.features.dispatcher.ready().next_due().is_none());
     bench.finish_deferred();
     bench.core.state.free_some(usize::MAX);
@@ -207,7 +208,7 @@ fn a_push_to_a_queue_with_many_groups_reaches_every_group() {
 fn an_empty_pop_ends_while_producers_keep_pushing() {
     let mut bench = queue_with_many_groups();
     bench.set_delay(100);
-    let mut work = Work::new(Command::Pop(named("49", pop("q"))));
+    let mut work = named("49", pop("q"));
     assert!((0..4).any(|_| {
         bench.spread("q", 0..2 * SLICE);
         bench.turn(&mut work).is_some()
@@ -219,7 +220,7 @@ fn pops_over_many_queues_consider_only_the_queues_they_claim_from() {
     let (mut bench, _) = large_namespace();
     for request in [discovery(Some("n"), None), discovery(None, Some("t")), discovery(Some("n"), Some("t"))] {
         assert_eq!(bench.drain_numbers(&request), all());
-        assert!(bench.turn(&mut Work::new(Command::Pop(request.clone()))).is_some());
+        assert!(bench.turn(&mut request.clone()).is_some());
         bench.core.now = bench.core.now.plus_seconds(1000);
         bench.core.tick();
         let groups = bench.core.with(|cx, all| all.dispatcher.groups_of(cx, &mut all.keeper, &request));
@@ -231,7 +232,7 @@ fn pops_over_many_queues_consider_only_the_queues_they_claim_from() {
 fn a_sliced_registration_starts_every_queue_at_the_first_pop() {
     let (mut bench, request) = large_namespace();
     let request = Pop { start: StartRequest::New, ..request };
-    assert!(bench.turn(&mut Work::new(Command::Pop(request.clone()))).is_none());
+    assert!(bench.turn(&mut request.clone()).is_none());
     bench.spread(&format!("n.t.{}", MANY - 1), [7]);
     assert_eq!(bench.drain_numbers(&request), [7]);
 }
@@ -241,8 +242,8 @@ fn a_pop_over_many_queues_sees_the_policy_of_each() {
     let (mut bench, request) = large_namespace();
     bench.sliced_pop(Pop { conflation: true, ..pop("n.t.100") });
     assert!(bench.sliced_pop(request.clone()).conflation.conflict);
-    let reply = bench.sliced(Command::Pop(Pop { auto_ack: true, ..request }));
-    assert!(matches!(reply, Reply::Failed(BrokerError::ConflatingCommit { .. })), "{reply:?}");
+    let reply = bench.sliced(Pop { auto_ack: true, ..request });
+    assert!(matches!(reply, Err(RequestError::Broker(BrokerError::ConflatingCommit { .. }))), "{reply:?}");
 }
 
 #[test]
@@ -273,10 +274,10 @@ fn a_pop_is_empty_only_if_nothing_is_claimable_whatever_changes() {
                 change.namespace = Patch::Set(["n", "n", "m"][below(3) as usize].to_owned());
                 change.options.window_buffer_seconds = Patch::Set(below(2) as u32 * 50);
             }),
-            5 if below(3) == 0 => _ = bench.done(Command::DeleteQueue { queue, force: false }),
+            5 if below(3) == 0 => _ = bench.run_task(DeleteQueue { queue, force: false }),
             6 => {
                 let (queue, forget) = (Some(queue), below(2) == 0);
-                bench.done(Command::Group(GroupChange::Delete { group, queue, forget, force: false }));
+                bench.run_task(GroupWork::new(GroupChange::Delete { group, queue, forget, force: false }));
             }
             7 => bench.core.now = bench.core.now.plus_seconds(below(20)),
             8 => bench.core.tick(),
@@ -300,7 +301,7 @@ fn a_pop_is_empty_only_if_nothing_is_claimable_whatever_changes() {
     }
     assert!(!bench.core.features.dispatcher.ready().views.is_empty());
     for number in 0..50 {
-        bench.done(Command::DeleteQueue { queue: format!("n.t.{number}"), force: false });
+        bench.run_task(DeleteQueue { queue: format!("n.t.{number}"), force: false });
     }
     assert!(bench.core.features.dispatcher.ready().views.is_empty());
 }

@@ -1,9 +1,9 @@
 //! Queues that are born between two pops of a group that asks for them.
 
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
 use crate::broker::protocol::{GroupChange, Patch};
-use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, waiting};
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
@@ -25,7 +25,7 @@ pub(super) fn requests() -> [Pop; 4] {
 pub(super) fn forget(bench: &mut Bench, queue: Option<&str>) {
     let queue = queue.map(str::to_owned);
     let change = GroupChange::Delete { group: GROUP.to_owned(), queue, forget: true, force: false };
-    bench.done(Command::Group(change));
+    bench.run_task(GroupWork::new(change));
 }
 
 fn nothing() -> Spans {
@@ -150,10 +150,7 @@ fn a_group_that_is_deleted_in_one_queue_begins_anew_there_and_nowhere_else() {
 }
 
 fn rejection(bench: &mut Bench, request: Pop) -> Option<bool> {
-    match bench.done(Command::Pop(request)) {
-        Reply::Failed(error) => Some(error.to_string().contains("subscriptions is reached")),
-        _ => None,
-    }
+    bench.try_task(request).err().map(|error| error.to_string().contains("subscriptions is reached"))
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Delays, windows, ready lists and timers.
 
 use crate::broker::delivery::ready::{Visibility, evaluate};
+use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{Patch, Reference};
-use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
 
 fn delayed(bench: &mut Bench, delay: u32, window: u32) {
@@ -129,7 +129,7 @@ fn a_pair_has_one_timer_whatever_happens_to_it() {
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (2, 2, 0));
     let reply = bench.pop(Pop { batch: 100, ..pop("q") });
     for seconds in 1..50 {
-        bench.done(Command::Extend { lease: Reference::Id(reply.lease.unwrap()), seconds: 100 + seconds });
+        bench.run_task(ExtendLease(Reference::Id(reply.lease.unwrap()), 100 + seconds));
     }
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (2, 2, 1));
     bench.complete(GROUP, &reply);

@@ -1,8 +1,9 @@
 //! Every path to visibility wakes whoever waits.
 
+use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::{AckStatus, Patch, Reference, Transaction, TransactionReply};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, pinned, pop, waiting};
 
 const QUEUE: &str = "n.t";
@@ -51,7 +52,7 @@ fn push(bench: &mut Bench, _: &Held) {
 
 fn two_seconds(bench: &mut Bench, _: &Held) {
     bench.pass_us(1_999_999);
-    assert!(bench.core.answers.is_empty(), "too early");
+    assert!(bench.answers().is_empty(), "too early");
     assert_eq!(bench.core.next_due(), Some(bench.core.now.plus_us(1)), "the loop wakes for it");
     bench.pass_us(1);
 }
@@ -70,8 +71,8 @@ const PATHS: [Path; 15] = [
     ("a transaction's push", nothing, |bench, _| {
         let (group, _) = bench.group_of(QUEUE, "p", &[1]);
         let transaction = Transaction { pushes: vec![group], ..Transaction::default() };
-        let reply = bench.done(Command::Transaction(transaction));
-        assert!(matches!(reply, Reply::Transaction(TransactionReply::Committed { .. })));
+        let reply = bench.run_task(TransactionWork::new(transaction));
+        assert!(matches!(reply, TransactionReply::Committed { .. }));
     }),
     ("a failed ack", held, |bench, held| {
         bench.ack(&held.reply, &held.ids[0], AckStatus::Failed);
@@ -86,18 +87,18 @@ const PATHS: [Path; 15] = [
         bench.complete(GROUP, &held.reply);
     }),
     ("a claim handed back", held, |bench, held| {
-        bench.silent(Command::Return { lease: held.reply.lease.unwrap(), only: None });
+        bench.run_task(ReturnLease(held.reply.lease.unwrap(), None));
     }),
     ("the end of a lease", held, |bench, _| {
         bench.pass_us(2_000_000);
-        assert!(bench.core.answers.is_empty(), "too early");
+        assert!(bench.answers().is_empty(), "too early");
         assert_eq!(bench.core.next_due(), Some(bench.core.now.plus_us(1)));
         bench.pass_us(1);
     }),
     ("the end of an extended lease", held, |bench, held| {
-        bench.done(Command::Extend { lease: Reference::Id(held.reply.lease.unwrap()), seconds: 5 });
+        bench.run_task(ExtendLease(Reference::Id(held.reply.lease.unwrap()), 5));
         bench.pass_us(5_000_000);
-        assert!(bench.core.answers.is_empty(), "too early");
+        assert!(bench.answers().is_empty(), "too early");
         bench.pass_us(1);
     }),
     ("the end of a delay", |bench| optioned(bench, 2, 0), two_seconds),
@@ -119,7 +120,7 @@ const PATHS: [Path; 15] = [
     ("a queue that comes back after its deletion", held, |bench, _| {
         bench.delete(QUEUE);
         bench.pass_ms(3_000);
-        assert!(bench.core.answers.is_empty(), "a deleted queue answers nobody");
+        assert!(bench.answers().is_empty(), "a deleted queue answers nobody");
         bench.push(QUEUE, "p", 1);
     }),
 ];
@@ -132,7 +133,7 @@ fn every_path_to_visibility_wakes_every_kind_of_poll() {
                 let mut bench = Bench::new();
                 let held = setup(&mut bench);
                 let caller = bench.park(Pop { auto_ack, ..waiting(request.clone()) });
-                assert!(bench.core.answers.is_empty());
+                assert!(bench.answers().is_empty());
                 trigger(&mut bench, &held);
                 let answers = bench.answers();
                 assert_eq!(answers.len(), 1, "{name}: {:?}", request.target);
@@ -153,5 +154,5 @@ fn what_is_not_for_a_poll_does_not_wake_it() {
     bench.park(waiting(discovery(Some("x"), None)));
     bench.push(QUEUE, "r", 1);
     bench.pop(crate::broker::tests::bench::named("another", pop(QUEUE)));
-    assert!(bench.core.answers.is_empty());
+    assert!(bench.answers().is_empty());
 }

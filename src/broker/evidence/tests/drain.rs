@@ -5,8 +5,7 @@ use super::world::{GROUPS, QUEUE, World};
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
 use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{AckCall, AckItem, AckStatus, Reference};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::protocol::{AckItem, AckStatus, Reference};
 use crate::broker::tests::bench::{named, pop};
 use crate::format::id_hash;
 use crate::format::ledger::Place;
@@ -123,8 +122,7 @@ impl World {
                     delivered: None,
                 };
                 self.tell(|| format!("ack {item:?}"));
-                let call = AckCall { group: group.to_owned(), items: vec![item] };
-                let Reply::Ack(verdicts) = self.bench.done(Command::Ack(call)) else { panic!() };
+                let verdicts = self.bench.try_acks(group, vec![item]);
                 self.tell(|| format!("  {verdicts:?}"));
             }
             self.run_resumed();

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::world::{GROUPS, Held, QUEUE, World};
 use crate::broker::delivery::ready::{Visibility, evaluate};
 use crate::broker::evidence::acks::contract_over;
+use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};
-use crate::broker::protocol::evidence::{Admission, LedgerCall, LedgerReply, StepRequest, StepVerdict};
+use crate::broker::protocol::evidence::{Admission, StepRequest, StepVerdict};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
 use crate::broker::staging::stamps::minted_at;
 use crate::broker::state::cursors::live_lease;
@@ -158,11 +159,7 @@ impl World {
     pub(super) fn unknown_of(&mut self, messages: &[Admission]) -> BTreeSet<OperationId> {
         let asked: BTreeSet<OperationId> =
             messages.iter().filter_map(|message| message.intent.keyed()).collect();
-        let unknown = asked.into_iter().filter(|id| match self.ledger(LedgerCall::Operation(*id)) {
-            LedgerReply::Operation(view) => view.is_none(),
-            other => panic!("{other:?}"),
-        });
-        unknown.collect()
+        asked.into_iter().filter(|id| self.bench.run_task(ReadOperation(*id)).is_none()).collect()
     }
 
     /// What was passed once and is forgotten by now is no new work.
@@ -251,10 +248,7 @@ impl World {
             if known.is_none() && !self.chance.one_in(20) {
                 continue;
             }
-            let known = known.or_else(|| match self.ledger(LedgerCall::Operation(id)) {
-                LedgerReply::Operation(view) => view.map(|view| view.operation),
-                other => panic!("{other:?}"),
-            });
+            let known = known.or_else(|| self.bench.run_task(ReadOperation(id)).map(|view| view.operation));
             let (results, over) = &self.taken_in[&id];
             match known {
                 Some(known) => {

@@ -1,17 +1,20 @@
 //! What relays, reconcilers and operators do, and time.
 
 use super::world::{GROUPS, Held, PARTITIONS, QUEUE, World, identify};
+use crate::broker::delivery::groups::GroupWork;
+use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::evidence::decisions::Subject;
 use crate::broker::evidence::replay::AskedAgain;
+use crate::broker::evidence::tasks::{DeleteContract, NoteDiffering};
 use crate::broker::operation::steps::{Standing, Step};
-use crate::broker::protocol::evidence::{
-    ContractQuery, DifferingPush, LedgerCall, LedgerReply, OwnerProof, StepRequest,
-};
+use crate::broker::protocol::evidence::{ContractQuery, DifferingPush, OwnerProof, StepRequest};
 use crate::broker::protocol::{GroupChange, Patch, Reference, SeekTo};
 use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::DeadLetterQuery;
+use crate::broker::query::dead_letters::list::{DeadLetterQuery, ListWork};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::queue::tasks::DeleteQueue;
+use crate::broker::tests::harness::put_contract;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::format::ledger::Operation;
 use crate::types::{LeaseId, OperationId, WallTime};
@@ -97,8 +100,8 @@ impl World {
             8 => {
                 let known = self.bench.registered_if(QUEUE, group).map(|(_, group)| group);
                 let (queue, group) = (QUEUE.to_owned(), group.to_owned());
-                let reply = self.ledger(LedgerCall::DeleteContract { queue, group });
-                if matches!(reply, LedgerReply::ContractDeleted(Ok(true))) {
+                let reply = self.bench.run_task(DeleteContract { queue, group });
+                if matches!(reply, Ok(true)) {
                     // Nobody notes how far a group without a contract had come before it was moved back.
                     self.passed.retain(|(_, group, _)| Some(*group) != known);
                 }
@@ -127,7 +130,7 @@ impl World {
         let (group, queue) = (group.to_owned(), QUEUE.to_owned());
         let change = GroupChange::Seek { group, queue, partition, to, skip };
         self.tell(|| format!("{change:?}"));
-        let reply = self.bench.done(Command::Group(change));
+        let reply = self.bench.try_task(GroupWork::new(change));
         self.tell(|| format!("  {reply:?}"));
     }
 
@@ -135,13 +138,13 @@ impl World {
         let (forget, force) = (self.chance.one_in(2), self.chance.one_in(2));
         let change = GroupChange::Delete { group: group.to_owned(), queue: None, forget, force };
         self.tell(|| format!("{change:?}"));
-        let reply = self.bench.done(Command::Group(change));
+        let reply = self.bench.try_task(GroupWork::new(change));
         self.tell(|| format!("  {reply:?}"));
     }
 
     fn delete_queue(&mut self) {
         let force = self.chance.one_in(2);
-        let reply = self.bench.done(Command::DeleteQueue { queue: QUEUE.to_owned(), force });
+        let reply = self.bench.try_task(DeleteQueue { queue: QUEUE.to_owned(), force });
         self.tell(|| format!("delete queue, force {force}: {reply:?}"));
     }
 
@@ -183,23 +186,19 @@ impl World {
     }
 
     pub(super) fn give_contract(&mut self, group: &str, contract: Contract) {
-        let (queue, group) = (QUEUE.to_owned(), group.to_owned());
         self.tell(|| format!("contract of {group}: {contract:?}"));
-        let reply = self.ledger(LedgerCall::PutContract { queue, group, contract: Box::new(contract) });
-        assert!(matches!(reply, LedgerReply::Contract(Ok(_))), "{reply:?}");
+        self.bench.run_task(put_contract(QUEUE, group, contract)).unwrap();
     }
 
     /// Moves a dead letter back, as HTTP does.
     pub(super) fn replay_letter(&mut self) {
         let query = DeadLetterQuery { filter: LetterFilter::default(), limit: 50, offset: 0 };
-        let Reply::DeadLetters(page) = self.bench.done(Command::DeadLetters(query)) else { panic!() };
+        let page = self.bench.run_task(ListWork::new(query));
         let places: Vec<_> = page.rows.iter().map(|row| (row.id, row.partition, row.offset)).collect();
         let Some((letter, partition, offset)) = self.pick(&places) else { return };
         let Some((transaction, size)) = self.texts.get(&(partition, offset)).cloned() else { return };
         let contracts = ContractQuery { queue: Some(QUEUE.to_owned()), group: None };
-        let LedgerReply::Contracts(contracts) = self.ledger(LedgerCall::Contracts(contracts)) else {
-            panic!()
-        };
+        let contracts = self.bench.run_task(contracts);
         let (to, name) = (PARTITIONS[self.chance.index(2)], format!("dlq:{}", letter.text()));
         let asked = contracts.iter().map(|view| {
             let identify =
@@ -212,9 +211,10 @@ impl World {
         });
         let asked = asked.collect();
         let group = self.bench.group_named(QUEUE, to, &[size], &[&name]);
-        let reply = self.bench.done(Command::Replay(Replay { letter, group, asked }));
+        let replay = ReplayLetters::new(vec![Replay { letter, group, asked }], ReplayScope::Queue);
+        let reply = self.bench.try_task(replay).and_then(|mut results| results.remove(0));
         self.tell(|| format!("replay of {transaction} to {to}: {reply:?}"));
-        if let Reply::Replay(Replayed::Moved(verdict)) = reply {
+        if let Ok(Replayed::Moved(verdict)) = reply {
             self.texts.insert((self.bench.partition(QUEUE, to), verdict.offset), (name, size));
         }
     }
@@ -227,13 +227,13 @@ impl World {
         let place = (crate::types::PartitionId(0), crate::types::Offset(0));
         let asked = identify((queue, group), place, (&name, 9));
         let push = DifferingPush { group: id, intent: asked.intent };
-        self.ledger(LedgerCall::Differing(vec![push]));
+        self.bench.run_task(NoteDiffering(vec![push]));
     }
 
     fn extend(&mut self) {
         let Some(held) = self.pick(&self.held.clone()) else { return };
         let seconds = 1 + u32::try_from(self.chance.below(20)).unwrap();
-        let reply = self.bench.done(Command::Extend { lease: Reference::Id(held.lease), seconds });
+        let reply = self.bench.try_task(ExtendLease(Reference::Id(held.lease), seconds));
         self.tell(|| format!("extend {:?} by {seconds}: {reply:?}", held.lease));
     }
 

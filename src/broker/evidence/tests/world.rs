@@ -4,17 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::provider::{Permit, Provider};
 use super::rebuilt::Checkpoint;
+use crate::broker::delivery::tasks::ReturnLease;
+use crate::broker::evidence::admit::AdmitVersioned;
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::evidence::tasks::MoveToReview;
 use crate::broker::operation::steps::Step as Taking;
 use crate::broker::protocol::evidence::{
-    AckEvidence, Admission, Admit, Intent, LedgerCall, LedgerReply, OwnerProof, StepRequest, StepVerdict,
+    AckEvidence, Admission, Admit, Admitted, Intent, OwnerProof, StepRequest, StepVerdict,
 };
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket};
 use crate::broker::protocol::step::Caller;
-use crate::broker::protocol::{
-    AckCall, AckItem, AckStatus, Reference, Transaction, TransactionAck, TransactionReply,
-};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::protocol::{AckItem, AckStatus, Reference, Transaction, TransactionAck, TransactionReply};
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::staging::Signal;
 use crate::broker::tests::bench::{Bench, entry_at, named, pop};
 use crate::format::delta::CursorState;
 use crate::format::id_hash;
@@ -134,11 +137,8 @@ impl World {
         (!all.is_empty()).then(|| all[self.chance.index(all.len())].clone())
     }
 
-    pub(super) fn ledger(&mut self, call: LedgerCall) -> LedgerReply {
-        match self.bench.done(Command::Ledger(call)) {
-            Reply::Ledger(reply) => reply,
-            other => panic!("{other:?}"),
-        }
+    pub(super) fn admit(&mut self, admit: Admit) -> Option<Vec<Admitted>> {
+        self.bench.run_task(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() })
     }
 
     /// Something happens.
@@ -165,8 +165,10 @@ impl World {
         while self.bench.core.wants_room() {
             self.bench.core.tick();
         }
-        while let Some((_, work)) = self.bench.core.resumed.pop_front() {
-            self.bench.step(work);
+        while let Some(Signal::Park(key, offset)) =
+            self.bench.core.take_signal(|signal| matches!(signal, Signal::Park(..)))
+        {
+            self.bench.run_task(MoveToReview(key, offset));
         }
         for (caller, reply) in self.bench.answers() {
             let group = self.parked.remove(&caller).unwrap();
@@ -193,7 +195,7 @@ impl World {
 
     pub(super) fn push_all(&mut self, partition: &str, names: &[String], sizes: &[usize]) {
         let group = self.bench.group_named(QUEUE, partition, sizes, names);
-        let Reply::Push(verdicts) = self.bench.done(Command::Push(vec![group])) else { panic!() };
+        let verdicts = self.bench.run_task(PushWork::new(vec![group]));
         let id = self.bench.partition(QUEUE, partition);
         for (verdict, message) in verdicts[0].iter().zip(names.iter().cloned().zip(sizes.iter().copied())) {
             if !verdict.duplicate {
@@ -219,13 +221,12 @@ impl World {
     pub(super) fn pop_as(&mut self, group: &'static str, mut wanted: Pop, reserve: bool) -> usize {
         self.polls += 1;
         wanted.ticket = PopTicket(self.polls);
-        match self.bench.step(Work::new(Command::Pop(wanted))) {
-            (_, Step::Done(Reply::Pop(reply))) => self.deliver(group, reply, reserve),
-            (caller, Step::Parked) => {
+        match self.bench.start(wanted) {
+            Ok(reply) => self.deliver(group, reply, reserve),
+            Err(caller) => {
                 self.parked.insert(caller, group);
                 0
             }
-            (_, other) => panic!("{other:?}"),
         }
     }
 
@@ -264,7 +265,7 @@ impl World {
             _ if self.is_calm => {}
             0 => return 0, // the daemon or the connection died in between
             1 => {
-                self.bench.silent(Command::Return { lease, only: None });
+                self.bench.run_task(ReturnLease(lease, None));
                 return 0;
             }
             _ => {}
@@ -272,8 +273,7 @@ impl World {
         let places: Vec<_> = messages.iter().map(|message| (message.partition, message.offset)).collect();
         let mut unknown = self.unknown_of(&messages);
         let contracted = reply.contracted();
-        let admitted = self.ledger(LedgerCall::Admit(Admit { lease, contracted, reserve, messages }));
-        let LedgerReply::Admitted(admitted) = admitted else { panic!("{admitted:?}") };
+        let admitted = self.admit(Admit { lease, contracted, reserve, messages });
         // A poll may be answered when its lease is over.
         let Some(admitted) = admitted else { return 0 };
         let mut delivered = 0;
@@ -325,10 +325,7 @@ impl World {
     /// Takes a step, and judges its answer.
     pub(super) fn take(&mut self, request: StepRequest) -> StepVerdict {
         let before = self.bench.core.state.ledger.operations.get(&request.operation).cloned();
-        let LedgerReply::Steps(mut verdicts) = self.ledger(LedgerCall::Steps(vec![request.clone()])) else {
-            panic!()
-        };
-        let verdict = verdicts.remove(0);
+        let verdict = self.bench.run_task(TakeSteps::new(vec![request.clone().into()])).remove(0).verdict;
         self.tell(|| format!("{request:?}: {:?}", verdict.refusal));
         self.judge_step(before.as_deref(), &request, &verdict);
         verdict
@@ -439,8 +436,7 @@ impl World {
         }
         let sent = items.clone();
         let bound: Vec<bool> = all.iter().map(|held| self.is_bound(held)).collect();
-        let call = AckCall { group: first.group.to_owned(), items };
-        let Reply::Ack(verdicts) = self.bench.done(Command::Ack(call)) else { panic!() };
+        let verdicts = self.bench.try_acks(first.group, items);
         self.tell(|| format!("  {verdicts:?}"));
         self.judge_acks(&all, &sent, &verdicts, &bound);
     }
@@ -489,9 +485,9 @@ impl World {
         };
         let transaction = Transaction { acks, pushes, required: Vec::new(), steps };
         let before = self.bench.records();
-        let reply = self.bench.done(Command::Transaction(transaction));
+        let reply = self.bench.run_task(TransactionWork::new(transaction));
         self.tell(|| format!("  {reply:?}"));
-        if let Reply::Transaction(TransactionReply::RolledBack { .. }) = reply {
+        if let TransactionReply::RolledBack { .. } = reply {
             let records = &self.bench.core.journal.inner.records[before..];
             // An ack without evidence is recorded although it is rejected.
             let allowed = ["LeaseEnded", "unproven_ack", "ack_without_evidence"];

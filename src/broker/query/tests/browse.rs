@@ -7,9 +7,9 @@ use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::protocol::settings::PageLimits;
 use crate::broker::protocol::{AckStatus, BrokerError};
 use crate::broker::query::browse::standing::Status;
-use crate::broker::query::browse::{BrowseQuery, MessagePage, Mode};
+use crate::broker::query::browse::{BrowseQuery, BrowseWork, MessagePage, Mode};
 use crate::broker::query::survey::SurveyQuery;
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::query::survey_slice::TakeSurvey;
 use crate::broker::tests::bench::{Bench, named, pinned, pop};
 use crate::format::delta::{Delta, StartPolicy};
 use crate::types::{Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
@@ -28,10 +28,7 @@ fn everything() -> BrowseQuery {
 }
 
 fn browse(bench: &mut Bench, query: BrowseQuery) -> MessagePage {
-    match bench.done(Command::Browse(query)) {
-        Reply::Messages(page) => page,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(BrowseWork::new(query))
 }
 
 /// A message as (creation time, queue, partition, offset, status).
@@ -217,7 +214,7 @@ proptest! {
             prop_assert_eq!(seen(&page), slowly(&bench, &times, &query), "{:?}", query);
         }
         // The same rules count for the survey.
-        let Reply::Survey(survey) = bench.done(Command::Survey(SurveyQuery::default())) else { panic!() };
+        let survey = bench.run_task(TakeSurvey::new(SurveyQuery::default()));
         let all = slowly(&bench, &times, &everything());
         let count = |status| all.iter().filter(|seen| seen.4 == status).count() as u64;
         if count(Status::DeadLetter) == 0 {
@@ -242,8 +239,8 @@ fn a_page_takes_from_many_cold_partitions_and_asks_for_them_together() {
     // What was pushed first, although every partition has newer messages.
     let first = BrowseQuery { to: Some(WallTime(1_800_000_000_000_000)), ..everything() };
     bench.core.settings.pages.lookups = 100;
-    let refused = bench.done(Command::Browse(first.clone()));
-    assert!(matches!(refused, Reply::Failed(BrokerError::PageTooCostly { limit: 100 })));
+    let error = bench.rejection(BrowseWork::new(first.clone()));
+    assert!(matches!(error, BrokerError::PageTooCostly { limit: 100 }));
     let newest = browse(&mut bench, BrowseQuery { limit: 1, ..everything() });
     assert_eq!(seen(&newest).len(), 1, "when it was is in memory");
 

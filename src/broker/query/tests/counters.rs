@@ -8,14 +8,17 @@ use std::collections::{BTreeMap, HashMap};
 
 use proptest::prelude::*;
 
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::step::Caller;
 use crate::broker::protocol::{
-    AckCall, AckItem, AckStatus, GroupChange, Patch, Reference, SeekTo, Transaction, TransactionReply,
+    AckItem, AckStatus, GroupChange, Patch, Reference, SeekTo, Transaction, TransactionReply,
 };
 use crate::broker::query::survey::{Counts, Survey, SurveyQuery};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::query::survey_slice::TakeSurvey;
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::tasks::DeleteQueue;
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::state::journal::memory::Staged;
 use crate::broker::tests::bench::{Bench, named, pop, waiting};
 use crate::format::delta::{CursorState, StartPolicy};
@@ -246,16 +249,13 @@ impl Check {
                     let first = group.items[0];
                     group.items.push(crate::broker::protocol::PushItem { repeat_of: Some(0), end, ..first });
                 }
-                let command = match atomic {
-                    true => {
-                        Command::Transaction(Transaction { pushes: vec![group], ..Transaction::default() })
-                    }
-                    false => Command::Push(vec![group]),
-                };
-                let verdicts = match self.bench.done(command) {
-                    Reply::Push(verdicts) => verdicts,
-                    Reply::Transaction(TransactionReply::Committed { pushes, .. }) => pushes,
-                    other => panic!("{other:?}"),
+                let verdicts = if *atomic {
+                    let transaction = Transaction { pushes: vec![group], ..Transaction::default() };
+                    let reply = self.bench.run_task(TransactionWork::new(transaction));
+                    let TransactionReply::Committed { pushes, .. } = reply else { panic!("{reply:?}") };
+                    pushes
+                } else {
+                    self.bench.run_task(PushWork::new(vec![group]))
                 };
                 let id = self.id(*queue);
                 self.count(id, if *atomic { Transactions } else { PushRequests }, 1);
@@ -269,13 +269,9 @@ impl Check {
                 // Who waits is the first group, and always takes a lease.
                 let pop = if *wait { waiting(named(GROUPS[0], Pop { auto_ack: false, ..pop })) } else { pop };
                 let (group, auto) = (pop.group.clone(), pop.auto_ack);
-                let (caller, step) = self.bench.step(Work::new(Command::Pop(pop)));
-                match step {
-                    Step::Parked => {
-                        self.parked.insert(caller, *queue);
-                    }
-                    Step::Done(Reply::Pop(reply)) => self.popped(self.id(*queue), &group, auto, reply),
-                    other => panic!("{other:?}"),
+                match self.bench.start(pop) {
+                    Ok(reply) => self.popped(self.id(*queue), &group, auto, reply),
+                    Err(caller) => _ = self.parked.insert(caller, *queue),
                 }
             }
             Act::Ack { held, message, status } => {
@@ -295,11 +291,7 @@ impl Check {
                 };
                 let queue = self.bench.core.state.partitions.get(&claim.partition).map(|known| known.queue);
                 let queue = queue.filter(|id| self.bench.core.state.queues.contains_key(id));
-                let Reply::Ack(verdicts) =
-                    self.bench.done(Command::Ack(AckCall { group, items: vec![item] }))
-                else {
-                    panic!("no verdicts");
-                };
+                let verdicts = self.bench.try_acks(&group, vec![item]);
                 let event = match (verdicts[0].success(), status) {
                     (false, _) => AckRefused,
                     (true, AckStatus::Completed) => AckCompleted,
@@ -311,7 +303,7 @@ impl Check {
             Act::Seek { queue, group, end } => {
                 let to = if *end { SeekTo::End } else { SeekTo::Time(WallTime(0)) };
                 let (group, queue) = (GROUPS[*group].to_owned(), QUEUES[*queue].to_owned());
-                self.bench.done(Command::Group(GroupChange::Seek {
+                self.bench.run_task(GroupWork::new(GroupChange::Seek {
                     group,
                     queue,
                     partition: None,
@@ -321,7 +313,7 @@ impl Check {
             }
             Act::Forget { group } => {
                 let group = GROUPS[*group].to_owned();
-                self.bench.done(Command::Group(GroupChange::Delete {
+                self.bench.run_task(GroupWork::new(GroupChange::Delete {
                     group,
                     queue: None,
                     forget: true,
@@ -340,7 +332,7 @@ impl Check {
                 });
             }
             Act::Delete { queue } => {
-                self.bench.done(Command::DeleteQueue { queue: QUEUES[*queue].to_owned(), force: false });
+                self.bench.run_task(DeleteQueue { queue: QUEUES[*queue].to_owned(), force: false });
             }
             Act::Pass { seconds } => self.bench.pass_us(seconds * 1_000_000),
             Act::Restart => {
@@ -356,10 +348,7 @@ impl Check {
 
     fn survey(&mut self) -> Survey {
         let query = SurveyQuery { partitions: 1000, pairs: 1000, groups: true, ..SurveyQuery::default() };
-        match self.bench.done(Command::Survey(query)) {
-            Reply::Survey(survey) => *survey,
-            other => panic!("{other:?}"),
-        }
+        self.bench.run_task(TakeSurvey::new(query)).survey
     }
 
     /// What a look at each message says about a partition, and how far each group is behind: in messages, and since when.
@@ -514,11 +503,11 @@ fn a_partition_that_stands_still_is_listed_whatever_the_others_have() {
         skip: false,
     };
     for partition in ["stuck", "a", "b", "c"] {
-        bench.done(Command::Group(seek(partition)));
+        bench.run_task(GroupWork::new(seek(partition)));
     }
     let mut listed = |least_us: u64| {
         let query = SurveyQuery { pairs: 2, unread_us: Some(least_us), ..SurveyQuery::default() };
-        let Reply::Survey(survey) = bench.done(Command::Survey(query)) else { panic!() };
+        let survey = bench.run_task(TakeSurvey::new(query));
         let names: Vec<String> = survey.pairs.iter().map(|row| row.partition.to_string()).collect();
         (names.join(" "), survey.truncated)
     };

@@ -1,14 +1,13 @@
 //! Reads by offset and time, and partitions that changed. Nearly every message is in a sealed segment.
 
+use crate::broker::delivery::tasks::CancelPoll;
 use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::step::Caller;
+use crate::broker::protocol::step::{Caller, Interrupt};
 use crate::broker::protocol::{BrokerError, Patch, Reference};
-use crate::broker::query::reads::changed::{Changed, ChangedEntry, ChangedQuery};
-use crate::broker::query::reads::fetch::{Fetch, FetchEntry, Fetched};
-use crate::broker::query::reads::times::TimeQuery;
-use crate::broker::query::reads::{Read, ReadFault, ReadReply};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::query::reads::ReadFault;
+use crate::broker::query::reads::changed::{Changed, ChangedEntry, ChangedQuery, ChangedWork};
+use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork, Fetched};
+use crate::broker::query::reads::times::{TimeQuery, TimesWork};
 use crate::broker::tests::bench::{Bench, pop, span, waiting};
 use crate::types::{Offset, PartitionId, WallTime};
 
@@ -50,18 +49,17 @@ fn bounds(found: &Fetched) -> (u64, u64) {
 
 impl Bench {
     fn fetch(&mut self, fetch: Fetch) -> Vec<Fetched> {
-        match self.done(Command::Read(Read::Fetch(fetch))) {
-            Reply::Read(ReadReply::Fetch(found)) => found,
-            other => panic!("{other:?}"),
-        }
+        self.run_task(FetchWork::new(fetch))
     }
 
     fn wait(&mut self, fetch: Fetch) -> Caller {
         let ticket = PopTicket(self.core.now.0 + self.core.parked_polls() as u64);
-        match self.step(Work::new(Command::Read(Read::Fetch(Fetch { ticket, ..fetch })))) {
-            (caller, Step::Parked) => caller,
-            (_, other) => panic!("{other:?}"),
-        }
+        self.start(FetchWork::new(Fetch { ticket, ..fetch })).unwrap_err()
+    }
+
+    /// Resumes the fetches that were woken, and returns the results of those that finish.
+    fn resumed(&mut self) -> Vec<(Caller, Vec<Fetched>)> {
+        self.wake::<FetchWork>().into_iter().map(|(caller, found)| (caller, found.unwrap())).collect()
     }
 
     /// Fetches that were answered since the last call, each with what its first entry found.
@@ -71,10 +69,7 @@ impl Bench {
 
     fn changed(&mut self, entries: &[ChangedEntry]) -> Changed {
         let query = ChangedQuery { queues: entries.to_vec(), partitions: 10_000 };
-        match self.done(Command::Read(Read::Changed(query))) {
-            Reply::Read(ReadReply::Changed(changed)) => changed,
-            other => panic!("{other:?}"),
-        }
+        self.run_task(ChangedWork::new(query))
     }
 
     fn expire(&mut self, queue: &str) {
@@ -244,9 +239,9 @@ fn entries_of_waiting_fetches_count_as_parked_polls() {
     bench.pop(pop("q"));
     bench.wait(patient(&[("q", "p", 1), ("q", "r", 0)]));
     bench.park(waiting(pop("q")));
-    let refused = |reply| matches!(reply, Reply::Failed(BrokerError::TooManyPolls { limit: 3 }));
-    assert!(refused(bench.done(Command::Pop(waiting(pop("q"))))));
-    assert!(refused(bench.done(Command::Read(Read::Fetch(patient(&[("q", "p", 1)]))))));
+    let full = BrokerError::TooManyPolls { limit: 3 };
+    assert_eq!(bench.rejection(waiting(pop("q"))), full);
+    assert_eq!(bench.rejection(FetchWork::new(patient(&[("q", "p", 1)]))), full);
     assert_eq!(bench.fetch(fetch(&[("q", "p", 1)])).len(), 1, "who does not wait needs no place");
 }
 
@@ -255,10 +250,10 @@ fn a_fetch_whose_client_left_is_forgotten() {
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
     let request = Fetch { ticket: PopTicket(9), ..patient(&[("q", "p", 1)]) };
-    assert!(matches!(bench.step(Work::new(Command::Read(Read::Fetch(request)))).1, Step::Parked));
-    bench.silent(Command::Gone(PopTicket(9)));
+    let caller = bench.start(FetchWork::new(request)).unwrap_err();
+    bench.run_task(CancelPoll(PopTicket(9)));
     assert_eq!(bench.core.features.fetches.index_entries(), 0);
-    assert_eq!(bench.core.answers.len(), 1, "whoever keeps its slot lets go of it");
+    assert!(matches!(&bench.resumed()[..], [(woken, found)] if *woken == caller && found.is_empty()));
 }
 
 #[test]
@@ -292,9 +287,7 @@ fn offsets_are_found_by_time() {
         query("q", "new", 0),
         query("none", "p", 0),
     ];
-    let Reply::Read(ReadReply::Times(found)) = bench.done(Command::Read(Read::Times(queries))) else {
-        panic!()
-    };
+    let found = bench.run_task(TimesWork::new(queries));
     let first: Vec<_> =
         found.iter().map(|found| found.first.map(|(offset, time)| (offset.0, time.0))).collect();
     assert_eq!(first, [Some((0, stamps[0])), Some((6, stamps[3])), Some((8, stamps[4])), None, None, None]);
@@ -386,9 +379,7 @@ fn a_call_for_many_queues_has_a_limit_and_says_where_to_go_on() {
     }
     let queues = vec![page("q"), page("r")];
     let query = ChangedQuery { queues, partitions: 3 };
-    let Reply::Read(ReadReply::Changed(changed)) = bench.done(Command::Read(Read::Changed(query))) else {
-        panic!()
-    };
+    let changed = bench.run_task(ChangedWork::new(query));
     assert_eq!(changed.queues[0].partitions.len(), 3);
     assert!(changed.queues[1].partitions.is_empty());
     let next = changed.queues[1].next.map_or(Reference::Absent, Reference::Id);
@@ -403,9 +394,9 @@ fn a_walk_over_very_many_partitions_takes_many_steps() {
     }
     let since = Some(WallTime(u64::MAX));
     let query = ChangedQuery { queues: vec![ChangedEntry { since, ..page("q") }], partitions: 10 };
-    let mut work = Work::new(Command::Read(Read::Changed(query)));
+    let mut work = ChangedWork::new(query);
     let mut steps = 1;
-    while let Step::Blocked(_) = bench.core.execute(Caller(0), &mut work) {
+    while let Err(Interrupt::Blocked(_)) = bench.core.run_step(&mut work) {
         steps += 1;
     }
     assert!(steps > 2, "{steps}");

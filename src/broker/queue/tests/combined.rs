@@ -1,14 +1,15 @@
 //! Pushes of several requests in one task.
 
-use crate::broker::protocol::evidence::LedgerCall;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, Patch, PushGroup, PushVerdict, RequestError};
+use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::tasks::ConfigureQueue;
-use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::tests::bench::Bench;
+use crate::broker::tests::harness::put_contract;
 use crate::format::attribute::policy::BacklogLimit;
+use crate::format::contract::Contract;
 use crate::io::sim::Chance;
 
 fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
@@ -22,8 +23,7 @@ fn shape(task: &CombinedPush) -> Vec<Option<(u64, bool)>> {
 }
 
 fn ordinary(bench: &mut Bench, push: PushGroup) -> Vec<PushVerdict> {
-    let Reply::Push(mut verdicts) = bench.done(Command::Push(vec![push])) else { panic!() };
-    verdicts.remove(0)
+    bench.run_task(PushWork::new(vec![push])).remove(0)
 }
 
 #[test]
@@ -93,8 +93,7 @@ fn a_full_disk_fails_the_task_only_if_nothing_was_stored() {
 #[test]
 fn an_unusual_push_does_not_affect_the_others() {
     let mut bench = Bench::new();
-    let (queue, group) = ("q".to_owned(), "g".to_owned());
-    bench.done(Command::Ledger(LedgerCall::PutContract { queue, group, contract: Box::default() }));
+    bench.run_task(put_contract("q", "g", Contract::default())).unwrap();
     let long = "p".repeat(1 << 16);
     let pushes =
         [("p", "1"), ("p", "1"), (&long, "2"), ("p", "3")].map(|(at, id)| message(&mut bench, at, id));

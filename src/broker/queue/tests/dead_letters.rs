@@ -1,9 +1,11 @@
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::tests::ack::payload;
-use crate::broker::protocol::{AckStatus, BrokerError, GroupChange};
+use crate::broker::protocol::{AckStatus, GroupChange, RequestError};
 use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterQuery};
-use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::broker::queue::dead_letters::removal::{RemovalWork, Replay, Replayed};
+use crate::broker::queue::tasks::DeleteQueue;
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, because, hash, item, with};
 use crate::types::{DeadLetterId, Offset, PartitionId};
@@ -165,10 +167,7 @@ fn a_long_list_goes_on_where_a_step_ended() {
 }
 
 fn remove(bench: &mut Bench, filter: LetterFilter) -> u64 {
-    match bench.done(Command::RemoveLetters(filter)) {
-        Reply::LettersRemoved(removed) => removed,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(RemovalWork::new(filter))
 }
 
 #[test]
@@ -191,7 +190,7 @@ fn a_deleted_group_is_forgotten_with_its_last_dead_letter() {
         forget: true,
         force: false,
     };
-    bench.done(Command::Group(delete));
+    bench.run_task(GroupWork::new(delete));
     assert_eq!(bench.core.state.retired.len(), 1);
     let of_it =
         LetterFilter { queue: Some("a".to_owned()), group: Some("g".to_owned()), ..LetterFilter::default() };
@@ -203,9 +202,10 @@ fn a_deleted_group_is_forgotten_with_its_last_dead_letter() {
     assert_eq!((bench.core.state.retired.len(), bench.records_of("GroupDeleted")), (0, 1));
 }
 
-fn replay(bench: &mut Bench, letter: DeadLetterId, queue: &str, id: &str) -> Reply {
+fn replay(bench: &mut Bench, letter: DeadLetterId, queue: &str, id: &str) -> Result<Replayed, RequestError> {
     let group = bench.group(queue, "p", &[id]);
-    bench.done(Command::Replay(Replay { letter, group, asked: Vec::new() }))
+    let replays = vec![Replay { letter, group, asked: Vec::new() }];
+    bench.try_task(ReplayLetters::new(replays, ReplayScope::Queue))?.remove(0)
 }
 
 #[test]
@@ -214,18 +214,18 @@ fn a_move_stores_the_message_and_ends_the_letter_in_one_unit() {
     let letter = bench.all_letters().rows[0].id;
     bench.core.journal.inner.fit = Some(Fit::Full { free_bytes: 7, copies: true });
     let full = replay(&mut bench, letter, "a", "new");
-    assert!(matches!(full, Reply::Failed(BrokerError::StorageFull { .. })), "{full:?}");
+    assert!(full.unwrap_err().is_storage_full());
     bench.core.journal.inner.fit = None;
     assert_eq!(bench.all_letters().total, 4, "it is still there");
 
     let before = bench.records();
-    let Reply::Replay(Replayed::Moved(verdict)) = replay(&mut bench, letter, "a", "new") else { panic!() };
+    let Ok(Replayed::Moved(verdict)) = replay(&mut bench, letter, "a", "new") else { panic!() };
     assert_eq!(verdict.offset, Offset(2), "behind all that was there");
     assert_eq!(bench.records() - before, 1, "one record beside the message");
     let (run_bytes, delta_bytes) = bench.core.journal.asked.get();
     assert!(run_bytes > 0 && delta_bytes > 0, "room for both is asked for at once");
     assert_eq!(reasons(&bench.all_letters()), ["a h 0", "b g 0", "a g 0"]);
-    assert!(matches!(replay(&mut bench, letter, "a", "newer"), Reply::Replay(Replayed::Gone)));
+    assert!(matches!(replay(&mut bench, letter, "a", "newer"), Ok(Replayed::Gone)));
     assert_eq!(bench.core.state.partitions[&bench.partition("a", "p")].next, Offset(3));
 }
 
@@ -236,7 +236,7 @@ fn a_move_that_repeats_a_message_changes_nothing() {
     bench.push("elsewhere", "p", &["known"]);
     let before = bench.records();
     let duplicate = replay(&mut bench, letter, "elsewhere", "known");
-    assert!(matches!(duplicate, Reply::Replay(Replayed::Duplicate(_))), "{duplicate:?}");
+    assert!(matches!(duplicate, Ok(Replayed::Duplicate(_))), "{duplicate:?}");
     assert_eq!((bench.records(), bench.all_letters().total), (before, 4));
 }
 
@@ -244,8 +244,8 @@ fn a_move_that_repeats_a_message_changes_nothing() {
 fn a_letter_of_a_deleted_queue_cannot_be_moved_or_removed() {
     let mut bench = some();
     let letter = bench.all_letters().rows[0].id;
-    bench.done(Command::DeleteQueue { queue: "a".to_owned(), force: false });
-    assert!(matches!(replay(&mut bench, letter, "a", "new"), Reply::Replay(Replayed::Gone)));
+    bench.run_task(DeleteQueue { queue: "a".to_owned(), force: false });
+    assert!(matches!(replay(&mut bench, letter, "a", "new"), Ok(Replayed::Gone)));
     assert!(bench.core.state.queue_named("a").is_none(), "nothing was created for it");
     assert_eq!(remove(&mut bench, LetterFilter { id: Some(letter), ..LetterFilter::default() }), 0);
     assert_eq!(reasons(&bench.all_letters()), ["b g 0"]);

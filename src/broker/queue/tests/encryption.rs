@@ -6,14 +6,14 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::Block;
-use crate::broker::protocol::step::Caller;
-use crate::broker::protocol::{PackedMessages, Patch, PushItem, Transaction};
+use crate::broker::protocol::step::Wait;
+use crate::broker::protocol::{PackedMessages, Patch, PushItem, RequestError, Transaction};
+use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::staging::encryption::DELETED_QUEUES_MAX;
 use crate::broker::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
+use crate::broker::tests::harness::wait_of;
 use crate::encryption::{KeyId, Keyring};
 use crate::format::attribute::encryption::DeletedEncrypted;
 use crate::types::Offset;
@@ -34,11 +34,9 @@ fn encrypt(bench: &mut Bench, enabled: bool) {
 
 /// The key of each message that a new group can pop from a partition.
 fn popped_keys(bench: &mut Bench, partition: &str) -> Vec<Option<KeyId>> {
-    let reply = match bench.done(Command::Pop(Pop { batch: 100, ..named("g", pinned("q", partition)) })) {
-        Reply::Pop(reply) => reply,
-        Reply::Failed(error) if error.to_string().contains("waiting for an encryption key") => {
-            return Vec::new();
-        }
+    let reply = match bench.try_task(Pop { batch: 100, ..named("g", pinned("q", partition)) }) {
+        Ok(reply) => reply,
+        Err(RequestError::Encryption(_)) => return Vec::new(),
         other => panic!("{other:?}"),
     };
     let mut decryptor = bench.core.shared.encryption.keys().decryptor();
@@ -58,9 +56,9 @@ fn messages_encoded_before_configure_are_encrypted_when_stored_after_it() {
     compressed.packed = PackedMessages::new(&compressed.items, "plaintext".into(), 100);
     repeating.items.insert(1, PushItem { repeat_of: Some(0), ..repeating.items[0] });
     encrypt(&mut bench, true);
-    bench.done(Command::Push(vec![compressed]));
+    bench.run_task(PushWork::new(vec![compressed]));
     let transaction = Transaction { pushes: vec![repeating], acks: vec![], required: vec![], steps: vec![] };
-    bench.done(Command::Transaction(transaction));
+    bench.run_task(TransactionWork::new(transaction));
     bench.run_task(CombinedPush::new(vec![single]));
     assert_eq!(popped_keys(&mut bench, "p"), [key; 5]);
 }
@@ -70,10 +68,10 @@ fn configure_applies_to_the_rest_of_a_suspended_push() {
     let mut bench = Bench::new();
     let key = use_keys(&mut bench, &[1]);
     let groups = (0..1025).map(|n| bench.group_of("q", &n.to_string(), &[1]).0).collect();
-    let mut work = Work::new(Command::Push(groups));
-    assert!(matches!(bench.core.execute(Caller(0), &mut work), Step::Blocked(Block::Yield)));
+    let mut work = PushWork::new(groups);
+    assert_eq!(wait_of(bench.core.run_step(&mut work)), Wait::Yield);
     encrypt(&mut bench, true);
-    bench.step(work);
+    bench.run_task(work);
     assert_eq!([popped_keys(&mut bench, "1023"), popped_keys(&mut bench, "1024")], [[None], [key]]);
 }
 
@@ -88,9 +86,7 @@ fn a_missing_key_blocks_only_its_partitions_and_stages_nothing() {
     assert_eq!(bench.spans(pop("q")), span("c", 0, 0));
     let records = bench.records();
     for pop in [pop("q"), waiting(pinned("q", "a")), Pop { auto_ack: true, ..pop("q") }] {
-        assert!(
-            matches!(bench.done(Command::Pop(pop)), Reply::Failed(error) if error.to_string().contains("waiting for an encryption key"))
-        );
+        assert!(matches!(bench.try_task(pop), Err(RequestError::Encryption(_))));
     }
     assert_eq!(bench.records(), records);
 }

@@ -1,4 +1,4 @@
-//! Commands carried out by a core whose journal is in memory.
+//! Tasks run by a core whose journal is in memory.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 

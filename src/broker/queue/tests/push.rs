@@ -1,10 +1,9 @@
 use bytes::Bytes;
 
 use crate::broker::protocol::AckStatus::Completed;
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckRefusal, BrokerError, PackedMessages, PushVerdict};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::push::PushWork;
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, item};
 use crate::format::delta::StartPolicy;
@@ -195,14 +194,14 @@ fn a_push_that_waits_for_room_keeps_what_is_stored() {
     let mut bench = Bench::new();
     let groups =
         vec![bench.group("q", "a", &["1"]), bench.group("q", "b", &["1"]), bench.group("q", "c", &["1"])];
-    let mut work = Work::new(Command::Push(groups));
+    let mut work = PushWork::new(groups);
     bench.core.journal.now_left.set(Some(3 + 1 + 2)); // the sizes of all three, all together, then two of them
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     assert_eq!(bench.core.state.queue_named("q").unwrap().partitions.len(), 2);
     // While it waits, somebody else stores what it was about to store.
     bench.core.journal.now_left.set(None);
     let other = bench.push("q", "c", &["1"])[0];
-    let Step::Done(Reply::Push(verdicts)) = bench.run(&mut work) else { panic!() };
+    let verdicts = bench.run_task(work);
     assert_eq!(shape(&verdicts[0]), [(0, false)]);
     assert_eq!(shape(&verdicts[1]), [(0, false)]);
     assert_eq!(verdicts[2], [PushVerdict { duplicate: true, ..other }], "decided again");
@@ -216,8 +215,7 @@ fn a_full_disk_refuses_a_push_over_several_partitions_whole() {
     let groups = vec![bench.group("q", "a", &["1"]), bench.group("q", "b", &["1"])];
     let one = (RUN_HEADER_BYTES + groups[0].entries.len()) as u64;
     bench.core.journal.inner.full_above = Some(one);
-    let mut work = Work::new(Command::Push(groups));
-    let Step::Done(Reply::Failed(error)) = bench.run(&mut work) else { panic!() };
+    let error = bench.rejection(PushWork::new(groups));
     assert!(matches!(error, BrokerError::StorageFull { .. }), "{error}");
     assert!(bench.core.state.queue_named("q").is_none(), "nothing of it was stored");
     assert!(!bench.push("q", "a", &["1"])[0].duplicate, "one of them alone still fits");
@@ -230,11 +228,8 @@ fn a_full_disk_refuses_new_messages_and_still_knows_duplicates() {
     bench.core.journal.inner.fit = Some(Fit::Full { free_bytes: 5, copies: true });
     let before = bench.records();
     let group = bench.group("q", "p", &["2"]);
-    let reply = bench.done(Command::Push(vec![group]));
-    assert!(
-        matches!(&reply, Reply::Failed(BrokerError::StorageFull { dir, free_bytes: 5 }) if dir == "data"),
-        "{reply:?}"
-    );
+    let error = bench.rejection(PushWork::new(vec![group]));
+    assert!(matches!(&error, BrokerError::StorageFull { dir, free_bytes: 5 } if dir == "data"), "{error:?}");
     assert_eq!(bench.records(), before);
     assert_eq!(shape(&bench.push("q", "p", &["1"])), [(0, true)]);
 }
@@ -245,8 +240,8 @@ fn one_group_that_is_too_large_refuses_the_request_before_anything_is_stored() {
     let big = "x".repeat(500);
     let groups = vec![bench.group("q", "a", &["1"]), bench.group("q", "b", &[&big])];
     bench.core.journal.limit = Some(400);
-    let reply = bench.done(Command::Push(groups));
-    let Reply::Failed(BrokerError::GroupTooLarge { bytes, limit: 400 }) = reply else { panic!("{reply:?}") };
+    let error = bench.rejection(PushWork::new(groups));
+    let BrokerError::GroupTooLarge { bytes, limit: 400 } = error else { panic!("{error:?}") };
     assert!(bytes > 400);
     assert!(bench.core.state.queues.is_empty() && bench.records() == 0);
 }
@@ -258,8 +253,8 @@ fn names_are_limited_exactly_and_together() {
     let fits = "q".repeat(room - 3);
     assert!(!bench.push(&fits, "ppp", &["1"])[0].duplicate);
     let groups = vec![bench.group("fine", "p", &["1"]), bench.group(&fits, "pppp", &["1"])];
-    let reply = bench.done(Command::Push(groups));
-    assert!(matches!(reply, Reply::Failed(BrokerError::NameTooLong { bytes: 448, limit: 447 })), "{reply:?}");
+    let error = bench.rejection(PushWork::new(groups));
+    assert!(matches!(error, BrokerError::NameTooLong { bytes: 448, limit: 447 }), "{error:?}");
     assert!(bench.core.state.queue_named("fine").is_none());
 }
 

@@ -1,18 +1,15 @@
-use crate::broker::protocol::step::Block;
+use crate::broker::delivery::tasks::ExtendLease;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{
     AckStatus, BrokerError, Configure, ConfigureReply, OptionsPatch, Patch, Reference,
 };
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::tasks::{ConfigureQueue, DeleteQueue};
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, item, with};
 use crate::types::{Offset, QueueOptions};
 
 fn configure(bench: &mut Bench, change: Configure) -> ConfigureReply {
-    match bench.done(Command::Configure(change)) {
-        Reply::Configure(reply) => reply,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(ConfigureQueue(change, Default::default())).0
 }
 
 fn named(queue: &str) -> Configure {
@@ -20,10 +17,7 @@ fn named(queue: &str) -> Configure {
 }
 
 fn delete(bench: &mut Bench, queue: &str) -> bool {
-    match bench.done(Command::DeleteQueue { queue: queue.to_owned(), force: false }) {
-        Reply::DeleteQueue(existed) => existed,
-        other => panic!("{other:?}"),
-    }
+    bench.run_task(DeleteQueue { queue: queue.to_owned(), force: false })
 }
 
 #[test]
@@ -157,11 +151,11 @@ fn configure_of_what_is_there_writes_nothing() {
 fn configure_waits_for_room_and_works_on_a_full_disk() {
     let mut bench = Bench::new();
     bench.core.journal.inner.fit = Some(Fit::Later);
-    let mut work = Work::new(Command::Configure(named("q")));
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    let mut work = ConfigureQueue(named("q"), Default::default());
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     assert!(bench.core.state.queues.is_empty());
     bench.core.journal.inner.fit = Some(Fit::Full { free_bytes: 0, copies: true });
-    assert!(matches!(bench.run(&mut work), Step::Done(Reply::Configure(_))));
+    bench.run_task(work);
 }
 
 #[test]
@@ -169,8 +163,8 @@ fn an_empty_queue_name_can_be_configured_and_a_long_one_cannot() {
     let mut bench = Bench::new();
     configure(&mut bench, named(""));
     configure(&mut bench, named(&"q".repeat(447 - 36)));
-    let reply = bench.done(Command::Configure(named(&"q".repeat(447 - 35))));
-    assert!(matches!(reply, Reply::Failed(BrokerError::NameTooLong { bytes: 448, limit: 447 })), "{reply:?}");
+    let error = bench.rejection(ConfigureQueue(named(&"q".repeat(447 - 35)), Default::default()));
+    assert!(matches!(error, BrokerError::NameTooLong { bytes: 448, limit: 447 }), "{error:?}");
 }
 
 #[test]
@@ -204,10 +198,10 @@ fn delete_waits_for_room() {
     let mut bench = Bench::new();
     bench.push("q", "p", &["1"]);
     bench.core.journal.inner.fit = Some(Fit::Later);
-    let mut work = Work::new(Command::DeleteQueue { queue: "q".to_owned(), force: false });
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    let mut work = DeleteQueue { queue: "q".to_owned(), force: false };
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     bench.core.journal.inner.fit = None;
-    assert!(matches!(bench.run(&mut work), Step::Done(Reply::DeleteQueue(true))));
+    assert!(bench.run_task(work));
 }
 
 #[test]
@@ -218,9 +212,7 @@ fn a_lease_on_a_deleted_queue_is_gone_before_its_cursor_is() {
     let lease = bench.lease(p, "g", 0);
     assert!(delete(&mut bench, "q"));
     assert!(bench.core.state.has_remains() && bench.core.state.leases.contains_key(&lease));
-    let extend = Command::Extend { lease: Reference::Id(lease), seconds: 60 };
-    let Reply::Extend(reply) = bench.done(extend) else { panic!("no answer to an extension") };
-    assert_eq!(reply.renewed, 0);
+    assert_eq!(bench.run_task(ExtendLease(Reference::Id(lease), 60)).renewed, 0);
     let stale = bench.ack("g", vec![with(lease, item(p, "1", AckStatus::Completed))])[0];
     assert!(!stale.success());
     while bench.core.state.free_some(1) {}

@@ -1,12 +1,11 @@
 use bytes::Bytes;
 
 use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
-use crate::broker::protocol::step::Block;
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{
     AckItem, AckVerdict, BrokerError, PushVerdict, Reference, RollbackReason, TransactionReply,
 };
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::state::journal::Fit;
 use crate::broker::tests::scripted::{Bench, because, bundle, item, with};
 use crate::types::{LeaseId, Offset, PartitionId};
@@ -130,12 +129,9 @@ fn every_required_lease_must_be_live() {
     assert!(text.contains(&LeaseId(404).text()), "{text}");
     let mut malformed = bundle(acks(), vec![], vec![]);
     malformed.required.push(Reference::Malformed);
-    let reply = bench.done(Command::Transaction(malformed));
+    let reply = bench.run_task(TransactionWork::new(malformed));
     assert!(
-        matches!(
-            &reply,
-            Reply::Transaction(TransactionReply::RolledBack { reason: RollbackReason::RejectedAck, .. })
-        ),
+        matches!(&reply, TransactionReply::RolledBack { reason: RollbackReason::RejectedAck, .. }),
         "{reply:?}"
     );
     committed(bench.transact(acks(), vec![], vec![lease]));
@@ -270,12 +266,11 @@ fn a_cold_dead_letter_is_loaded_before_anything_is_staged() {
     let before = bench.records();
     let pushes = vec![bench.group("out", "p", &["m"])];
     let acks = vec![(G, with(lease, item(p, "0", DeadLetter)))];
-    let mut work = Work::new(Command::Transaction(bundle(acks, pushes, vec![lease])));
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Load { .. })));
+    let mut work = TransactionWork::new(bundle(acks, pushes, vec![lease]));
+    assert!(matches!(bench.blocked(&mut work), Wait::Load { .. }));
     assert_eq!(bench.records(), before);
     bench.core.loaded.insert((p, Offset(0)), Ok(Bytes::from(entries)));
-    let step = bench.run(&mut work);
-    assert!(matches!(step, Step::Done(Reply::Transaction(TransactionReply::Committed { .. }))), "{step:?}");
+    committed(bench.run_task(work));
 }
 
 #[test]
@@ -295,25 +290,24 @@ fn a_transaction_asks_once_for_all_its_room_and_stages_nothing_before() {
     let entries: u64 = pushes.iter().map(|group| group.entries.len() as u64 + 48).sum();
     let before = bench.records();
     let acks = vec![(G, with(lease, item(p, "0", Completed)))];
-    let mut work = Work::new(Command::Transaction(bundle(acks, pushes, vec![])));
+    let mut work = TransactionWork::new(bundle(acks, pushes, vec![]));
     bench.core.journal.inner.fit = Some(Fit::Later);
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     assert_eq!(bench.records(), before);
     assert_eq!(bench.core.journal.asked.get().0, entries);
     bench.core.journal.inner.fit = None;
-    assert!(matches!(bench.run(&mut work), Step::Done(_)));
+    bench.run_task(work);
 }
 
 #[test]
 fn a_transaction_is_decided_again_after_it_waited() {
     let (mut bench, p, lease) = leased(&["0"]);
     let acks = vec![(G, with(lease, item(p, "0", Completed)))];
-    let mut work = Work::new(Command::Transaction(bundle(acks, vec![], vec![lease])));
+    let mut work = TransactionWork::new(bundle(acks, vec![], vec![lease]));
     bench.core.journal.now_left.set(Some(0));
-    assert!(matches!(bench.run(&mut work), Step::Blocked(Block::Room)));
+    assert_eq!(bench.blocked(&mut work), Wait::Room);
     bench.pass(31);
-    let step = bench.run(&mut work);
-    assert!(matches!(step, Step::Done(Reply::Transaction(TransactionReply::RolledBack { .. }))), "{step:?}");
+    assert!(matches!(bench.run_task(work), TransactionReply::RolledBack { .. }));
 }
 
 #[test]
@@ -323,8 +317,8 @@ fn a_full_disk_refuses_pushes_but_no_transaction_of_acks_alone() {
     let acks = || vec![(G, with(lease, item(p, "0", Completed)))];
     let pushes = vec![bench.group("out", "p", &["m"])];
     let before = bench.records();
-    let reply = bench.done(Command::Transaction(bundle(acks(), pushes, vec![])));
-    assert!(matches!(reply, Reply::Failed(BrokerError::StorageFull { free_bytes: 7, .. })), "{reply:?}");
+    let error = bench.rejection(TransactionWork::new(bundle(acks(), pushes, vec![])));
+    assert!(matches!(error, BrokerError::StorageFull { free_bytes: 7, .. }), "{error:?}");
     assert_eq!(bench.records(), before);
     committed(bench.transact(acks(), vec![], vec![]));
 }
@@ -341,6 +335,6 @@ fn a_bundle_larger_than_a_group_rolls_back() {
 fn names_that_are_too_long_are_refused_before_anything_else() {
     let (mut bench, ..) = leased(&["0"]);
     let pushes = vec![bench.group(&"q".repeat(400), &"p".repeat(100), &["m"])];
-    let reply = bench.done(Command::Transaction(bundle(vec![], pushes, vec![LeaseId(404)])));
-    assert!(matches!(reply, Reply::Failed(BrokerError::NameTooLong { .. })), "{reply:?}");
+    let error = bench.rejection(TransactionWork::new(bundle(vec![], pushes, vec![LeaseId(404)])));
+    assert!(matches!(error, BrokerError::NameTooLong { .. }), "{error:?}");
 }

@@ -1,11 +1,10 @@
 //! Delays and expiry across downtime, clock changes and the interval between sweeps.
 
 use crate::broker::delivery::tests::consumers::full_survey;
-use crate::broker::protocol::evidence::LedgerCall;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{OptionsPatch, Patch};
-use crate::broker::runtime::compat::command::Command;
 use crate::broker::tests::bench::{Bench, discovery, named, pinned, pop, span, waiting};
+use crate::broker::tests::harness::put_contract;
 use crate::format::contract::Contract;
 
 const SECOND_US: u64 = 1_000_000;
@@ -124,9 +123,8 @@ fn a_message_that_expires_under_a_lease_is_not_redelivered_to_a_long_poll() {
 #[test]
 fn a_contract_holds_an_expired_message_for_its_own_group_only() {
     let mut bench = with_message(|_| {});
-    let (queue, group) = ("q".to_owned(), "payments".to_owned());
-    let contract = Box::new(Contract { horizon_seconds: 86_400, ..Contract::default() });
-    bench.done(Command::Ledger(LedgerCall::PutContract { queue, group, contract }));
+    let contract = Contract { horizon_seconds: 86_400, ..Contract::default() };
+    bench.run_task(put_contract("q", "payments", contract)).unwrap();
     bench.options("q", |change| LIMITS[0](&mut change.options));
     assert_eq!(bench.core.state.ledger.contracts.len(), 1);
     bench.pass_ms(6000);

@@ -6,12 +6,11 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{
     AckRefusal, AckStatus, Configure, Patch, PushGroup, PushVerdict, RequestError,
 };
-use crate::broker::query::reads::Read;
-use crate::broker::query::reads::fetch::{Fetch, FetchEntry};
+use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork};
 use crate::broker::queue::import::Import;
+use crate::broker::queue::push::PushWork;
 use crate::broker::queue::queues::configure;
 use crate::broker::queue::tasks::ConfigureQueue;
-use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::staging::tombstones::PREDECESSORS_MAX;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::slack::Slack;
@@ -42,8 +41,7 @@ fn orders(idle_seconds: Option<u32>) -> Bench {
 }
 
 fn push_all(bench: &mut Bench, groups: Vec<PushGroup>) -> Vec<PushVerdict> {
-    let Reply::Push(verdicts) = bench.done(Command::Push(groups)) else { panic!("not stored") };
-    verdicts.concat()
+    bench.run_task(PushWork::new(groups)).concat()
 }
 
 fn push(bench: &mut Bench, partition: &str, id: &str) -> PushVerdict {
@@ -232,7 +230,7 @@ fn memory_pressure_keeps_the_offsets_of_a_queue_that_is_fetched_unless_it_sets_t
         let entry = FetchEntry { queue: "q".into(), partition: "p".into(), offset: Offset(1), bytes: 1 };
         let (ticket, entries) = (PopTicket(0), [entry].into());
         let fetch = Fetch { ticket, entries, messages: 1, bytes: 1, min_bytes: 1, wait_us: 0 };
-        bench.done(Command::Read(Read::Fetch(fetch)));
+        bench.run_task(FetchWork::new(fetch));
         press(&mut bench);
         bench.pass_ms(2000);
         assert_eq!((bench.records_of("PartitionStart"), partitions(&bench)), (1, left));

@@ -4,8 +4,7 @@ use proptest::prelude::*;
 
 use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::protocol::{AckRefusal, AckStatus, OptionsPatch, Patch};
-use crate::broker::query::dead_letters::list::DeadLetterQuery;
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::query::dead_letters::list::{DeadLetterQuery, ListWork};
 use crate::broker::state::State;
 use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, spans, waiting};
 use crate::engine::machine::Machine;
@@ -396,7 +395,7 @@ fn dead_letters_and_their_copies_stay() {
     assert_eq!(start(&bench, "p"), 1);
     assert_eq!(bench.records_of("PartitionDeleted"), 0, "the dead letter names it");
     let query = DeadLetterQuery { limit: 10, ..DeadLetterQuery::default() };
-    let Reply::DeadLetters(page) = bench.done(Command::DeadLetters(query)) else { panic!() };
+    let page = bench.run_task(ListWork::new(query));
     assert_eq!((page.total, page.rows.len(), &*page.rows[0].partition_name), (1, 1, "p"));
     // Once it is removed, nothing holds the partition.
     let id = page.rows[0].id;

@@ -17,7 +17,10 @@ use crate::broker::staging::task::{Release, Wakeup, tasks};
 use crate::types::{LeaseId, PartitionId};
 
 /// Runs without an identity, because its step also serves other clients' polls. Its scope is in its `Presence`.
-pub(in crate::broker::runtime) struct PopTask(pub(in crate::broker::runtime) Pop, Handle);
+pub(in crate::broker::runtime) struct PopTask(
+    pub(in crate::broker::runtime) Pop,
+    pub(in crate::broker::runtime) Handle,
+);
 
 tasks! {
     impl Task for PopTask => Delivery {

@@ -5,8 +5,8 @@ use crate::broker::evidence::audit::{Audit, AuditCursor, Filter};
 use crate::broker::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
 use crate::broker::evidence::tests::world::QUEUE;
 use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::evidence::{ContractQuery, LedgerCall};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::protocol::evidence::ContractQuery;
+use crate::broker::tests::harness::put_contract;
 use crate::io::sim::Chance;
 use crate::types::OperationId;
 
@@ -78,9 +78,7 @@ fn a_contract_version_with_open_operations_is_not_displaced() {
     world.push_one("a", "t1");
     let held = world.take_messages(1).remove(0);
     (2..=64).for_each(|number| world.give_contract(GROUP, version(number)));
-    let (queue, group) = (QUEUE.to_owned(), GROUP.to_owned());
-    let put = LedgerCall::PutContract { queue, group, contract: Box::new(version(65)) };
-    let Reply::Failed(error) = world.bench.done(Command::Ledger(put)) else { panic!("accepted") };
+    let error = world.bench.try_task(put_contract(QUEUE, GROUP, version(65))).unwrap_err();
     assert!(error.to_string().contains("would displace version"), "{error}");
     world.confirm(&held);
     assert!(world.say(&held, AckStatus::Completed).success());

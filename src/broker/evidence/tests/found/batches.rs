@@ -1,10 +1,10 @@
 //! A batch in which one message differs must not treat it like the others.
 
-use super::{GROUP, Held, LedgerCall, LedgerReply, SOURCE, Taking, World, world};
+use super::{GROUP, Held, SOURCE, Taking, World, world};
+use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::AckEvidence;
-use crate::broker::protocol::{AckCall, AckItem, AckStatus};
-use crate::broker::runtime::compat::command::{Command, Reply};
+use crate::broker::protocol::{AckItem, AckStatus};
 use crate::io::sim::Chance;
 
 /// Acks with evidence, which `spoil` changes for the second message. Returns which acks succeeded.
@@ -17,8 +17,7 @@ fn complete(world: &mut World, batch: &[Held], spoil: fn(&mut AckEvidence)) -> V
         }
         AckItem { evidence: Some(Box::new(sent)), ..World::item_about(held, AckStatus::Completed) }
     };
-    let call = AckCall { group: GROUP.to_owned(), items: batch.iter().enumerate().map(item).collect() };
-    let Reply::Ack(verdicts) = world.bench.done(Command::Ack(call)) else { panic!() };
+    let verdicts = world.bench.try_acks(GROUP, batch.iter().enumerate().map(item).collect());
     verdicts.iter().map(|verdict| verdict.success()).collect()
 }
 
@@ -68,9 +67,7 @@ fn members(world: &World) -> Vec<usize> {
 }
 
 fn evidence_of(world: &mut World, held: &Held) -> (String, String, u64) {
-    let LedgerReply::Operation(Some(view)) = world.ledger(LedgerCall::Operation(held.operation)) else {
-        panic!()
-    };
+    let view = world.bench.run_task(ReadOperation(held.operation)).unwrap();
     assert_eq!((view.operation.id, Standing::of(&view.operation)), (held.operation, Standing::Acknowledged));
     let evidence = view.operation.evidence.as_ref().unwrap();
     (evidence.result.to_string(), evidence.source.to_string(), evidence.observed.0)

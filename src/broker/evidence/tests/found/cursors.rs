@@ -1,18 +1,18 @@
 //! The same, where a cursor passed what it must not, or did not pass what it could.
 
 use super::{GROUP, contract, world};
+use crate::broker::delivery::groups::GroupWork;
 use crate::broker::evidence::tests::operators::RECONCILER;
 use crate::broker::evidence::tests::world::{QUEUE, World};
 use crate::broker::operation::steps::{Standing, Step as Taking};
-use crate::broker::protocol::evidence::{AckEvidence, LedgerCall, StepRequest};
+use crate::broker::protocol::evidence::{AckEvidence, StepRequest};
 use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckStatus, BrokerError, GroupChange, Patch, SeekTo};
 use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::DeadLetterQuery;
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::query::dead_letters::list::{DeadLetterQuery, ListWork};
 use crate::broker::tests::bench::{discovery, named};
+use crate::broker::tests::harness::{put_contract, wait_of};
 use crate::format::contract::{Order, Route};
 use crate::types::{Offset, WallTime};
 
@@ -22,7 +22,7 @@ fn a_group_with_a_contract_cannot_begin_later() {
     world.push_one("a", "t1");
     let begin = |time| GroupChange::Subscribe { group: GROUP.to_owned(), start: WallTime(time) };
     assert_eq!(world.refused(begin(u64::MAX / 2)), BrokerError::BeginsLater { queue: QUEUE.to_owned() });
-    assert!(matches!(world.bench.done(Command::Group(begin(0))), Reply::Group(_)));
+    world.bench.run_task(GroupWork::new(begin(0)));
     assert_eq!(world.take_messages(1).len(), 1);
 }
 
@@ -50,14 +50,12 @@ fn a_long_seek_that_was_allowed_passes_nothing_that_comes_back_meanwhile() {
     const PARTITIONS: u64 = 100; // they are looked at in one step, and changed in two
     let mut world = world(|_| {});
     (0..PARTITIONS).for_each(|partition| world.push_one(&partition.to_string(), "t1"));
-    assert!(matches!(
-        world.bench.done(Command::Group(World::seek_to(SeekTo::End, true))),
-        Reply::Group(reply) if u64::from(reply.changed) == PARTITIONS
-    ));
-    let mut work = Work::new(Command::Group(World::seek_to(SeekTo::End, false)));
-    assert!(matches!(world.bench.core.execute(Caller(0), &mut work), Step::Blocked(Block::Yield)));
+    let reply = world.bench.run_task(GroupWork::new(World::seek_to(SeekTo::End, true)));
+    assert_eq!(u64::from(reply.changed), PARTITIONS);
+    let mut work = GroupWork::new(World::seek_to(SeekTo::End, false));
+    assert_eq!(wait_of(world.bench.core.run_step(&mut work)), Wait::Yield);
     world.move_back();
-    assert!(matches!(world.bench.step(work).1, Step::Done(Reply::Group(_))));
+    world.bench.run_task(work);
     let passed = (0..PARTITIONS)
         .filter(|partition| world.bench.cursor(QUEUE, &partition.to_string(), GROUP).next > Offset(0));
     assert_eq!(passed.count(), 0);
@@ -67,8 +65,7 @@ fn a_long_seek_that_was_allowed_passes_nothing_that_comes_back_meanwhile() {
 fn a_group_that_has_to_stay_in_one_queue_stays_in_all() {
     let mut world = world(|_| {});
     for queue in ["o", "r"] {
-        let (queue, group) = (queue.to_owned(), GROUP.to_owned());
-        world.ledger(LedgerCall::PutContract { queue, group, contract: Box::new(contract(|_| {})) });
+        world.bench.run_task(put_contract(queue, GROUP, contract(|_| {}))).unwrap();
     }
     world.push_one("a", "t1");
     let held = world.take_messages(1).remove(0);
@@ -78,7 +75,7 @@ fn a_group_that_has_to_stay_in_one_queue_stays_in_all() {
     assert_eq!(world.refused(delete.clone()), BrokerError::OperationsOpen { open: 1 });
     world.confirm(&held);
     assert!(world.say(&held, AckStatus::Completed).success());
-    assert!(matches!(world.bench.done(Command::Group(delete)), Reply::Group(_)));
+    world.bench.run_task(GroupWork::new(delete));
     assert!([QUEUE, "o", "r"].iter().all(|queue| world.bench.registered(queue, GROUP).is_none()));
 }
 
@@ -124,7 +121,7 @@ fn a_dead_letter_out_of_the_lane_is_filed_where_its_message_was_pushed_to() {
     let copy = world.take_messages(9).remove(0);
     assert!(world.say(&copy, AckStatus::Failed).dead_lettered);
     let query = DeadLetterQuery { filter: LetterFilter::default(), limit: 50, offset: 0 };
-    let Reply::DeadLetters(page) = world.bench.done(Command::DeadLetters(query)) else { panic!() };
+    let page = world.bench.run_task(ListWork::new(query));
     assert_eq!(page.rows[0].partition, world.bench.partition(QUEUE, "b"));
 }
 

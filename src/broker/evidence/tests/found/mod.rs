@@ -12,20 +12,20 @@ use std::collections::BTreeSet;
 
 use super::operators::RECONCILER;
 use super::world::{Held, LOG, QUEUE, SOURCE, World, identify};
+use crate::broker::delivery::groups::GroupWork;
+use crate::broker::evidence::tasks::{DeleteContract, ListOperations, ReadOperation};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step as Taking};
-use crate::broker::protocol::evidence::{
-    Admit, LedgerCall, LedgerReply, OperationQuery, PageEnd, StepRequest,
-};
+use crate::broker::protocol::evidence::{Admit, OperationQuery, PageEnd, StepRequest};
 use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::{Block, Caller};
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{
-    AckCall, AckItem, AckStatus, AckVerdict, BrokerError, GroupChange, Reference, SeekTo, Transaction,
-    TransactionAck, TransactionReply,
+    AckItem, AckStatus, AckVerdict, BrokerError, GroupChange, Reference, SeekTo, Transaction, TransactionAck,
+    TransactionReply,
 };
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::tests::bench::{named, pop};
+use crate::broker::tests::harness::{put_contract, wait_of};
 use crate::format::contract::{Attempts, Contract, Order, Route};
 use crate::format::id_hash;
 use crate::types::{Epoch, Offset, OperationId, WallTime};
@@ -88,21 +88,19 @@ impl World {
     }
 
     fn acknowledge(&mut self, item: AckItem) -> AckVerdict {
-        let call = AckCall { group: GROUP.to_owned(), items: vec![item] };
-        let Reply::Ack(verdicts) = self.bench.done(Command::Ack(call)) else { panic!() };
-        verdicts[0]
+        self.bench.try_acks(GROUP, vec![item])[0]
     }
 
     /// Acknowledgements that stand or fall together.
-    fn transact_acks(&mut self, items: Vec<AckItem>) -> Reply {
+    fn transact_acks(&mut self, items: Vec<AckItem>) -> TransactionReply {
         let acks = items.into_iter().map(|item| TransactionAck { group: GROUP.to_owned(), item }).collect();
         let transaction = Transaction { acks, pushes: Vec::new(), required: Vec::new(), steps: Vec::new() };
-        self.bench.done(Command::Transaction(transaction))
+        self.bench.run_task(TransactionWork::new(transaction))
     }
 
     fn commit(&mut self, items: Vec<AckItem>) {
         let reply = self.transact_acks(items);
-        assert!(matches!(reply, Reply::Transaction(TransactionReply::Committed { .. })), "{reply:?}");
+        assert!(matches!(reply, TransactionReply::Committed { .. }), "{reply:?}");
     }
 
     fn decide_on(&mut self, operation: OperationId, step: Taking) {
@@ -116,7 +114,7 @@ impl World {
 
     fn refused(&mut self, change: GroupChange) -> BrokerError {
         let before = self.bench.records();
-        let Reply::Failed(error) = self.bench.done(Command::Group(change)) else { panic!() };
+        let error = self.bench.rejection(GroupWork::new(change));
         assert_eq!(self.bench.records(), before, "what is refused does nothing");
         error
     }
@@ -145,20 +143,17 @@ impl World {
     }
 
     fn standing(&mut self, operation: OperationId) -> Standing {
-        match self.ledger(LedgerCall::Operation(operation)) {
-            LedgerReply::Operation(Some(view)) => Standing::of(&view.operation),
-            other => panic!("{other:?}"),
-        }
+        Standing::of(&self.bench.run_task(ReadOperation(operation)).unwrap().operation)
     }
 
     fn move_back(&mut self) {
         let change = World::seek_to(SeekTo::Time(WallTime(0)), false);
-        assert!(matches!(self.bench.done(Command::Group(change)), Reply::Group(_)));
+        self.bench.run_task(GroupWork::new(change));
     }
 
     fn delete_group_with(&mut self, forget: bool) {
         let change = GroupChange::Delete { group: GROUP.to_owned(), queue: None, forget, force: true };
-        assert!(matches!(self.bench.done(Command::Group(change)), Reply::Group(_)));
+        self.bench.run_task(GroupWork::new(change));
     }
 
     fn pass(&mut self, seconds: u64) {
@@ -176,7 +171,7 @@ fn pages_have_every_operation_once_and_begin_anew_after_a_restart() {
     let all: BTreeSet<OperationId> = world.take_messages(5).iter().map(|held| held.operation).collect();
     let mut page = |after| {
         let query = OperationQuery { limit: 2, after, ..OperationQuery::default() };
-        let LedgerReply::Operations(page) = world.ledger(LedgerCall::Operations(query)) else { panic!() };
+        let page = world.bench.run_task(ListOperations(query, Default::default()));
         let ids: Vec<OperationId> = page.operations.iter().map(|view| view.operation.id).collect();
         (ids, page.next)
     };
@@ -274,8 +269,8 @@ fn steps_of_a_transaction_leave_what_they_acknowledged_acknowledged() {
     assert!(world.say(&held[1], AckStatus::Completed).pending);
     let steps = held.iter().map(World::confirmation).collect();
     let transaction = Transaction { acks: Vec::new(), pushes: Vec::new(), required: Vec::new(), steps };
-    let reply = world.bench.done(Command::Transaction(transaction));
-    assert!(matches!(reply, Reply::Transaction(TransactionReply::Committed { .. })), "{reply:?}");
+    let reply = world.bench.run_task(TransactionWork::new(transaction));
+    assert!(matches!(reply, TransactionReply::Committed { .. }), "{reply:?}");
     for held in held {
         assert_eq!(world.standing(held.operation), Standing::Acknowledged);
     }
@@ -307,8 +302,8 @@ fn what_waits_in_many_partitions_has_room_in_the_group_of_a_step() {
             let steps = vec![step];
             let transaction =
                 Transaction { acks: Vec::new(), pushes: Vec::new(), required: Vec::new(), steps };
-            let reply = world.bench.done(Command::Transaction(transaction));
-            assert!(matches!(reply, Reply::Transaction(TransactionReply::Committed { .. })), "{reply:?}");
+            let reply = world.bench.run_task(TransactionWork::new(transaction));
+            assert!(matches!(reply, TransactionReply::Committed { .. }), "{reply:?}");
         } else {
             assert_eq!(world.take(step).refusal, None);
         }
@@ -416,12 +411,10 @@ fn evidence_that_cannot_be_read_is_unknown_and_not_new_work() {
 
     let core = &mut world.bench.core;
     core.journal.inner.cold = true;
-    let mut work = Work::new(Command::Ledger(LedgerCall::Operation(held.operation)));
-    let step = core.execute(Caller(0), &mut work);
-    let Step::Blocked(Block::Load { partition, offset }) = step else { panic!("{step:?}") };
+    let mut work = ReadOperation(held.operation);
+    let Wait::Load { partition, offset } = wait_of(core.run_step(&mut work)) else { panic!("no load") };
     core.loaded.insert((partition, offset), Err("a bad block".to_owned()));
-    let step = core.execute(Caller(0), &mut work);
-    let Step::Done(Reply::Ledger(LedgerReply::Operation(Some(view)))) = step else { panic!("{step:?}") };
+    let view = core.run_step(&mut work).unwrap().unwrap();
     assert_eq!(Standing::of(&view.operation), Standing::Indeterminate);
     assert!(view.operation.reason.contains("cannot be read"));
 }
@@ -548,30 +541,28 @@ fn a_message_whose_evidence_expired_is_not_new_where_a_newer_one_asks_for_the_sa
 fn nothing_is_delivered_by_a_contract_that_changed_after_the_claim() {
     let put = |scope: &str| {
         let contract = Contract { scope: scope.to_owned(), horizon_seconds: HORIZON, ..Contract::default() };
-        let (queue, group) = (QUEUE.to_owned(), GROUP.to_owned());
-        LedgerCall::PutContract { queue, group, contract: Box::new(contract) }
+        Some(put_contract(QUEUE, GROUP, contract))
     };
-    let delete = || LedgerCall::DeleteContract { queue: QUEUE.to_owned(), group: GROUP.to_owned() };
-    for (changes, is_delivered) in [
-        (vec![], true),
-        (vec![put("other")], false),
-        (vec![delete()], false),
-        (vec![delete(), put("")], false),
-    ] {
+    let delete = || DeleteContract { queue: QUEUE.to_owned(), group: GROUP.to_owned() };
+    // `None` deletes the contract.
+    for (changes, is_delivered) in
+        [(vec![], true), (vec![put("other")], false), (vec![None], false), (vec![None, put("")], false)]
+    {
         let mut world = world(|_| {});
         world.push_one("a", "t1");
-        let step = world.bench.step(Work::new(Command::Pop(named(GROUP, pop(QUEUE)))));
-        let (_, Step::Done(Reply::Pop(reply))) = step else { panic!("{step:?}") };
+        let reply = world.bench.pop(named(GROUP, pop(QUEUE)));
         let claim = &reply.claims[0];
         let asker = (claim.contract.as_ref().unwrap().queue, GROUP);
         let messages = vec![identify(asker, (claim.partition, Offset(0)), ("t1", 1))];
         for change in changes {
-            world.ledger(change);
+            match change {
+                Some(put) => assert!(world.bench.run_task(put).is_ok()),
+                None => assert!(world.bench.run_task(delete()).unwrap()),
+            }
         }
         let (lease, contracted) = (reply.lease.unwrap(), reply.contracted());
         let admit = Admit { lease, contracted, reserve: true, messages };
-        let LedgerReply::Admitted(admitted) = world.ledger(LedgerCall::Admit(admit)) else { panic!() };
-        assert_eq!(admitted.is_some(), is_delivered);
+        assert_eq!(world.admit(admit).is_some(), is_delivered);
         assert_eq!(world.bench.core.state.ledger.operations.len(), usize::from(is_delivered));
     }
 }

@@ -9,7 +9,6 @@ use crate::broker::operation::steps::{Standing, Step as Taking};
 use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckStatus, TransactionReply};
-use crate::broker::runtime::compat::command::Reply;
 use crate::broker::tests::bench::pop;
 use crate::format::contract::{Order, Route};
 
@@ -195,7 +194,7 @@ fn an_ack_without_evidence_counts_although_its_transaction_rolls_back() {
     let mut world = waiting(&["t1"], 9);
     let held = pop_plainly(&mut world).remove(0);
     let reply = world.transact_acks(vec![World::item_about(&held, AckStatus::Completed)]);
-    assert!(matches!(reply, Reply::Transaction(TransactionReply::RolledBack { .. })));
+    assert!(matches!(reply, TransactionReply::RolledBack { .. }));
     world.pass(31);
     assert_eq!(world.standing(held.operation), Standing::Indeterminate);
 }

@@ -1,16 +1,15 @@
 //! The work for an operation with messages in thousands of partitions is linear, and each step of it is bounded.
 
 use super::{GROUP, world};
+use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::tests::world::{Held, QUEUE, World};
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::evidence::{LedgerCall, LedgerReply};
 use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::{Block, Caller};
-use crate::broker::runtime::compat::command::{Command, Reply};
-use crate::broker::runtime::compat::work::{Step, Work};
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::ledger::places::VISITED;
 use crate::broker::tests::bench::pop;
+use crate::broker::tests::harness::wait_of;
 use crate::format::contract::Order;
 
 const PARTITIONS: usize = 2000;
@@ -32,14 +31,14 @@ fn deliver_everywhere(world: &mut World, with_follower: bool) -> Vec<Held> {
 }
 
 /// In every partition an acknowledgement waits for the shared operation. Returns the work that confirms it.
-fn acks_waiting_everywhere() -> (World, Work) {
+fn acks_waiting_everywhere() -> (World, TakeSteps) {
     let mut world = world(|_| {});
     let held = deliver_everywhere(&mut world, true);
     for follower in held.iter().filter(|held| held.transaction != "shared") {
         world.confirm(follower);
         assert!(world.say(follower, AckStatus::Completed).pending);
     }
-    (world, Work::new(Command::Ledger(LedgerCall::Steps(vec![World::confirmation(&held[0])]))))
+    (world, TakeSteps::new(vec![World::confirmation(&held[0]).into()]))
 }
 
 fn acknowledged(world: &World) -> usize {
@@ -56,20 +55,19 @@ fn finish_fanout(world: &mut World) {
 fn confirming_an_operation_in_thousands_of_partitions_takes_bounded_steps() {
     let (mut world, mut work) = acks_waiting_everywhere();
     assert!(VISITED.take() < 50 * PARTITIONS, "admission is linear");
-    let verdicts = loop {
+    let outcomes = loop {
         let before = world.bench.records();
-        let step = world.bench.core.execute(Caller(0), &mut work);
+        let step = world.bench.core.run_step(&mut work);
         let touched = world.bench.core.state.touched.len();
         world.bench.core.settle();
         let cost = [world.bench.records() - before, touched, VISITED.take()];
         assert!(cost.iter().all(|count| *count <= 600), "records, cursors and entries of one step: {cost:?}");
         match step {
-            Step::Blocked(Block::Yield) => {}
-            Step::Done(Reply::Ledger(LedgerReply::Steps(verdicts))) => break verdicts,
-            other => panic!("{other:?}"),
+            Ok(outcomes) => break outcomes,
+            blocked => assert_eq!(wait_of(blocked), Wait::Yield),
         }
     };
-    assert_eq!(Standing::of(&verdicts[0].view.as_ref().unwrap().operation), Standing::Acknowledged);
+    assert_eq!(Standing::of(&outcomes[0].verdict.view.as_ref().unwrap().operation), Standing::Acknowledged);
     assert_eq!(acknowledged(&world), PARTITIONS + 1);
     world.compare();
 }
@@ -77,7 +75,7 @@ fn confirming_an_operation_in_thousands_of_partitions_takes_bounded_steps() {
 #[test]
 fn a_restart_between_two_slices_commits_the_remaining_acks() {
     let (mut world, mut work) = acks_waiting_everywhere();
-    assert!(matches!(world.bench.core.execute(Caller(0), &mut work), Step::Blocked(Block::Yield)));
+    assert_eq!(wait_of(world.bench.core.run_step(&mut work)), Wait::Yield);
     world.restart();
     assert!(acknowledged(&world) < PARTITIONS);
     finish_fanout(&mut world);

@@ -1,0 +1,215 @@
+//! Runs tasks on a core with a manual clock, in place of the storage thread.
+//!
+//! The harness repeats a step after a yield or an index lookup, and returns other waits to the test. It keeps parked
+//! tasks by caller. Signals stay in the core until the test asks for them, so the test decides when a task resumes.
+
+use super::bench::SWEEP_US;
+use super::journal::Script;
+use crate::broker::delivery::contracts::PutContract;
+use crate::broker::protocol::settings::{CoreSettings, PageLimits, QueueDefaults};
+use crate::broker::protocol::step::{Caller, Interrupt, Wait};
+use crate::broker::protocol::{BrokerError, RequestError};
+use crate::broker::runtime::core::Core;
+use crate::broker::staging::Signal;
+use crate::broker::staging::task::{Progress, Task};
+use crate::broker::state::State;
+use crate::broker::state::journal::memory::MemoryIndex;
+use crate::format::contract::Contract;
+use crate::io::{Clock, IdSource, ManualClock};
+use crate::types::{Epoch, LogId, LogTime, PartitionId};
+use std::any::Any;
+use std::collections::BTreeMap;
+
+pub(super) const LOG: LogId = LogId(77);
+
+/// With `SETTLES`, every step is followed by `Core::settle`, and every record needs a reservation.
+pub(in crate::broker) struct Harness<const SETTLES: bool> {
+    pub(in crate::broker) core: Core<Script>,
+    pub(in crate::broker) hands: ManualClock,
+    pub(super) index: MemoryIndex,
+    pub(super) messages: u128,
+    pub(super) leases: u128,
+    pub(super) callers: u64,
+    clock: Clock,
+    parked: BTreeMap<Caller, Box<dyn Any>>,
+    looked_up: usize,
+    epoch: u64,
+}
+
+impl<const SETTLES: bool> Harness<SETTLES> {
+    fn core_over(state: State, journal: Script, clock: &Clock, epoch: u64, now: LogTime) -> Core<Script> {
+        let settings = CoreSettings {
+            parked_polls: 100_000,
+            pop_bytes: 1 << 20,
+            pop_batch: 10_000,
+            pop_partitions: 64,
+            pages: PageLimits::default(),
+            name_bytes: 447,
+            data_dir: "data".to_owned(),
+            retention_sweep_us: SWEEP_US,
+            traces_bytes: 1 << 20,
+            trace_retention_seconds: 604_800,
+            contracts: 1000,
+        };
+        let ids = IdSource::seeded(clock.clone(), epoch);
+        let mut core = Core::new(state, journal, settings, clock.clone(), ids, Epoch(epoch), now);
+        core.keep_signals();
+        if SETTLES {
+            core.set_queue_defaults(QueueDefaults::default());
+        }
+        core
+    }
+
+    pub(super) fn starting_at(now: LogTime) -> Self {
+        let (clock, hands) = Clock::manual(0, 1_800_000_000_000_000);
+        let mut core = Self::core_over(State::default(), Script::default(), &clock, 1, now);
+        core.journal.allows_unreserved = !SETTLES;
+        let (index, parked) = Default::default();
+        Self { core, hands, index, messages: 0, leases: 0, callers: 0, clock, parked, looked_up: 0, epoch: 1 }
+    }
+
+    /// Starts the daemon again over the same log, after so many seconds of log time.
+    pub(in crate::broker) fn restart(self, seconds: u64) -> Self {
+        let (now, epoch) = (self.core.now.plus_seconds(seconds), self.epoch + 1);
+        let core = Self::core_over(self.core.state, self.core.journal, &self.clock, epoch, now);
+        Self { core, epoch, parked: BTreeMap::new(), ..self }
+    }
+
+    /// Starts the daemon again with what its log says.
+    pub(in crate::broker) fn recover(mut self) -> Self {
+        self.core.state = self.core.journal.inner.replay();
+        Self { index: MemoryIndex::default(), ..self.restart(0) }
+    }
+
+    fn drive<T>(
+        &mut self,
+        mut step: impl FnMut(&mut Core<Script>) -> Result<T, Interrupt>,
+    ) -> Result<T, Interrupt> {
+        self.index.seal(&mut self.core);
+        loop {
+            let result = step(&mut self.core);
+            if SETTLES {
+                self.core.settle();
+                self.look_up_wanted();
+            }
+            match result {
+                Err(Interrupt::Blocked(Wait::Index(lookups))) => {
+                    self.looked_up += lookups.len();
+                    self.index.answer(&mut self.core, &lookups);
+                }
+                Err(Interrupt::Blocked(Wait::Yield)) => {}
+                Err(Interrupt::Blocked(Wait::Room)) if self.core.journal.full_every.is_some() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Runs a task that must not finish, and returns what it waits for.
+    pub(in crate::broker) fn blocked(&mut self, task: &mut impl Task) -> Wait {
+        wait_of(self.drive(|core| core.run_step(task)))
+    }
+
+    /// Runs a task to its end, or returns `None` if it parks.
+    fn run_as<T: Task>(&mut self, caller: Caller, mut task: T) -> Option<Result<T::Output, RequestError>> {
+        self.core.shared.caller = caller;
+        match self.drive(|core| core.run_step(&mut task)) {
+            Ok(output) => return Some(Ok(output)),
+            Err(Interrupt::Failed(error)) => return Some(Err(error)),
+            Err(Interrupt::Parked) => self.parked.insert(caller, Box::new(task)),
+            Err(Interrupt::Blocked(wait)) => panic!("the task waits for {wait:?}"),
+        };
+        None
+    }
+
+    /// Returns the output of a task, or its caller if it parks.
+    pub(in crate::broker) fn start<T: Task>(&mut self, task: T) -> Result<T::Output, Caller> {
+        self.callers += 1;
+        self.run_as(Caller(self.callers), task).map(Result::unwrap).ok_or(Caller(self.callers))
+    }
+
+    pub(in crate::broker) fn try_task<T: Task>(&mut self, task: T) -> Result<T::Output, RequestError> {
+        self.run_as(Caller(0), task).expect("the task does not park")
+    }
+
+    #[track_caller]
+    pub(in crate::broker) fn run_task<T: Task>(&mut self, task: T) -> T::Output {
+        self.try_task(task).unwrap()
+    }
+
+    /// Runs a task that must fail with a `BrokerError`.
+    #[track_caller]
+    pub(in crate::broker) fn rejection(&mut self, task: impl Task) -> BrokerError {
+        match self.try_task(task).err() {
+            Some(RequestError::Broker(error)) => error,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(in crate::broker) fn run_spawned(&mut self) {
+        while let Some(mut task) = self.core.take_spawned() {
+            let result = self.drive(|core| match core.step_task(&mut task) {
+                Progress::Blocked(wait) => Err(wait.into()),
+                _ => Ok(()),
+            });
+            result.unwrap();
+        }
+    }
+
+    /// Delivers the signals for parked tasks of one type, and returns the results of those that finish.
+    pub(in crate::broker) fn wake<T: Task>(&mut self) -> Vec<(Caller, Result<T::Output, RequestError>)> {
+        let mut results = Vec::new();
+        while let Some(Signal::Wake(caller, wakeup)) =
+            self.core.take_signal(|it| matches!(it, Signal::Wake(of, _) if self.parked[of].is::<T>()))
+        {
+            let mut task: T = *self.parked.remove(&caller).unwrap().downcast().unwrap();
+            let result = match task.wake(wakeup) {
+                Ok(output) => Some(Ok(output)),
+                Err(Interrupt::Failed(error)) => Some(Err(error)),
+                Err(_) => self.run_as(caller, task),
+            };
+            results.extend(result.map(|result| (caller, result)));
+        }
+        results
+    }
+
+    /// Lookups that were answered for tasks so far.
+    pub(in crate::broker) fn looked_up(&self) -> usize {
+        self.looked_up
+    }
+
+    pub(super) fn look_up_wanted(&mut self) {
+        while !self.core.wanted.is_empty() {
+            let lookups = std::mem::take(&mut self.core.wanted);
+            self.index.answer(&mut self.core, &lookups);
+            self.core.settle();
+        }
+    }
+
+    pub(in crate::broker) fn partition(&self, queue: &str, partition: &str) -> PartitionId {
+        let state = &self.core.state;
+        state.queue_named(queue).unwrap().partitions.get(&state.partitions, partition).unwrap()
+    }
+
+    /// Records staged so far.
+    pub(in crate::broker) fn records(&self) -> usize {
+        self.core.journal.inner.records.len()
+    }
+
+    pub(in crate::broker) fn records_of(&self, kind: &str) -> usize {
+        self.core.journal.inner.records.iter().filter(|record| record.starts_with(kind)).count()
+    }
+}
+
+/// What a blocked step waits for.
+#[track_caller]
+pub(in crate::broker) fn wait_of<T>(step: Result<T, Interrupt>) -> Wait {
+    match step.err() {
+        Some(Interrupt::Blocked(wait)) => wait,
+        other => panic!("the step is not blocked: {other:?}"),
+    }
+}
+
+pub(in crate::broker) fn put_contract(queue: &str, group: &str, contract: Contract) -> PutContract {
+    let (additions, start) = Default::default();
+    PutContract { queue: queue.to_owned(), group: group.to_owned(), contract, additions, start }
+}
