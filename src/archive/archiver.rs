@@ -1,7 +1,7 @@
 //! Starts and stops the two archive threads, and holds what they share.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use crate::format::file_header::FileKind;
 use crate::io::background::read_hint;
 use crate::io::{Clock, OsFs};
 use crate::meters::archive::{ArchiveMeters, Problem};
+use crate::sync::Mutex;
 use crate::types::Seq;
 
 /// The pause after a failure.
@@ -200,7 +201,7 @@ impl Shared {
 
     /// Updates the meters, unless a newer archiver may be using them.
     pub(super) fn publish(&self, change: impl FnOnce(&ArchiveMeters)) {
-        let control = self.lock();
+        let control = self.control.lock();
         if !control.is_stopped {
             change(self.meters());
         }
@@ -246,24 +247,20 @@ impl Shared {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Control> {
-        self.control.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn control(&self) -> Control {
-        *self.lock()
+        *self.control.lock()
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut Control)) {
-        change(&mut self.lock());
+        change(&mut self.control.lock());
         self.changed.notify_all();
     }
 
     /// Waits until a condition holds, the archiver is stopped or the time is over.
     pub(super) fn wait(&self, timeout: Duration, is_over: impl Fn(&Control) -> bool) -> Control {
-        let waited = self
-            .changed
-            .wait_timeout_while(self.lock(), timeout, |control| !control.is_stopped && !is_over(control));
+        let waited = self.changed.wait_timeout_while(self.control.lock(), timeout, |control| {
+            !control.is_stopped && !is_over(control)
+        });
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -19,6 +19,7 @@ use super::ClusterMeters;
 use super::socket::{HANDSHAKE_TIMEOUT, RECORD_BYTES, configure, timed_out};
 use super::tls::{PeerTls, Protocol, tls_failure};
 use crate::replication::PACKET_BYTES_MAX;
+use crate::sync::Mutex;
 
 /// Connections that are not authenticated yet. Further ones wait in the kernel's backlog.
 const HANDSHAKES: usize = 256;
@@ -136,7 +137,7 @@ impl Inbound {
     }
 
     fn may_warn(&self) -> bool {
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         let is_due = warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL);
         if is_due {
             *warned = Some(Instant::now());

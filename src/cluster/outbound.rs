@@ -4,8 +4,8 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::ClusterMeters;
 use super::socket::dial;
 use super::tls::{PeerTls, Protocol, tls_failure};
 use crate::replication::{Channel, PACKET_BYTES_MAX, Packet};
+use crate::sync::Mutex;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// A link without packets for this long is closed.
@@ -72,13 +73,9 @@ impl Links {
         Links { runtime, tls, meters, queues: Mutex::default() }
     }
 
-    fn queues(&self) -> MutexGuard<'_, HashMap<Key, Queue>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn send(self: &Arc<Self>, Packet { to, channel, parts, .. }: Packet) {
         let length = parts.iter().map(Bytes::len).sum();
-        let mut queues = self.queues();
+        let mut queues = self.queues.lock();
         let queue = queues.entry((to, channel)).or_insert_with_key(|key| {
             let (packets, receiver) = mpsc::unbounded_channel();
             let link = Link { links: Arc::clone(self), key: key.clone(), packets: receiver, warned: None };
@@ -119,7 +116,7 @@ impl Link {
         if let Ok(packet) = timeout(IDLE, self.packets.recv()).await {
             return packet;
         }
-        let mut queues = self.links.queues();
+        let mut queues = self.links.queues.lock();
         let late = self.packets.try_recv().ok();
         if late.is_none() {
             queues.remove(&self.key);

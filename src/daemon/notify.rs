@@ -8,13 +8,14 @@ use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use sd_notify::NotifyState;
 use tracing::warn;
 
 use crate::broker::runtime::status::{Phase, Status};
 use crate::io::Clock;
+use crate::sync::Mutex;
 
 /// Renewed for as long as recovery runs: a start timeout would only make it begin again.
 const START_EXTENSION_US: u32 = 60_000_000;
@@ -59,7 +60,7 @@ impl Notifier {
 
     fn update(&self, change: impl FnOnce(&mut State)) {
         let Some(address) = &self.address else { return };
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         change(&mut state);
         let message = self.message(&state);
         if state.serving && message == state.last_sent {
@@ -162,7 +163,7 @@ mod tests {
     #[test]
     fn readiness_is_reported_once_even_if_the_socket_and_the_disk_are_full() {
         let (notifier, received) = connected();
-        while !notifier.state.lock().expect("not poisoned").warned {
+        while !notifier.state.lock().warned {
             notifier.report();
         }
         notifier.status.enter(Phase::Full);

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::{Comb, Executor};
 use crate::broker::runtime::start::StartError;
@@ -13,6 +13,7 @@ use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
 use crate::daemon::{Running, StartFailure};
 use crate::service::{Error, ErrorKind, Service};
+use crate::sync::Mutex;
 use crate::wiring::{broker_options, follow_memory_limit, start_storage_with};
 
 /// Opens a [`Comb`] with the settings of `combd`. Environment variables are not read.

@@ -14,7 +14,6 @@ mod transaction;
 
 use std::fmt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -31,6 +30,7 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::runtime::storage::Ended;
 use crate::service::configure::{Configured, options_with_policy};
 use crate::service::{Error, Service};
+use crate::sync::Mutex;
 
 /// Stops storage and waits until it has released the directory.
 type Shutdown = Box<dyn FnOnce() -> Ended + Send>;
@@ -90,7 +90,7 @@ impl Comb {
     /// Storage has failed. The changes of all successful calls are still durable.
     pub fn close(&self) -> Result<(), Error> {
         // The lock is held throughout, so that a concurrent close also waits for the directory to be released.
-        let mut shutdown = self.shutdown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shutdown = self.shutdown.lock();
         match shutdown.take().map(|shutdown| shutdown()) {
             None | Some(Ended::Cleanly) => Ok(()),
             Some(Ended::Poisoned(cause)) => Err(BrokerError::OutcomeUnknown(cause).into()),

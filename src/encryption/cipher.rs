@@ -1,6 +1,6 @@
 //! AES-256-GCM under subkeys that are derived from a key and a random salt.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -8,6 +8,7 @@ use ring::hkdf;
 
 use crate::format::envelope::{HEADER_BYTES, Header, KeyId, Salt, TAG_BYTES};
 use crate::io::entropy::random_bytes;
+use crate::sync::Mutex;
 use crate::types::MessageId;
 
 /// A subkey is replaced when its counter reaches this value. A message adds one, and one more per `BYTES_PER_COUNT`,
@@ -44,7 +45,7 @@ impl Key {
     }
 
     pub(super) fn subkey(&self, salt: Salt) -> Arc<Subkey> {
-        let mut derived = self.derived.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut derived = self.derived.lock();
         if derived.len() >= KEPT_SUBKEYS {
             derived.clear();
         }
@@ -95,7 +96,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(key: Arc<Key>) -> Session {
-        let sequence = key.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let sequence = key.idle.lock().pop();
         Session { key, sequence, buffer: Vec::new() }
     }
 
@@ -122,7 +123,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let mut idle = self.key.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.key.idle.lock();
         if idle.len() < KEPT_SUBKEYS {
             idle.extend(self.sequence.take());
         }

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::error::Error;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
 use roaring::RoaringBitmap;
 
@@ -21,6 +21,7 @@ use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHead
 use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring};
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, Offset};
 
 /// A request ends once it has this many bytes of runs. This also limits a read of several runs.
@@ -150,20 +151,13 @@ pub(crate) struct Extracted {
 pub(crate) type Listed = Result<Vec<RunRow>, String>;
 
 #[derive(Debug)]
-enum Request {
+pub(crate) enum Request {
     List(FileNumber, mpsc::Sender<Listed>),
     Read(Extraction, mpsc::Sender<Extracted>),
 }
 
 /// The requests that the next `Job::Filters` serves. `Job` is a released type and cannot gain a variant.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Extractions(Arc<Mutex<Vec<Request>>>);
-
-impl Extractions {
-    fn lock(&self) -> MutexGuard<'_, Vec<Request>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(crate) type Extractions = Arc<Mutex<Vec<Request>>>;
 
 impl<R: Ring> Engine<R> {
     pub(crate) fn list_runs(&mut self, segment: FileNumber) -> mpsc::Receiver<Listed> {

@@ -322,7 +322,7 @@ impl<F: Fs> Maintenance<F> {
     }
 
     fn tend_filters(&mut self) -> Outcome<F::File> {
-        let requests = std::mem::take(&mut *self.removal.filter_requests.lock());
+        let requests = std::mem::take(&mut *self.removal.filter_requests.segments.lock());
         requests.doubled.into_iter().for_each(|segment| self.filters.double(segment));
         let is_lean = self.removal.filter_requests.is_lean.load(std::sync::atomic::Ordering::Relaxed);
         if self.filters.set_lean(is_lean) || !requests.released.is_empty() {

@@ -13,13 +13,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
 use crate::format::file_header::FileHeader;
 use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
 use crate::log::content::Content;
+use crate::sync::Mutex;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -81,10 +82,6 @@ struct Changes {
     blocks: BTreeMap<u64, Option<Bytes>>,
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl View {
     /// Lets every view of this process read offloaded files. Otherwise they see only what a start sees.
     #[cfg(feature = "unstable")]
@@ -107,7 +104,7 @@ impl View {
     }
 
     fn node(&self, path: &Path) -> Option<Option<Arc<Node>>> {
-        held(&self.shared.nodes).get(path).cloned()
+        self.shared.nodes.lock().get(path).cloned()
     }
 
     fn is_there(&self, path: &Path) -> bool {
@@ -147,7 +144,7 @@ impl View {
                 let bytes = self.on_disk(path, OpenMode::Cached)?.bytes()?;
                 let changes = Mutex::new(Changes { bytes, blocks: BTreeMap::new() });
                 let node = Arc::new(Node { on_disk: Some(path.to_owned()), changes });
-                held(&self.shared.nodes).insert(path.to_owned(), Some(Arc::clone(&node)));
+                self.shared.nodes.lock().insert(path.to_owned(), Some(Arc::clone(&node)));
                 Ok(node)
             }
         }
@@ -191,7 +188,7 @@ impl ViewFile {
 impl ReadAt for ViewFile {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let end = position.saturating_add(bytes as u64);
-        let changes = held(&self.node.changes);
+        let changes = self.node.changes.lock();
         if end > changes.bytes {
             let ends = format!(
                 "reading {bytes} bytes at {position}, past the length of {} bytes, of",
@@ -240,11 +237,11 @@ impl FsFile for ViewFile {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        Ok(held(&self.node.changes).bytes)
+        Ok(self.node.changes.lock().bytes)
     }
 
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
-        let mut changes = held(&self.node.changes);
+        let mut changes = self.node.changes.lock();
         for (number, block) in (position / BLOCK..).zip(data.as_slice().chunks(BLOCK_BYTES)) {
             let is_blank = block.iter().all(|byte| *byte == 0);
             changes.blocks.insert(number, (!is_blank).then(|| Bytes::copy_from_slice(block)));
@@ -267,7 +264,7 @@ impl Fs for View {
                 return Err(with_path(&io::ErrorKind::AlreadyExists.into(), "creating", path));
             }
             let node = Arc::new(Node { on_disk: None, changes: Mutex::default() });
-            held(&self.shared.nodes).insert(path.to_owned(), Some(node));
+            self.shared.nodes.lock().insert(path.to_owned(), Some(node));
         }
         let node = self.touch(path)?;
         // What a failed sync left in memory must not be taken for what the medium holds, unless nothing rests on it.
@@ -297,12 +294,12 @@ impl Fs for View {
                 entries
             }
         };
-        let nodes = held(&self.shared.nodes);
+        let nodes = self.shared.nodes.lock();
         entries.retain(|entry| !nodes.contains_key(&dir.join(&entry.name)));
         for (path, node) in nodes.iter().filter(|(path, _)| path.parent() == Some(dir)) {
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
             if let (Some(node), Some(name)) = (node, name) {
-                entries.push(Entry { name, bytes: held(&node.changes).bytes, directory: false });
+                entries.push(Entry { name, bytes: node.changes.lock().bytes, directory: false });
             }
         }
         entries.sort_by(|one, other| one.name.cmp(&other.name));
@@ -314,7 +311,7 @@ impl Fs for View {
             return Err(with_path(&io::ErrorKind::AlreadyExists.into(), "renaming to", to));
         }
         let node = self.touch(from)?;
-        let mut nodes = held(&self.shared.nodes);
+        let mut nodes = self.shared.nodes.lock();
         nodes.insert(from.to_owned(), None);
         nodes.insert(to.to_owned(), Some(node));
         Ok(())
@@ -324,7 +321,7 @@ impl Fs for View {
         if !self.is_there(path) {
             return Err(not_there("removing", path));
         }
-        held(&self.shared.nodes).insert(path.to_owned(), None);
+        self.shared.nodes.lock().insert(path.to_owned(), None);
         Ok(())
     }
 

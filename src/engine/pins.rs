@@ -6,9 +6,10 @@
 //! - A pin is revoked before any of its files is removed or recycled.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use crate::format::file_header::FileKind;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
 
 /// The pins of one data directory. Clones share them.
@@ -100,14 +101,14 @@ impl Pins {
     /// Call it after the file of a segment or of its index was replaced, so that reads use the new one and the space
     /// of the old one is freed.
     pub(crate) fn replaced(&self, segment: FileNumber) {
-        let closer = self.0.closer.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let closer = self.0.closer.lock().clone();
         if let Some(close) = closer.and_then(|closer| closer.upgrade()) {
             close(segment);
         }
     }
 
     pub(super) fn set_closer(&self, closer: &Arc<Closer>) {
-        *self.0.closer.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(closer));
+        *self.0.closer.lock() = Some(Arc::downgrade(closer));
     }
 
     pub(super) fn set_held_bytes(&self, bytes: u64) {
@@ -115,7 +116,7 @@ impl Pins {
     }
 
     pub(super) fn lock(&self) -> Locked<'_> {
-        let mut pins = self.0.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pins = self.0.pins.lock();
         pins.retain(|pin| pin.strong_count() > 0);
         Locked(pins)
     }

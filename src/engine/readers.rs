@@ -28,7 +28,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -39,6 +39,7 @@ use crate::format::file_header::FileKind;
 use crate::io::{CachedRead, Fs, FsFile, OpenMode, ReadAt, page_cache};
 use crate::log::content::Content;
 use crate::log::files::Layout;
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// Default maximum of segments that are open for reads: small enough for a limit of 256 descriptors.
@@ -86,19 +87,19 @@ impl<File: FsFile> Readers<File> {
 
     /// Sets the maximum of open segments.
     pub(crate) fn set_open_max(&self, places: usize) {
-        self.pool.files().places = places;
+        self.pool.files.lock().places = places;
     }
 
     /// Limits the memory for the block tables and dictionaries of compressed segments.
     pub(crate) fn set_table_bytes_max(&self, bytes: usize) {
-        self.pool.files().table_bytes_max = bytes;
+        self.pool.files.lock().table_bytes_max = bytes;
     }
 
     /// A function that closes a segment whose file was replaced. Reads that are in progress finish on the old file.
     pub(crate) fn closer(&self) -> impl Fn(FileNumber) + Send + Sync + use<File> {
         let pool = Arc::clone(&self.pool);
         move |segment| {
-            pool.files().replacements += 1;
+            pool.files.lock().replacements += 1;
             pool.close(segment);
             pool.freed.notify_all();
         }
@@ -175,7 +176,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
 
     fn try_read_at(&self, position: u64, bytes: usize) -> Option<Bytes> {
         // Opening the file could wait for the device or for a descriptor.
-        let file = self.pool.files().lend(self.segment)?;
+        let file = self.pool.files.lock().lend(self.segment)?;
         let borrowed = Borrowed { pool: &self.pool, segment: self.segment, file: Some(file) };
         let mut data = vec![0; bytes];
         let file = borrowed.content().stored().descriptor()?;
@@ -227,6 +228,7 @@ type Opener<File> = Box<dyn Fn(&Path) -> io::Result<File> + Send + Sync>;
 
 struct Pool<File> {
     open: Opener<File>,
+    /// A panic elsewhere leaves the list valid: nothing in here panics between two changes of it.
     files: Mutex<Files<File>>,
     /// A file is not read from any more.
     freed: Condvar,
@@ -287,17 +289,12 @@ impl<File> fmt::Debug for Pool<File> {
 }
 
 impl<File> Pool<File> {
-    /// A panic elsewhere leaves the list valid: nothing in here panics between two changes of it.
-    fn files(&self) -> MutexGuard<'_, Files<File>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The file of a segment for one read.
     fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<Borrowed<'_, File>>
     where
         File: FsFile,
     {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let closed = loop {
             if let Some(file) = files.lend(segment) {
                 return Ok(Borrowed { pool: self, segment, file: Some(file) });
@@ -318,7 +315,7 @@ impl<File> Pool<File> {
         drop(closed); // before the next is opened, and while nobody waits for the lock
         let opened = self.open_or_make_room(path).and_then(Content::new);
         let opened = opened.and_then(|file| Ok((file.load()?, Arc::new(file))));
-        let mut files = self.files();
+        let mut files = self.files.lock();
         files.opening -= 1;
         let (table_bytes, file) = match opened {
             Ok(opened) => opened,
@@ -358,12 +355,12 @@ impl<File> Pool<File> {
 
     fn close(&self, segment: FileNumber) {
         self.close_if(|open| open.segment == segment);
-        self.files().decoded.retain(|key| key.0 != segment);
+        self.files.lock().decoded.retain(|key| key.0 != segment);
     }
 
     /// Closes files that nobody reads from. Whether there were any.
     fn close_if(&self, is_meant: impl Fn(&Open<File>) -> bool) -> bool {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let closed: Vec<_> = files.open.extract_if(|_, open| is_meant(open)).collect();
         drop(files);
         !closed.is_empty()
@@ -408,12 +405,13 @@ impl<File: FsFile> Borrowed<'_, File> {
     }
 
     fn decoded(&self, position: u64, bytes: usize) -> Option<Bytes> {
-        self.is_cacheable(bytes).then(|| self.pool.files().decoded.get(&(self.segment, position, bytes)))?
+        self.is_cacheable(bytes)
+            .then(|| self.pool.files.lock().decoded.get(&(self.segment, position, bytes)))?
     }
 
     fn remember(&self, position: u64, bytes: usize, data: impl FnOnce() -> Bytes) {
         if self.is_cacheable(bytes) {
-            let (data, mut files) = (data(), self.pool.files());
+            let (data, mut files) = (data(), self.pool.files.lock());
             let bytes_max = DECODED_BYTES_MAX.min(files.table_bytes_max / 2);
             // The replaced file may have been a corrupt one.
             if files.entry_of(self.segment, self.content()).is_some() {
@@ -426,7 +424,7 @@ impl<File: FsFile> Borrowed<'_, File> {
 impl<File> Drop for Borrowed<'_, File> {
     fn drop(&mut self) {
         let Some(file) = self.file.take() else { return };
-        let mut files = self.pool.files();
+        let mut files = self.pool.files.lock();
         let Some(open) = files.entry_of(self.segment, &file) else {
             // Closing a replaced file frees its space, which is too slow for the lock.
             drop(files);

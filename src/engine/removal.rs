@@ -10,7 +10,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crate::engine::history::History;
 use crate::engine::index_file::remove_if_there;
@@ -32,6 +32,7 @@ use super::headroom::Headroom;
 use super::index_file::IndexFileError;
 use super::pins::{FileId, Pins};
 use super::tier::{Tier, Wait};
+use crate::sync::Mutex;
 
 /// Dead files that are kept to be written over.
 const RECYCLABLE_MAX: usize = 2;
@@ -81,7 +82,7 @@ pub type Frames = Vec<(u64, bytes::Bytes)>;
 /// Changes that the next `Job::Filters` makes. `Job` is a released type and cannot gain a variant.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FilterRequests {
-    segments: Arc<Mutex<FilterSegments>>,
+    pub(super) segments: Arc<Mutex<FilterSegments>>,
     /// The second and shared filters of all segments are unwanted.
     pub(super) is_lean: Arc<std::sync::atomic::AtomicBool>,
 }
@@ -90,12 +91,6 @@ pub(crate) struct FilterRequests {
 pub(super) struct FilterSegments {
     pub(super) released: Vec<FileNumber>,
     pub(super) doubled: Vec<FileNumber>,
-}
-
-impl FilterRequests {
-    pub(super) fn lock(&self) -> MutexGuard<'_, FilterSegments> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// What waits to be removed, and what may be written over.

@@ -1,7 +1,7 @@
 //! Reading, creating and updating the superblock file.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use thiserror::Error;
 
@@ -9,6 +9,7 @@ use crate::format::superblock::Superblock;
 use crate::format::{DecodeError, FORMAT_VERSION};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
 use crate::log::files::Layout;
+use crate::sync::Mutex;
 
 /// Why the superblock cannot be used.
 #[derive(Debug, Error)]
@@ -115,12 +116,8 @@ impl WrittenVersion {
         WrittenVersion(Arc::new(Mutex::new(version)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, u16> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn get(&self) -> u16 {
-        *self.lock()
+        *self.0.lock()
     }
 
     /// Like [`write`], in this version.
@@ -131,7 +128,7 @@ impl WrittenVersion {
         current: &mut (Superblock, usize),
         change: impl FnOnce(&mut Superblock),
     ) -> io::Result<()> {
-        let (version, mut next) = (self.lock(), current.0);
+        let (version, mut next) = (self.0.lock(), current.0);
         change(&mut next);
         next.generation += 1;
         *current = (next, write_other(fs, layout, current.1, &next.encode_as(*version))?);
@@ -141,7 +138,7 @@ impl WrittenVersion {
     /// Copies the current slot over the other one, in a newer version. The generation stays the same, so the
     /// maintenance thread's copy of the superblock remains valid.
     pub(crate) fn raise<F: Fs>(&self, fs: &F, layout: &Layout, newer: u16) -> io::Result<()> {
-        let mut version = self.lock();
+        let mut version = self.0.lock();
         let (block, slot) = read(fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         *version = newer.max(*version);
         write_other(fs, layout, slot, &block.encode_as(*version)).map(drop)

@@ -13,10 +13,11 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, SyncMode, Waker};
+use crate::sync::Mutex;
 
 /// One blocking operation.
 pub(super) enum Job {
@@ -46,6 +47,7 @@ pub(super) struct Pool {
 }
 
 struct Shared {
+    /// A panic elsewhere leaves these lists valid, since each change of them is one call.
     todo: Mutex<Todo>,
     work: Condvar,
     done: Mutex<Vec<Completion>>,
@@ -83,7 +85,7 @@ impl Pool {
             return;
         }
         let many = jobs.len() > 1;
-        lock(&self.shared.todo).jobs.extend(jobs.drain(..));
+        self.shared.todo.lock().jobs.extend(jobs.drain(..));
         if many {
             self.shared.work.notify_all();
         } else {
@@ -93,7 +95,7 @@ impl Pool {
 
     /// Moves finished operations to `out` and says how many.
     pub(super) fn take_done(&self, out: &mut Vec<Completion>) -> usize {
-        let mut done = lock(&self.shared.done);
+        let mut done = self.shared.done.lock();
         let taken = done.len();
         out.append(&mut done);
         taken
@@ -102,7 +104,7 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        lock(&self.shared.todo).closing = true;
+        self.shared.todo.lock().closing = true;
         self.shared.work.notify_all();
         for thread in self.threads.drain(..) {
             // A panicked worker has said so itself, and there is nobody left to tell.
@@ -114,7 +116,7 @@ impl Drop for Pool {
 fn work(shared: &Shared) {
     loop {
         let job = {
-            let mut todo = lock(&shared.todo);
+            let mut todo = shared.todo.lock();
             loop {
                 if let Some(job) = todo.jobs.pop_front() {
                     break job;
@@ -126,12 +128,7 @@ fn work(shared: &Shared) {
             }
         };
         let completion = job.run();
-        lock(&shared.done).push(completion);
+        shared.done.lock().push(completion);
         shared.waker.wake();
     }
-}
-
-/// Locks; a panic elsewhere leaves these lists valid, since each change of them is one call.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

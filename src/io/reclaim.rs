@@ -9,10 +9,11 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::filesystem::FileSystem;
+use crate::sync::Mutex;
 
 const STEP_BYTES: u64 = 2 << 20;
 /// Each waiting file takes a descriptor.
@@ -39,16 +40,12 @@ struct Deleted {
 pub(super) struct Reclaimer(Arc<Mutex<VecDeque<Arc<Deleted>>>>);
 
 impl Reclaimer {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Deleted>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes over the file at `path`, which `unlink` removes or replaces.
     pub(super) fn delete(&self, path: &Path, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let held = self.hold(path);
         unlink()?;
         let Some(deleted) = held else { return Ok(()) };
-        let (mut files, worker) = (self.lock(), self.clone());
+        let (mut files, worker) = (self.0.lock(), self.clone());
         if !files.is_empty() || super::spawn("comb-reclaim", move || worker.run()).is_ok() {
             files.push_back(Arc::new(deleted));
         }
@@ -57,7 +54,7 @@ impl Reclaimer {
 
     /// The bytes that are about to become free on the file system of `path`.
     pub(super) fn pending_bytes(&self, path: &Path) -> u64 {
-        let files = self.lock();
+        let files = self.0.lock();
         let device = files.front().and_then(|_| path.metadata().ok()).map(|meta| meta.dev());
         let here = files.iter().filter(|deleted| Some(deleted.device) == device);
         here.filter_map(|deleted| deleted.file.metadata().ok()).map(|meta| meta.blocks() * 512).sum()
@@ -66,7 +63,10 @@ impl Reclaimer {
     /// Opens a file that is worth freeing in steps, if the disk can wait for its space.
     fn hold(&self, path: &Path) -> Option<Deleted> {
         let meta = path.symlink_metadata().ok()?;
-        if !meta.is_file() || meta.len() <= STEP_BYTES || meta.nlink() != 1 || self.lock().len() >= FILES_MAX
+        if !meta.is_file()
+            || meta.len() <= STEP_BYTES
+            || meta.nlink() != 1
+            || self.0.lock().len() >= FILES_MAX
         {
             return None;
         }
@@ -89,7 +89,7 @@ impl Reclaimer {
     }
 
     fn run(&self) {
-        let mut next = self.lock().front().cloned();
+        let mut next = self.0.lock().front().cloned();
         while let Some(deleted) = next {
             std::thread::sleep(DELAY.saturating_sub(deleted.since.elapsed()));
             while deleted.since.elapsed() < READERS_TIMEOUT && deleted.check_unused().is_err() {
@@ -99,7 +99,7 @@ impl Reclaimer {
             if let Err(error) = deleted.shrink(std::thread::sleep) {
                 tracing::debug!(directory = ?deleted.directory, "a deleted file is freed in one step: {error}");
             }
-            let mut files = self.lock();
+            let mut files = self.0.lock();
             files.pop_front();
             next = files.front().cloned();
         }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     fn finish(reclaimer: &Reclaimer) {
-        while !reclaimer.lock().is_empty() {
+        while !reclaimer.0.lock().is_empty() {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -212,12 +212,12 @@ mod tests {
     fn waiting_files_count_as_free_space_and_are_limited() {
         let ((dir, path), (_other, next)) = (large_file(), large_file());
         let (reclaimer, deleted) = (Reclaimer::default(), Arc::new(delete(&path)));
-        reclaimer.lock().push_back(Arc::clone(&deleted));
+        reclaimer.0.lock().push_back(Arc::clone(&deleted));
         assert!(reclaimer.pending_bytes(dir.path()) >= BYTES as u64);
         assert_eq!(reclaimer.pending_bytes(Path::new("/proc")), 0);
-        reclaimer.lock().resize(FILES_MAX, deleted);
+        reclaimer.0.lock().resize(FILES_MAX, deleted);
         reclaimer.delete(&next, || std::fs::remove_file(&next)).unwrap();
-        assert_eq!((reclaimer.lock().len(), next.exists()), (FILES_MAX, false));
+        assert_eq!((reclaimer.0.lock().len(), next.exists()), (FILES_MAX, false));
     }
 
     #[test]

@@ -21,8 +21,10 @@ pub(crate) mod tables;
 pub(crate) mod tiering;
 pub(crate) mod timers;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::sync::Mutex;
 
 /// A number that one thread writes and any thread reads.
 #[derive(Debug, Default)]
@@ -379,7 +381,7 @@ impl Meters {
             gone: AtomicBool::new(false),
         });
         meter.partitions.set(partitions);
-        let mut new = self.new_queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut new = self.new_queues.lock();
         if new.len() == new.capacity() {
             new.retain(|meter| !meter.gone.load(Ordering::Relaxed)); // before it takes more room
         }
@@ -388,6 +390,6 @@ impl Meters {
     }
 
     fn take_new_queues(&self) -> Vec<Arc<QueueMeter>> {
-        std::mem::take(&mut *self.new_queues.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.new_queues.lock())
     }
 }

@@ -1,8 +1,9 @@
 //! The usage of each policy's quotas, as the storage thread last published it.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use crate::format::attribute::team::{ByQuota, Quota, TeamPolicy};
+use crate::sync::Mutex;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TeamReport {
@@ -30,10 +31,10 @@ pub(crate) struct TeamReports(Mutex<Weak<Vec<TeamReport>>>);
 impl TeamReports {
     /// The reports stay visible while the caller keeps them.
     pub(crate) fn publish(&self, reports: &Arc<Vec<TeamReport>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(reports);
+        *self.0.lock() = Arc::downgrade(reports);
     }
 
     pub(crate) fn get(&self) -> Arc<Vec<TeamReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade().unwrap_or_default()
+        self.0.lock().upgrade().unwrap_or_default()
     }
 }

@@ -1,10 +1,10 @@
 //! Problems that any thread can post. The board reads no clock, so deterministic code can use it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::list::ROWS_PER_CODE;
 use super::{Affected, Code, Problem};
+use crate::sync::Mutex;
 
 /// How long an event stays listed.
 const EVENT_SECONDS: u64 = 300;
@@ -19,12 +19,8 @@ type Posts = BTreeMap<Code, BTreeMap<Affected, (Problem, u64)>>;
 pub(crate) struct Board(Mutex<Posts>);
 
 impl Board {
-    fn posts(&self) -> MutexGuard<'_, Posts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn post(&self, problem: Problem, seconds: u64) {
-        let mut posts = self.posts();
+        let mut posts = self.0.lock();
         let alike = posts.entry(problem.code).or_default();
         if alike.len() < ROWS_PER_CODE || alike.contains_key(&problem.affected) {
             alike.insert(problem.affected.clone(), (problem, seconds));
@@ -38,7 +34,8 @@ impl Board {
 
     /// Lists a loss for an hour after its last occurrence. `cause` describes the total since it was first listed.
     pub(crate) fn note_loss(&self, problem: Problem, count: u64, cause: impl FnOnce(u64) -> String) {
-        let earlier = self.posts().get(&problem.code).and_then(|alike| alike.get(&problem.affected)?.0.count);
+        let earlier =
+            self.0.lock().get(&problem.code).and_then(|alike| alike.get(&problem.affected)?.0.count);
         let total = earlier.unwrap_or(0) + count;
         self.post(Problem { cause: cause(total), ..problem.count(total) }, LOSS_SECONDS);
     }
@@ -49,18 +46,18 @@ impl Board {
     }
 
     pub(crate) fn clear(&self, code: Code) {
-        self.posts().remove(&code);
+        self.0.lock().remove(&code);
     }
 
     pub(crate) fn clear_if(&self, code: Code, is_resolved: impl Fn(&Problem) -> bool) {
-        if let Some(alike) = self.posts().get_mut(&code) {
+        if let Some(alike) = self.0.lock().get_mut(&code) {
             alike.retain(|_, (problem, _)| !is_resolved(problem));
         }
     }
 
     /// Lets time pass.
     pub(crate) fn age(&self, seconds: u64) {
-        for alike in self.posts().values_mut() {
+        for alike in self.0.lock().values_mut() {
             alike.retain(|_, (_, remaining)| {
                 *remaining = remaining.saturating_sub(seconds);
                 *remaining > 0
@@ -69,7 +66,7 @@ impl Board {
     }
 
     pub(crate) fn current(&self) -> Vec<Problem> {
-        self.posts().values().flat_map(BTreeMap::values).map(|(problem, _)| problem.clone()).collect()
+        self.0.lock().values().flat_map(BTreeMap::values).map(|(problem, _)| problem.clone()).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, MutexGuard, mpsc};
 
 use bytes::Bytes;
 
@@ -19,6 +19,7 @@ use crate::engine::integrity::Flaw;
 use crate::engine::replicated::{Allowance, Commit, Mark, Space};
 use crate::io::{Clock, IdSource};
 use crate::meters::Number;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, LogTime, Seq};
 
 /// Delivers a message without blocking.
@@ -181,10 +182,6 @@ pub(super) struct Facts {
     pub(super) time_base: Option<(LeaderTime, u64)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The data directory between one recovery and the next.
 #[derive(Debug)]
 pub(super) struct OpenData {
@@ -204,12 +201,12 @@ impl OpenData {
     }
 
     pub(super) fn facts(&self) -> MutexGuard<'_, Facts> {
-        lock(&self.facts)
+        self.facts.lock()
     }
 
     /// Runs `change` while no file is removed, and before the next recovery.
     pub(super) fn change_files<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let is_closed = lock(&self.is_closed);
+        let is_closed = self.is_closed.lock();
         if *is_closed {
             return Err(io::Error::other("the data directory was closed"));
         }
@@ -217,11 +214,11 @@ impl OpenData {
     }
 
     pub(super) fn close(&self) {
-        *lock(&self.is_closed) = true;
+        *self.is_closed.lock() = true;
     }
 
     /// After this, pins no longer protect files.
     pub(super) fn is_closed(&self) -> bool {
-        *lock(&self.is_closed)
+        *self.is_closed.lock()
     }
 }

@@ -3,7 +3,7 @@
 //! Only a change of a declaration calls the broker. The lock is never held while waiting.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, Semaphore};
@@ -17,6 +17,7 @@ use crate::config::Settings;
 use crate::ephemeral::{
     Ack, Delivery, Limits, Options, Outcome, Pop, Queue, Rejection, Signal, Slowest, Store,
 };
+use crate::sync::Mutex;
 
 /// Interval of background expiry. A request expires its own queue first, so this only delays long polls.
 const TICK: Duration = Duration::from_millis(100);
@@ -120,7 +121,7 @@ impl Drop for Waiting {
 
 impl Ephemeral {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+        self.store.lock()
     }
 
     /// Milliseconds since the start.

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::auth::QueueScope;
 use crate::broker::protocol::{RequestError, TransactionReply};
 use crate::broker::riders::{RiderReply, Riders};
+use crate::sync::Mutex;
 
 /// Maximum estimated memory of all kept attempts. The oldest are dropped first.
 const MAX_BYTES: usize = 8 << 20;
@@ -115,7 +116,7 @@ impl TimedOutTransactions {
     }
 
     fn recent(&self) -> MutexGuard<'_, VecDeque<Attempt>> {
-        let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attempts = self.0.lock();
         while attempts.front().is_some_and(|attempt| attempt.timed_out.elapsed() > MAX_AGE) {
             attempts.pop_front();
         }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::ops::ControlFlow::{Break, Continue};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -15,6 +15,7 @@ use crate::broker::protocol::RequestError;
 use crate::broker::query::survey::SurveyQuery;
 use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
 use crate::broker::runtime::handle::Handle;
+use crate::sync::Mutex;
 
 /// A survey that needs more storage steps is cached. A step covers about 1,000 partitions and cursors.
 const LIVE_STEPS: usize = 16;
@@ -106,7 +107,7 @@ impl Surveys {
 
     /// Locks the cache and removes the entries that have expired or whose task has ended.
     fn live_entries(&self) -> MutexGuard<'_, HashMap<Subject, Entry>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         cache.retain(|_, entry| entry.expires > Instant::now() && entry.latest.has_changed().is_ok());
         cache
     }

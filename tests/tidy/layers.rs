@@ -9,6 +9,7 @@ use crate::workspace::{Source, daemon, report};
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("cache", &[]),
+    ("sync", &[]),
     ("problems", &[]),
     ("format", &["types"]),
     ("io", &["types"]),
@@ -108,8 +109,9 @@ fn layers_use_only_what_is_below_them() {
         for (number, line) in source.code() {
             for used in used_layers(line) {
                 let is_module = known.contains(used.as_str());
-                // Every layer can report a problem.
-                if is_module && used != layer && used != "problems" && !below.contains(&used.as_str()) {
+                // Every layer can report a problem and use a mutex.
+                let is_common = used == "problems" || used == "sync";
+                if is_module && used != layer && !is_common && !below.contains(&used.as_str()) {
                     faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
                 }
             }

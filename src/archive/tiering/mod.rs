@@ -14,7 +14,7 @@ mod stores;
 pub(crate) mod stubs;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use self::keeper::Keeper;
@@ -36,6 +36,7 @@ use crate::io::{Clock, OsFs, spawn};
 use crate::memory::buffer_bytes;
 use crate::meters::archive::ArchiveMeters;
 use crate::problems::Code;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId};
 
 /// The maximum size of the responses in flight, at 8 MiB each, and of the chunks that a full disk keeps in memory.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
@@ -26,6 +26,7 @@ use crate::io::remote::Scratch;
 use crate::io::{FsFile, OsFs, ReadAt, Unavailable, entropy};
 use crate::log::content::Content;
 use crate::log::offloaded::{copy_of, read_stub};
+use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId};
 
 /// What a data directory keeps only in one archive.
@@ -74,10 +75,6 @@ pub struct RemoteSegments {
     outage: OnceLock<String>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Reads a file through the cache, and after a failure from its remains.
 struct Reader {
     remote: &'static RemoteSegments,
@@ -89,7 +86,7 @@ struct Reader {
 impl ReadAt for Reader {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let (remote, key) = (self.remote, (self.copy.segment, self.half));
-        let known = || lock(&remote.examined).get(&key).map(|(_, remains)| Arc::clone(remains));
+        let known = || remote.examined.lock().get(&key).map(|(_, remains)| Arc::clone(remains));
         remote.check_reachable()?;
         if known().is_none() {
             match self.cached.read_at(position, bytes) {
@@ -101,8 +98,8 @@ impl ReadAt for Reader {
             if let Some(remains) = known() {
                 return Ok(remains);
             }
-            let (damage, remains) = lock(&remote.spool).download(examiner, &self.copy, self.half)?;
-            lock(&remote.examined).insert(key, (damage, Arc::clone(&remains)));
+            let (damage, remains) = remote.spool.lock().download(examiner, &self.copy, self.half)?;
+            remote.examined.lock().insert(key, (damage, Arc::clone(&remains)));
             Ok(remains)
         });
         remains?.read_at(position, bytes)
@@ -138,7 +135,7 @@ impl RemoteSegments {
 
     /// Runs `work` unless there is an outage. Its failure is one.
     fn examine<T>(&self, work: impl FnOnce(&mut Examiner) -> io::Result<T>) -> io::Result<T> {
-        let mut examiner = lock(&self.examiner);
+        let mut examiner = self.examiner.lock();
         self.check_reachable()?;
         work(&mut examiner).map_err(|error| {
             Unavailable::Failed(self.outage.get_or_init(|| error.to_string()).clone()).into()
@@ -165,7 +162,7 @@ impl RemoteSegments {
     /// Describes the lost objects that reads of a segment's messages have met.
     #[must_use]
     pub fn loss_in(&self, segment: FileNumber) -> Option<String> {
-        let objects = lock(&self.examined).get(&(segment, Half::Messages))?.0.objects.join("; ");
+        let objects = self.examined.lock().get(&(segment, Half::Messages))?.0.objects.join("; ");
         Some(objects).filter(|objects| !objects.is_empty())
     }
 
@@ -246,7 +243,7 @@ impl RemoteSegments {
 
     /// Fetches corrupt or missing stubs again, and replaces the corrupt indexes of offloaded segments with stubs.
     pub fn repair(&self, layout: &Layout, _: LogId) -> io::Result<Vec<FileNumber>> {
-        stubs::repair(&lock(&self.examiner).stores, layout)
+        stubs::repair(&self.examiner.lock().stores, layout)
     }
 
     /// Copies a file to another data directory if it is a stub, and returns whether it is one.
@@ -271,7 +268,7 @@ impl RemoteSegments {
         }
         let name =
             log.map_or_else(|| format!("{HOLDS}/backup-{:016x}", entropy::random_u64()), Hold::name_of);
-        Hold::new(copy, needed.segments.clone()).place(&lock(&self.examiner).stores, url, &name)?;
+        Hold::new(copy, needed.segments.clone()).place(&self.examiner.lock().stores, url, &name)?;
         Ok(Some(name))
     }
 }
@@ -300,7 +297,7 @@ impl RemoteSegments {
         log: Option<LogId>,
     ) -> io::Result<(String, Vec<u64>)> {
         let name = self.place_hold(url, needed, copy, log)?.ok_or(io::ErrorKind::NotFound)?;
-        let receipts = lock(&self.examiner).stores.with(url, false, |store| store.receipts())?;
+        let receipts = self.examiner.lock().stores.with(url, false, |store| store.receipts())?;
         let present: BTreeSet<u64> = receipts.iter().filter_map(|name| Some(segment_in(name)?.0)).collect();
         Ok((name, needed.segments.difference(&present).copied().collect()))
     }

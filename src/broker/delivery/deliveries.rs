@@ -10,13 +10,14 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hashbrown::hash_table::{Entry, HashTable};
 use hashbrown::{HashMap, HashSet};
 
 use crate::auth::Identity;
 use crate::broker::protocol::{AckItem, DeliveredAt, Reference};
+use crate::sync::Mutex;
 use crate::types::{IdHash, LeaseId, Offset, PartitionId};
 
 /// A message that was delivered: its partition, the hash of its transaction id, its offset.
@@ -27,6 +28,7 @@ pub type Delivered = (PartitionId, IdHash, Offset);
 pub struct Deliveries {
     /// Most messages.
     limit: usize,
+    /// A panic elsewhere leaves the tables valid: they only hint.
     leases: Mutex<Leases>,
 }
 
@@ -104,23 +106,18 @@ impl Deliveries {
         Deliveries { limit: limit as usize, leases: Mutex::default() }
     }
 
-    /// A panic elsewhere leaves the tables valid: they only hint.
-    fn leases(&self) -> MutexGuard<'_, Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Remembers what was delivered under a lease, before its answer leaves.
     pub fn remember(&self, lease: LeaseId, delivered: &[Delivered]) {
         self.remember_for(Holder::default(), lease, delivered);
     }
 
     pub(crate) fn holder(&self, lease: LeaseId) -> Holder {
-        self.leases().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
+        self.leases.lock().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
     }
 
     /// It visits every lease, because a worker asks only when it abandons its polls.
     pub(crate) fn leases_of_poll(&self, poll: u128) -> Vec<LeaseId> {
-        let leases = self.leases();
+        let leases = self.leases.lock();
         let own = leases.known.iter().filter(|(_, delivery)| delivery.holder.poll == Some(poll));
         own.map(|(lease, _)| *lease).collect()
     }
@@ -131,7 +128,7 @@ impl Deliveries {
             return;
         }
         let delivery = Delivery::new(delivered, holder);
-        let mut leases = self.leases();
+        let mut leases = self.leases.lock();
         leases.forget(lease);
         leases.messages += delivery.messages;
         leases.known.insert(lease, delivery);
@@ -151,7 +148,7 @@ impl Deliveries {
 
     /// Says of each acknowledgement where the messages with its id stand, if that is remembered. The leases that they name.
     pub fn locate<'a>(&self, items: impl Iterator<Item = &'a mut AckItem>) -> HashSet<LeaseId> {
-        let leases = self.leases();
+        let leases = self.leases.lock();
         let mut named = HashSet::new();
         let mut last = None;
         for item in items {
@@ -171,7 +168,7 @@ impl Deliveries {
 
     /// Forgets leases that are over.
     pub fn forget(&self, leases: HashSet<LeaseId>) {
-        let mut known = self.leases();
+        let mut known = self.leases.lock();
         leases.into_iter().for_each(|lease| known.forget(lease));
     }
 }
@@ -233,7 +230,7 @@ mod tests {
         let held: Vec<u128> =
             (0..5000).filter(|lease| located(&deliveries, *lease, 1, *lease).is_some()).collect();
         assert_eq!(held, [4996, 4998, 4999]);
-        let leases = deliveries.leases();
+        let leases = deliveries.leases.lock();
         assert!(leases.messages == 3 && leases.order.len() < 10);
     }
 }

@@ -3,7 +3,7 @@
 //! Written by the storage thread and, for a stop, by the daemon; read by anyone.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
@@ -18,6 +18,7 @@ use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
 use crate::problems::Problem;
+use crate::sync::Mutex;
 
 /// Where the daemon is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +95,7 @@ impl Status {
 
     /// The partitions in memory and on disk.
     pub(crate) fn tables(&self) -> TableReport {
-        self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.tables.lock().clone()
     }
 
     pub(super) fn set_tables(&self, report: TableReport) {
@@ -102,7 +103,7 @@ impl Status {
             true => self.suspects.clear(Suspect::Table),
             false => self.suspects.note(Suspect::Table),
         }
-        *self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
+        *self.tables.lock() = report;
     }
 
     /// The phase.
@@ -137,7 +138,7 @@ impl Status {
 
     /// Keeps the first cause and poisons.
     pub fn poison(&self, cause: &str) {
-        let mut kept = self.cause.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut kept = self.cause.lock();
         kept.get_or_insert_with(|| cause.to_owned());
         self.phase.store(Phase::Poisoned as u8, Ordering::Release);
     }
@@ -145,7 +146,7 @@ impl Status {
     /// The first cause of the poison.
     #[must_use]
     pub fn cause(&self) -> Option<String> {
-        self.cause.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.cause.lock().clone()
     }
 
     /// Sets the epoch of this process.
@@ -236,12 +237,12 @@ impl Status {
 
     /// Sets the name of the io back end in use.
     pub fn set_backend(&self, name: &'static str) {
-        *self.backend.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = name;
+        *self.backend.lock() = name;
     }
 
     /// Name of the io back end in use; empty before it is opened.
     #[must_use]
     pub fn backend(&self) -> &'static str {
-        *self.backend.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        *self.backend.lock()
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Pushes of one message have a queue of their own, so that they do not wait behind other clients' batches.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
@@ -11,6 +11,7 @@ use super::handle::relay::Relay;
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::staging::task::AnyTask;
+use crate::sync::Mutex;
 
 /// An entry of the task queue.
 pub(super) struct Queued {
@@ -38,13 +39,12 @@ pub(super) struct TaskQueue {
 impl TaskQueue {
     pub(super) fn open(&self, capacity: usize) -> Arrivals {
         let (main, quick) = (mpsc::channel(capacity), mpsc::channel(capacity));
-        *self.senders.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Senders { main: main.0, quick: quick.0 });
+        *self.senders.lock() = Some(Senders { main: main.0, quick: quick.0 });
         Arrivals { main: main.1, quick: quick.1, was_quick: false }
     }
 
     pub(super) fn senders(&self) -> Option<Senders> {
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.senders.lock().clone()
     }
 }
 

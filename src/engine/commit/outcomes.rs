@@ -142,13 +142,13 @@ impl<R: Ring> Engine<R> {
 
     /// Has the filters of these segments freed.
     pub(crate) fn release_filters(&mut self, segments: Vec<FileNumber>) {
-        self.filter_requests.lock().released.extend(segments);
+        self.filter_requests.segments.lock().released.extend(segments);
         self.wake_background_work();
     }
 
     /// Has second filters built for these segments.
     pub(crate) fn double_filters(&mut self, segments: Vec<FileNumber>) {
-        self.filter_requests.lock().doubled.extend(segments);
+        self.filter_requests.segments.lock().doubled.extend(segments);
         self.wake_background_work();
     }
 

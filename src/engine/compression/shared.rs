@@ -1,12 +1,13 @@
 //! What the compression thread shares with the storage thread and with monitoring.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::engine::commit::Engine;
 use crate::engine::pins::{Closer, Pins};
 use crate::io::Ring;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
 
 /// The compressed files of a directory.
@@ -50,28 +51,24 @@ struct Inner {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn totals(&self) -> Totals {
-        self.lock().totals
+        self.inner.lock().totals
     }
 
     pub(super) fn publish(&self, totals: Totals, mut stored_bytes: BTreeMap<FileNumber, u64>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.totals = totals;
         std::mem::swap(&mut inner.stored_bytes, &mut stored_bytes);
     }
 
     pub(super) fn ask(&self, segments: Vec<FileNumber>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         (inner.question, inner.answer) = (segments, None);
         self.has_question.store(true, SeqCst);
     }
 
     pub(super) fn take_answer(&self) -> Option<Outlooks> {
-        self.lock().answer.take_if(|_| !self.has_question.load(SeqCst)).map(|(_, outlooks)| outlooks)
+        self.inner.lock().answer.take_if(|_| !self.has_question.load(SeqCst)).map(|(_, outlooks)| outlooks)
     }
 }
 
@@ -98,7 +95,7 @@ impl<R: Ring> Engine<R> {
     pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Outlooks) {
         let shared = &self.compression.shared;
         if shared.has_question.load(SeqCst) {
-            let Inner { question, answer, .. } = &mut *shared.lock();
+            let Inner { question, answer, .. } = &mut *shared.inner.lock();
             let (seq, _) = answer.get_or_insert_with(|| (self.staged(), outlooks(question)));
             shared.has_question.store(self.watermark() < *seq, SeqCst);
         }
@@ -106,6 +103,6 @@ impl<R: Ring> Engine<R> {
 
     /// The size on disk of a segment and its index, if the segment is compressed.
     pub(crate) fn compressed_bytes(&self, segment: FileNumber) -> Option<u64> {
-        self.compression.shared.lock().stored_bytes.get(&segment).copied()
+        self.compression.shared.inner.lock().stored_bytes.get(&segment).copied()
     }
 }

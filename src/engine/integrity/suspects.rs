@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// The scrub finds further ones again in its next pass.
@@ -48,12 +48,8 @@ pub(crate) struct Suspects {
 }
 
 impl Suspects {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<Suspect>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn note(&self, suspect: Suspect) {
-        let mut files = self.lock();
+        let mut files = self.files.lock();
         if files.len() < SUSPECTS_MAX {
             files.insert(suspect);
         }
@@ -61,7 +57,7 @@ impl Suspects {
 
     /// The file is repaired or no longer in use.
     pub(crate) fn clear(&self, suspect: Suspect) {
-        self.cleared.fetch_add(self.lock().remove(&suspect).into(), Ordering::Relaxed);
+        self.cleared.fetch_add(self.files.lock().remove(&suspect).into(), Ordering::Relaxed);
     }
 
     /// How many suspects have been cleared.
@@ -70,10 +66,10 @@ impl Suspects {
     }
 
     pub(crate) fn contains(&self, suspect: Suspect) -> bool {
-        self.lock().contains(&suspect)
+        self.files.lock().contains(&suspect)
     }
 
     pub(crate) fn list(&self) -> Vec<Suspect> {
-        self.lock().iter().copied().collect()
+        self.files.lock().iter().copied().collect()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -10,6 +10,7 @@ use super::read::Table;
 use crate::engine::commit::Engine;
 use crate::format::table::{Section, id_of_value};
 use crate::io::{ReadAt, Ring};
+use crate::sync::Mutex;
 use crate::types::PartitionId;
 
 /// What to read from one table.
@@ -64,17 +65,13 @@ impl Query {
 pub(crate) struct Fetched(Arc<Mutex<Option<Option<Vec<Hits>>>>>);
 
 impl Fetched {
-    fn lock(&self) -> MutexGuard<'_, Option<Option<Vec<Hits>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn has_ended(&self) -> bool {
-        self.lock().is_some()
+        self.0.lock().is_some()
     }
 
     /// `Some` once the batch has ended, and `Some(None)` if no thread could run it.
     pub(crate) fn take(&self) -> Option<Option<Vec<Hits>>> {
-        self.lock().take()
+        self.0.lock().take()
     }
 }
 
@@ -84,7 +81,7 @@ struct Job(Vec<Query>, Fetched);
 impl ReadAt for Job {
     fn read_at(&self, _: u64, _: usize) -> io::Result<Bytes> {
         let hits = self.0.iter().map(Query::run).collect();
-        *self.1.lock() = Some(Some(hits));
+        *self.1.0.lock() = Some(Some(hits));
         Ok(Bytes::new())
     }
 
@@ -95,7 +92,7 @@ impl ReadAt for Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        self.1.lock().get_or_insert(None);
+        self.1.0.lock().get_or_insert(None);
     }
 }
 

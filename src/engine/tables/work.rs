@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::listed_in;
 use super::read::Table;
@@ -17,6 +17,7 @@ use crate::engine::removal::Obsolete;
 use crate::format::index::Filter;
 use crate::format::table::manifest::TableFile;
 use crate::io::{Fs, Ring};
+use crate::sync::Mutex;
 use crate::types::Seq;
 
 #[derive(Debug)]
@@ -37,14 +38,7 @@ pub(crate) enum TableNews {
 }
 
 /// The queues between the storage thread and the maintenance thread.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TableQueues(Arc<Mutex<(Vec<TableJob>, Vec<TableNews>)>>);
-
-impl TableQueues {
-    fn lock(&self) -> MutexGuard<'_, (Vec<TableJob>, Vec<TableNews>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(crate) type TableQueues = Arc<Mutex<(Vec<TableJob>, Vec<TableNews>)>>;
 
 /// The maintenance thread's side.
 #[derive(Debug, Default)]

@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::lock;
 use crate::format::stub::{CHUNK_BYTES, Half};
 use crate::io::remote::Scratch;
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// A chunk by its number in a file. The chunks of messages sort in log order.
@@ -34,7 +34,7 @@ impl Slots {
 
     pub(super) fn store(self: &Arc<Slots>, data: &[u8]) -> io::Result<Block> {
         let position = {
-            let (free, end) = &mut *lock(&self.free);
+            let (free, end) = &mut *self.free.lock();
             free.pop().unwrap_or_else(|| std::mem::replace(end, *end + CHUNK_BYTES))
         };
         let block = Block::Disk { slots: Arc::clone(self), position, bytes: data.len() as u64 };
@@ -71,7 +71,7 @@ impl Drop for Block {
     fn drop(&mut self) {
         if let Block::Disk { slots, position, .. } = self {
             slots.file.discard(*position, CHUNK_BYTES);
-            lock(&slots.free).0.push(*position);
+            slots.free.lock().0.push(*position);
         }
     }
 }

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{lock, path_of};
+use super::path_of;
 use crate::engine::Layout;
 use crate::engine::export::invalid;
 use crate::format::file_header::FileKind;
@@ -24,6 +24,7 @@ use crate::log::content::Content;
 use crate::log::offloaded::read_stub;
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
+use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -197,7 +198,7 @@ struct Recorder<File>(Arc<(File, Mutex<Vec<Range<u64>>>)>);
 
 impl<File: FsFile> ReadAt for Recorder<File> {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
-        lock(&self.0.1).push(position..position + bytes as u64);
+        self.0.1.lock().push(position..position + bytes as u64);
         self.0.0.read_at(position, bytes)
     }
 
@@ -227,7 +228,7 @@ impl<File: FsFile> Recorder<File> {
 
     /// Updates the chunks that were read since the last call.
     fn mark(&self, chunks: &mut [Chunk], update: impl Fn(&mut Chunk)) {
-        for range in lock(&self.0.1).drain(..) {
+        for range in self.0.1.lock().drain(..) {
             let numbers = (range.start / CHUNK_BYTES) as usize..range.end.div_ceil(CHUNK_BYTES) as usize;
             chunks.get_mut(numbers).unwrap_or_default().iter_mut().for_each(&update);
         }
@@ -240,7 +241,7 @@ impl<File: FsFile> Recorder<File> {
             let hash = xxh3_64(&self.read_at(position, CHUNK_BYTES.min(bytes - position) as usize)?);
             chunks.push(Chunk { hash, ..Chunk::default() });
         }
-        lock(&self.0.1).clear();
+        self.0.1.lock().clear();
         let content = Content::new(self.share())?;
         content.load()?;
         self.mark(&mut chunks, |chunk| chunk.opens = true);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,12 +12,12 @@ use smallvec::SmallVec;
 use super::cache::{Block, Cache, Key, Slots};
 use super::check::{REQUESTS_MAX, Spot};
 use super::copies::{Objects, download, is_damage};
-use super::lock;
 use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
 use crate::io::remote::Scratch;
 use crate::io::{Clock, Unavailable, Waker};
 use crate::meters::Meters;
 use crate::problems::Code;
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// One request fetches the wanted chunks of an aligned group of this many.
@@ -305,77 +305,77 @@ fn wait<'a>(signal: &Condvar, state: MutexGuard<'a, State>, timeout: Duration) -
 
 impl Fetcher {
     pub(super) fn observe(&self, clock: Clock, meters: Arc<Meters>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.clock, state.meters) = (clock, meters);
     }
 
     /// Without a file, chunks are cached only in memory.
     pub(crate) fn configure(&self, limits: Limits, file: Option<Scratch>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.limits, state.slots) = (limits, file.map(|file| Arc::new(Slots::new(file))));
         drop(state);
         self.make_space(0);
     }
 
     pub(super) fn add(&self, copy: &Arc<RemoteCopy>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let old = state.copies.insert(copy.segment, Arc::clone(copy));
         state.stored_bytes = state.stored_bytes + stored_bytes(copy) - old.as_deref().map_or(0, stored_bytes);
         state.publish();
     }
 
     pub(super) fn forget(&self, segment: FileNumber) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.stored_bytes -= state.copies.remove(&segment).as_deref().map_or(0, stored_bytes);
         state.damaged.remove(&segment);
         state.publish();
     }
 
     pub(super) fn evict(&self, segment: FileNumber) {
-        lock(&self.state).cache.remove_segment(segment);
+        self.state.lock().cache.remove_segment(segment);
     }
 
     pub(crate) fn copies(&self) -> Vec<Arc<RemoteCopy>> {
-        lock(&self.state).copies.values().cloned().collect()
+        self.state.lock().copies.values().cloned().collect()
     }
 
     pub(crate) fn has_suspects(&self) -> bool {
-        !lock(&self.state).suspects.is_empty()
+        !self.state.lock().suspects.is_empty()
     }
 
     pub(super) fn take_suspects(&self) -> BTreeSet<Spot> {
-        std::mem::take(&mut lock(&self.state).suspects)
+        std::mem::take(&mut self.state.lock().suspects)
     }
 
     pub(super) fn close(&self) {
-        lock(&self.state).is_closed = true;
+        self.state.lock().is_closed = true;
         self.requested.notify_all();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        lock(&self.state).is_closed
+        self.state.lock().is_closed
     }
 
     /// The number of fetches that have ended.
     pub(crate) fn finished(&self) -> u64 {
-        lock(&self.state).finished
+        self.state.lock().finished
     }
 
     /// Whether a fetch from this segment will probably fail.
     pub(crate) fn is_failing(&self, segment: FileNumber) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.is_down || state.is_stalled() || state.damaged.contains(&segment)
     }
 
     /// Whether the last fetch from this segment reached the store and found an object missing or corrupt.
     pub(crate) fn is_lost(&self, segment: FileNumber) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         !state.is_down && state.damaged.contains(&segment)
     }
 
     /// How many average segments fit in a quarter of the cache, as a power of two so that it rarely changes.
     pub(crate) fn window_segments(&self) -> u64 {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         1 << (state.capacity() / 4 / state.mean_bytes()).max(1).ilog2()
     }
 
@@ -388,7 +388,7 @@ impl Fetcher {
         need: Need,
         held: &mut Held,
     ) -> Result<(), Unavailable> {
-        let (mut state, mut result) = (lock(&self.state), Ok(()));
+        let (mut state, mut result) = (self.state.lock(), Ok(()));
         let requests = state.requests;
         if need == Need::Now && half == Half::Messages {
             state.note_reading(copy.segment);
@@ -416,14 +416,14 @@ impl Fetcher {
 
     /// Waits briefly, unless more than `finished` fetches have ended.
     pub(super) fn wait(&self, finished: u64) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if state.finished == finished {
             drop(wait(&self.finished, state, Duration::from_millis(100)));
         }
     }
 
     pub(super) fn awaited(&self, copy: &RemoteCopy, range: &Range<u64>) -> Result<(), Unavailable> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let is_awaited = |key: &Key| {
             state.wanted.get(key).is_some_and(|it| it.rank.0 == Need::Now) || state.failure(*key).is_some()
         };
@@ -432,18 +432,18 @@ impl Fetcher {
     }
 
     pub(super) fn is_coming(&self, copy: &RemoteCopy, range: &Range<u64>) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         needed(copy, Half::Messages, range)
             .any(|(key, _)| state.wanted.get(&key).is_some_and(|wanted| !state.is_paced(wanted)))
     }
 
     pub(super) fn cached(&self, key: Key) -> Option<Arc<Block>> {
-        lock(&self.state).cache.get(key)
+        self.state.lock().cache.get(key)
     }
 
     /// Makes one request to the store, after waiting up to `timeout` for work. Returns whether there was any.
     pub(crate) fn fetch(&self, objects: &dyn Objects, timeout: Duration) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let mut next = state.next_fetch();
         if next.is_none() && !timeout.is_zero() && !state.is_closed {
             // Nothing signals the end of pacing.
@@ -462,7 +462,7 @@ impl Fetcher {
             let mut pieces = chunks.clone().zip(data.chunks(CHUNK_BYTES as usize));
             pieces.try_for_each(|(chunk, piece)| self.store(key(chunk), piece)).map(|()| data.len())
         });
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.meters.tiering.fetches.add_shared(1);
         match result {
             Ok(bytes) => {
@@ -483,15 +483,15 @@ impl Fetcher {
 
     /// Adapts the cache to the free space of its disk.
     pub(crate) fn trim(&self) {
-        let _storing = lock(&self.storing);
+        let _storing = self.storing.lock();
         self.make_space(0);
     }
 
     /// Returns the file, if it can take this many more bytes.
     fn make_space(&self, bytes: u64) -> Option<Arc<Slots>> {
-        let slots = lock(&self.state).slots.clone();
+        let slots = self.state.lock().slots.clone();
         let free_bytes = slots.as_ref().map_or(0, |slots| slots.file.free_bytes());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let available = (state.cache.disk_bytes + free_bytes).saturating_sub(state.limits.keep_free_bytes);
         // A cache of a few chunks would evict them before they are read.
         let is_useful = available >= state.limits.memory_bytes;
@@ -506,10 +506,10 @@ impl Fetcher {
     }
 
     fn store(&self, key: Key, data: &[u8]) -> io::Result<()> {
-        let _storing = lock(&self.storing);
+        let _storing = self.storing.lock();
         let stored = self.make_space(data.len() as u64).and_then(|slots| slots.store(data).ok());
         let block = stored.unwrap_or_else(|| Block::Memory(Bytes::copy_from_slice(data)));
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let memory_bytes = state.limits.memory_bytes.saturating_sub(data.len() as u64);
         if matches!(block, Block::Memory(_)) && !state.cache.shrink(u64::MAX, memory_bytes) {
             return Err(io::Error::other(
@@ -552,7 +552,7 @@ mod tests {
         fetcher.observe(clock.clone(), Arc::default());
         fetcher.configure(Limits { memory_bytes: 19 * CHUNK_BYTES, ..Limits::default() }, None);
         (1..=20).for_each(|segment| fetcher.add(&copy(segment)));
-        let (mut state, key) = (lock(&fetcher.state), |chunk| (Half::Messages, FileNumber(19), chunk));
+        let (mut state, key) = (fetcher.state.lock(), |chunk| (Half::Messages, FileNumber(19), chunk));
         for chunk in 0..4 {
             state.cache.insert(key(chunk), Block::Memory(Bytes::new()));
             state.cache.mark_read(key(chunk));

@@ -17,8 +17,8 @@ mod reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 pub(crate) use self::fetch::{Fetcher, Held, Limits, Need};
@@ -34,14 +34,11 @@ use crate::index::runs::Run;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// The stub of a segment is smaller than this.
 pub(crate) const STUB_BYTES_MAX: u64 = 128 << 10;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(crate) fn path_of(layout: &Layout, segment: FileNumber, half: Half) -> PathBuf {
     match half {
@@ -107,7 +104,7 @@ impl Tier {
         self.fetcher.add(&copy);
         self.highest.fetch_max(copy.segment.0, SeqCst);
         let reader = self.reader(Arc::clone(&copy), Half::Messages, Wait::Block);
-        let old = lock(&self.readers).insert(copy.segment, reader);
+        let old = self.readers.lock().insert(copy.segment, reader);
         // A copy that was uploaded again can have other stored bytes.
         if let Some(old) =
             old.filter(|old| (&old.copy.messages, &old.copy.index) != (&copy.messages, &copy.index))
@@ -118,13 +115,13 @@ impl Tier {
 
     /// Forgets a dropped segment. Reads that are under way continue.
     pub(crate) fn forget(&self, segment: FileNumber) {
-        if lock(&self.readers).remove(&segment).is_some() {
+        if self.readers.lock().remove(&segment).is_some() {
             self.fetcher.forget(segment);
         }
     }
 
     fn get(&self, segment: FileNumber) -> Option<Arc<RemoteReader>> {
-        (segment.0 <= self.highest.load(SeqCst)).then(|| lock(&self.readers).get(&segment).cloned())?
+        (segment.0 <= self.highest.load(SeqCst)).then(|| self.readers.lock().get(&segment).cloned())?
     }
 
     pub(crate) fn highest(&self) -> u64 {
@@ -177,7 +174,7 @@ impl Tier {
     /// Has everything that this node keeps of a remote segment fetched again. Returns `false` for a local segment.
     pub(crate) fn repair(&self, segment: FileNumber) -> bool {
         let Some(reader) = self.get(segment) else { return false };
-        lock(&self.exchange).corrupt.insert(segment);
+        self.exchange.lock().corrupt.insert(segment);
         reader.discard_cached()
     }
 
@@ -196,7 +193,7 @@ impl Tier {
     }
 
     pub(crate) fn close(&self) {
-        *lock(&self.is_closed) = true;
+        *self.is_closed.lock() = true;
         self.fetcher.close();
     }
 }
@@ -232,7 +229,7 @@ impl<R: Ring> Engine<R> {
         if !tier.wants_survey.load(SeqCst) {
             return;
         }
-        let mut exchange = lock(&tier.exchange);
+        let mut exchange = tier.exchange.lock();
         tier.wants_survey.store(false, SeqCst);
         let in_use = exchange.verified.drain(..).filter(|copy| self.readers.get(copy.segment).is_some());
         in_use.for_each(|copy| tier.add(copy));

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::copies::{Local, Objects, Receipt, download, in_either, is_damage, read_chunks};
-use super::{Tier, Wait, lock, path_of};
+use super::{Tier, Wait, path_of};
 use crate::engine::index_file::{self, remove_if_there};
 use crate::engine::pins::{FileId, Pins};
 use crate::engine::{Layout, superblock};
@@ -159,7 +159,7 @@ impl<F: Fs> Offloader<F> {
     /// Asks the storage thread for the survey that the next step needs.
     pub(crate) fn ask(&self) {
         let tier = &self.node.tier;
-        if lock(&tier.exchange).survey.is_none() {
+        if tier.exchange.lock().survey.is_none() {
             tier.wants_survey.store(true, SeqCst);
             tier.fetcher.waker.get().inspect(|waker| waker.wake());
         }
@@ -174,14 +174,14 @@ impl<F: Fs> Offloader<F> {
     ) -> io::Result<bool> {
         let tier = Arc::clone(&self.node.tier);
         let survey = {
-            let mut exchange = lock(&tier.exchange);
+            let mut exchange = tier.exchange.lock();
             // The next survey must be taken after this step.
             exchange.survey.take().inspect(|_| tier.wants_survey.store(false, SeqCst))
         };
         let Some(survey) = survey else { return Ok(true) };
         self.known
             .retain(|number, _| survey.segments.binary_search_by_key(number, |seen| seen.number).is_ok());
-        for segment in std::mem::take(&mut lock(&tier.exchange).corrupt) {
+        for segment in std::mem::take(&mut tier.exchange.lock().corrupt) {
             self.known.entry(segment).or_default().is_corrupt = true;
         }
         self.budget = 2 * BATCH;
@@ -211,7 +211,7 @@ impl<F: Fs> Offloader<F> {
                 let Some(receipt) = node.secure(objects, own, segment, uploader)? else {
                     return Ok(Step::Awaited);
                 };
-                lock(&tier.exchange).verified.push(receipt.copy().clone());
+                tier.exchange.lock().verified.push(receipt.copy().clone());
                 known.receipt = Some(Box::new(receipt));
                 Ok(Step::Taken)
             });
@@ -448,7 +448,7 @@ impl<F: Fs> Node<F> {
         if (has_index || self.install(receipt.stub(Half::Index))?)
             && self.install(receipt.stub(Half::Messages))?
         {
-            lock(&self.tier.exchange).verified.push(receipt.copy().clone());
+            self.tier.exchange.lock().verified.push(receipt.copy().clone());
         }
         Ok(Step::Taken)
     }
@@ -463,7 +463,7 @@ impl<F: Fs> Node<F> {
 
     /// Replaces a file, unless its segment was dropped or pinned, or the engine has ended. Returns whether it did.
     fn change(&self, copy: &RemoteCopy, replace: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
-        let (is_closed, pins) = (lock(&self.tier.is_closed), self.pins.lock());
+        let (is_closed, pins) = (self.tier.is_closed.lock(), self.pins.lock());
         let is_free = !*is_closed && !pins.holds(Self::file_id(copy.segment, copy.last_seq));
         let Some(reader) = self.tier.get(copy.segment).filter(|_| is_free) else { return Ok(false) };
         assert_eq!(

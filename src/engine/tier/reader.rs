@@ -2,15 +2,16 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Fetcher, Held, Need, lock};
+use super::{Fetcher, Held, Need};
 use crate::cache::Cache;
 use crate::format::stub::{CHUNK_BYTES, Half, RemoteCopy};
 use crate::io::{AlignedBuf, FsFile, ReadAt, Unavailable};
 use crate::log::content::Content;
+use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// The maximum number of remote files whose block tables are in memory.
@@ -82,16 +83,16 @@ pub(super) struct OpenFiles(Mutex<Cache<(Half, FileNumber), OpenFile>>);
 
 impl OpenFiles {
     fn open(&self, file: &CachedFile) -> io::Result<OpenFile> {
-        if let Some(open) = lock(&self.0).get(&file.id) {
+        if let Some(open) = self.0.lock().get(&file.id) {
             return Ok(open);
         }
         let opened = Arc::new(Content::new(file.clone())?);
-        lock(&self.0).insert(file.id, Arc::clone(&opened), 1, OPEN_MAX);
+        self.0.lock().insert(file.id, Arc::clone(&opened), 1, OPEN_MAX);
         Ok(opened)
     }
 
     pub(super) fn close(&self, segment: FileNumber) {
-        lock(&self.0).retain(|id| id.1 != segment);
+        self.0.lock().retain(|id| id.1 != segment);
     }
 }
 

@@ -4,7 +4,7 @@
 //! connection's task. Whatever is unusual about a push returns it, unstored, to the ordinary handler.
 
 use std::pin::pin;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
@@ -19,6 +19,7 @@ use crate::http::codec::message::{RESULT_BYTES, put_result, scan_single_push};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
 use crate::service::inflight::account::charge;
+use crate::sync::Mutex;
 
 /// Sockets that a single HTTP worker reads per poll. With more, finished responses wait and their clients are idle.
 pub(crate) const SOCKETS_PER_POLL: usize = 64;
@@ -80,12 +81,6 @@ struct Waiting {
     outcome: oneshot::Sender<Outcome>,
 }
 
-impl Combiner {
-    fn round(&self) -> MutexGuard<'_, Round> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Stores a JSON push together with others, if it is small and has one message.
 pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
     if body.len() > BODY_BYTES_MAX
@@ -104,7 +99,7 @@ pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
 }
 
 fn enqueue(app: &Arc<App>, push: Waiting) {
-    let mut round = app.combiner.round();
+    let mut round = app.combiner.0.lock();
     round.waiting.push(push);
     round.arrived += 1;
     if round.arrived == 1 {
@@ -113,7 +108,7 @@ fn enqueue(app: &Arc<App>, push: Waiting) {
         tokio::spawn(async move {
             // Lets the ready connections run first. With several workers, a spawned task would otherwise run next.
             tokio::task::yield_now().await;
-            let waiting = app.combiner.round().end();
+            let waiting = app.combiner.0.lock().end();
             submit(&app, waiting).await;
         });
     } else if round.waiting.len() >= round.batch_size() {

@@ -9,7 +9,7 @@ pub(crate) mod security;
 pub(super) mod tls;
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
@@ -29,6 +29,7 @@ use crate::service::disk_use::ConsumedWarning;
 use crate::service::ephemeral::LazyEphemeral;
 use crate::service::scrapes::Scrapes;
 use crate::service::surveys::Surveys;
+use crate::sync::Mutex;
 
 /// Maximum concurrent listings. A short one need not wait for a long one, and at most two hold unrendered rows in memory.
 pub(super) const LISTS_AT_ONCE: usize = 2;
@@ -88,15 +89,11 @@ impl App {
     pub(crate) fn reopened(&self, settings: Settings, status: Arc<Status>) -> Arc<App> {
         let mut app = App::build(self.security.clone(), settings, status);
         app.cluster.clone_from(&self.cluster);
-        app.lock_history().continue_uptime(&self.lock_history());
+        app.history.lock().continue_uptime(&self.history.lock());
         app.lists = Arc::clone(&self.lists);
         app.connections = Arc::clone(&self.connections);
         app.service.inflight = Arc::clone(&self.service.inflight);
         Arc::new(app)
-    }
-
-    pub(super) fn lock_history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn build(security: Security, settings: Settings, status: Arc<Status>) -> App {
@@ -135,7 +132,7 @@ impl App {
         work: impl FnOnce(&mut History) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let history = Arc::clone(&self.history);
-        let work = move || work(&mut history.lock().unwrap_or_else(PoisonError::into_inner));
+        let work = move || work(&mut history.lock());
         tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
     }
 

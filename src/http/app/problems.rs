@@ -1,11 +1,11 @@
 //! The latest problems of queues, so that frequent health checks cost the storage thread little.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::problems::List;
+use crate::sync::Mutex;
 
 const MAX_AGE: Duration = Duration::from_secs(5);
 
@@ -18,21 +18,17 @@ impl Default for QueueProblems {
 }
 
 impl QueueProblems {
-    fn lock(&self) -> MutexGuard<'_, (Instant, List)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn latest(&self) -> List {
-        self.lock().1.clone()
+        self.0.lock().1.clone()
     }
 
     pub(crate) fn store(&self, list: List) {
-        *self.lock() = (Instant::now(), list);
+        *self.0.lock() = (Instant::now(), list);
     }
 
     /// True for one caller when the list is out of date.
     pub(crate) fn begin_refresh(&self) -> bool {
-        let (checked, _) = &mut *self.lock();
+        let (checked, _) = &mut *self.0.lock();
         let is_due = checked.elapsed() >= MAX_AGE;
         if is_due {
             *checked = Instant::now();

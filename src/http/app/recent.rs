@@ -1,10 +1,11 @@
 //! Samples of the node's counters over the last 15 minutes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use crate::io::{Clock, Usage};
 use crate::meters::{Event, Meters};
+use crate::sync::Mutex;
 
 pub(crate) const MINUTE_US: u64 = 60_000_000;
 pub(crate) const RECENT_MINUTES: u64 = 15;
@@ -38,7 +39,7 @@ pub(crate) struct Recent(Mutex<VecDeque<Sample>>);
 
 impl Recent {
     pub(crate) fn samples(&self) -> MutexGuard<'_, VecDeque<Sample>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes a sample if one is due.

@@ -12,8 +12,8 @@
 use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
 use crate::http::wire::ApiError;
 use crate::service::inflight::Charge;
+use crate::sync::Mutex;
 
 const IDLE: u8 = 0;
 const HEAD: u8 = 1;
@@ -116,7 +117,7 @@ impl Conn {
             self.leaving.fetch_max(LEAVING, Ordering::AcqRel);
         } else {
             let carried = Some(Carried { guard, _permit: permit });
-            *self.carried.lock().unwrap_or_else(PoisonError::into_inner) = carried;
+            *self.carried.lock() = carried;
             self.leaving.store(LEAVING_WITH_CARRIED, Ordering::Release);
         }
     }
@@ -132,7 +133,7 @@ impl Conn {
             return false;
         }
         if self.leaving.swap(NOT_LEAVING, Ordering::AcqRel) == LEAVING_WITH_CARRIED {
-            let carried = self.carried.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let carried = self.carried.lock().take();
             if let Some(Carried { guard: Some(guard), .. }) = carried {
                 guard.delivered();
             }

@@ -1,11 +1,12 @@
 //! The bytes of one file: what is durable, and what was written since.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::io::BLOCK_BYTES;
+use crate::sync::Mutex;
 
 /// A file, whatever its names are.
 pub(super) type Inode = Arc<Mutex<Content>>;

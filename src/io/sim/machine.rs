@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::chance::Chance;
 use super::content::{Content, Inode};
-use super::{error, lock};
+use super::error;
 use crate::io::BLOCK_BYTES;
 
 /// How often what fails: once in so many operations; 0 is never.
@@ -173,7 +173,7 @@ impl Machine {
 
     /// Bytes that were ever written in the files that are there.
     pub(super) fn used_bytes(&self) -> u64 {
-        let used: usize = self.names.values().map(|inode| lock(inode).written).sum();
+        let used: usize = self.names.values().map(|inode| inode.lock().written).sum();
         (used * BLOCK_BYTES) as u64
     }
 
@@ -183,7 +183,7 @@ impl Machine {
             self.seen.stale_files += 1;
             content.stale.clone_from(&self.leftover);
         }
-        let inode: Inode = Arc::new(std::sync::Mutex::new(content));
+        let inode: Inode = Arc::new(crate::sync::Mutex::new(content));
         self.names.insert(path.to_owned(), Arc::clone(&inode));
         inode
     }
@@ -193,8 +193,8 @@ impl Machine {
             return Err(error(io::ErrorKind::AlreadyExists, to));
         }
         let inode = self.names.remove(from).ok_or_else(|| error(io::ErrorKind::NotFound, from))?;
-        let whole = lock(&inode).bytes() as u64;
-        if !lock(&inode).is_durable(0, whole) {
+        let whole = inode.lock().bytes() as u64;
+        if !inode.lock().is_durable(0, whole) {
             self.violations.push(format!("{} got its name before its content was durable", to.display()));
         }
         self.names.insert(to.to_owned(), inode);
@@ -240,19 +240,19 @@ impl Machine {
             let more = self.chance.index(BLOCK_BYTES);
             return Ok((blocks * BLOCK_BYTES + more).min(data.len().saturating_sub(1)));
         }
-        let fresh = lock(inode).fresh(position, data.len()) * BLOCK_BYTES;
+        let fresh = inode.lock().fresh(position, data.len()) * BLOCK_BYTES;
         if fresh as u64 > self.free_bytes() {
             self.seen.no_space += 1;
             return Err(Errno::NOSPC);
         }
-        lock(inode).write(position, data);
+        inode.lock().write(position, data);
         Ok(data.len())
     }
 
     /// Some blocks from the front of a write; how many.
     fn take_part(&mut self, inode: &Inode, position: u64, data: &[u8]) -> usize {
         let blocks = self.chance.index(data.len().div_ceil(BLOCK_BYTES));
-        lock(inode).write(position, data.get(..blocks * BLOCK_BYTES).unwrap_or_default());
+        inode.lock().write(position, data.get(..blocks * BLOCK_BYTES).unwrap_or_default());
         blocks
     }
 
@@ -276,12 +276,12 @@ impl Machine {
         self.operate(life)?;
         if let Err(error) = self.fails_sync() {
             // Marked clean: no later sync writes them.
-            let mut content = lock(inode);
+            let mut content = inode.lock();
             let unsynced = std::mem::take(&mut content.unsynced);
             content.doubtful.extend(unsynced);
             return Err(error);
         }
-        lock(inode).sync();
+        inode.lock().sync();
         Ok(())
     }
 
@@ -292,14 +292,18 @@ impl Machine {
         if !named {
             return Err(format!("{}: its name is not durable", place()));
         }
-        if lock(inode).is_durable(position, bytes) { Ok(()) } else { Err(format!("{}: not synced", place())) }
+        if inode.lock().is_durable(position, bytes) {
+            Ok(())
+        } else {
+            Err(format!("{}: not synced", place()))
+        }
     }
 
     /// Decides block by block what becomes of what was not synced. If the process alone died, that is what a failed sync
     /// left: files are read from the medium (direct I/O, or pages dropped when they are opened), so the next process
     /// meets what the medium has.
     fn tear(&mut self, inode: &Inode, how: Crash) {
-        let mut content = lock(inode);
+        let mut content = inode.lock();
         let mut pending = std::mem::take(&mut content.doubtful);
         if how == Crash::Power {
             pending.extend(std::mem::take(&mut content.unsynced));
@@ -350,7 +354,7 @@ impl Machine {
             self.tear(inode, how);
         }
         self.leftover =
-            self.names.values().find_map(|inode| lock(inode).any_block()).or(self.leftover.take());
+            self.names.values().find_map(|inode| inode.lock().any_block()).or(self.leftover.take());
         self.life += 1;
         self.crashed = false;
         self.dies_at = None;
@@ -358,7 +362,7 @@ impl Machine {
 
     pub(super) fn damage(&mut self, path: &Path, damage: Damage) -> bool {
         let Some(inode) = self.names.get(path).cloned() else { return false };
-        let mut content = lock(&inode);
+        let mut content = inode.lock();
         let blocks = content.durable_blocks();
         let Some(at) = blocks.get(self.chance.index(blocks.len())).copied() else { return false };
         let Some(mut block) = content.durable_block(at) else { return false };

@@ -33,22 +33,19 @@ mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{AlignedBuf, Entry, Fs, FsFile, ManualClock, OpenMode, ReadAt};
+use crate::sync::Mutex;
 use content::Inode;
 use machine::Machine;
 
 pub use chance::Chance;
 pub use machine::{Crash, Damage, Faults, Seen};
 pub use ring::SimRing;
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn error(kind: io::ErrorKind, path: &Path) -> io::Error {
     io::Error::new(kind, path.display().to_string())
@@ -68,7 +65,7 @@ impl SimDisk {
     /// The file system as the present process sees it.
     #[must_use]
     pub fn fs(&self) -> SimFs {
-        SimFs { life: lock(&self.0).life, machine: Arc::clone(&self.0) }
+        SimFs { life: self.0.lock().life, machine: Arc::clone(&self.0) }
     }
 
     /// Completion-style operations of the present process; waiting moves the clock.
@@ -77,82 +74,82 @@ impl SimDisk {
     /// No file descriptor is left for its waker.
     #[must_use]
     pub fn ring(&self, clock: ManualClock) -> SimRing {
-        let life = lock(&self.0).life;
+        let life = self.0.lock().life;
         SimRing::new(Arc::clone(&self.0), life, clock).expect("a descriptor for the waker")
     }
 
     /// Where its chances are; what it decides next follows from that.
     #[must_use]
     pub fn chance(&self) -> Chance {
-        lock(&self.0).chance.clone()
+        self.0.lock().chance.clone()
     }
 
     /// Puts its chances where they were.
     pub fn set_chance(&self, chance: Chance) {
-        lock(&self.0).chance = chance;
+        self.0.lock().chance = chance;
     }
 
     /// What fails from now on.
     pub fn set_faults(&self, faults: Faults) {
-        lock(&self.0).faults = faults;
+        self.0.lock().faults = faults;
     }
 
     /// The machine stops after so many operations; `u64::MAX`: it does not.
     pub fn crash_after(&self, operations: u64) {
-        let mut machine = lock(&self.0);
+        let mut machine = self.0.lock();
         machine.dies_at = machine.operations.checked_add(operations);
     }
 
     /// Whether it stopped.
     #[must_use]
     pub fn crashed(&self) -> bool {
-        lock(&self.0).crashed
+        self.0.lock().crashed
     }
 
     /// It stops.
     pub fn crash(&self) {
-        lock(&self.0).crashed = true;
+        self.0.lock().crashed = true;
     }
 
     /// Decides what was not durable, and lets another process use the disk.
     pub fn settle(&self, how: Crash) {
-        lock(&self.0).settle(how);
+        self.0.lock().settle(how);
     }
 
     /// Does damage to durable bytes. Whether there was anything to damage.
     pub fn damage(&self, path: &Path, damage: Damage) -> bool {
-        lock(&self.0).damage(path, damage)
+        self.0.lock().damage(path, damage)
     }
 
     /// Bytes that the files on it take.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        lock(&self.0).used_bytes()
+        self.0.lock().used_bytes()
     }
 
     /// Operations so far.
     #[must_use]
     pub fn operations(&self) -> u64 {
-        lock(&self.0).operations
+        self.0.lock().operations
     }
 
     /// What was really done to whom, so far.
     #[must_use]
     pub fn seen(&self) -> Seen {
-        lock(&self.0).seen
+        self.0.lock().seen
     }
 
     /// Every file, in order.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
-        lock(&self.0).names.keys().cloned().collect()
+        self.0.lock().names.keys().cloned().collect()
     }
 
     /// The bytes of a file, written ones included.
     #[must_use]
     pub fn contents(&self, path: &Path) -> Option<Bytes> {
-        let machine = lock(&self.0);
-        let content = lock(machine.names.get(path)?);
+        let machine = self.0.lock();
+        let content = machine.names.get(path)?.lock();
         content.read(0, content.bytes())
     }
 
@@ -161,21 +158,21 @@ impl SimDisk {
     /// # Errors
     /// Why not.
     pub fn is_durable(&self, path: &Path, position: u64, bytes: u64) -> Result<(), String> {
-        lock(&self.0).is_durable(path, position, bytes)
+        self.0.lock().is_durable(path, position, bytes)
     }
 
     /// Files that got their final name before their content was durable.
     #[must_use]
     pub fn tracker_violations(&self) -> Vec<String> {
-        lock(&self.0).violations.clone()
+        self.0.lock().violations.clone()
     }
 
     /// Hash of names and bytes, written ones included.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        let machine = lock(&self.0);
+        let machine = self.0.lock();
         machine.names.iter().fold(0, |sum, (path, inode)| {
-            let content = lock(inode);
+            let content = inode.lock();
             let bytes = content.read(0, content.bytes()).unwrap_or_default();
             xxh3_64_with_seed(path.as_os_str().as_encoded_bytes(), sum ^ xxh3_64(&bytes))
         })
@@ -191,7 +188,7 @@ pub struct SimFs {
 
 impl SimFs {
     fn operate(&self) -> io::Result<MutexGuard<'_, Machine>> {
-        let mut machine = lock(&self.machine);
+        let mut machine = self.machine.lock();
         machine.operate(self.life)?;
         Ok(machine)
     }
@@ -220,7 +217,7 @@ impl Fs for SimFs {
         let inside = machine.names.iter().filter(|(path, _)| path.parent() == Some(dir));
         let entries = inside.map(|(path, inode)| Entry {
             name: path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
-            bytes: lock(inode).bytes() as u64,
+            bytes: inode.lock().bytes() as u64,
             directory: false,
         });
         Ok(entries.collect())
@@ -271,10 +268,10 @@ pub struct SimFile {
 
 impl ReadAt for SimFile {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
-        let mut machine = lock(&self.machine);
+        let mut machine = self.machine.lock();
         machine.operate(self.life)?;
         machine.fails_read()?;
-        lock(&self.inode).read(position, bytes).ok_or_else(|| error(io::ErrorKind::UnexpectedEof, &self.path))
+        self.inode.lock().read(position, bytes).ok_or_else(|| error(io::ErrorKind::UnexpectedEof, &self.path))
     }
 
     fn path(&self) -> &Path {
@@ -284,12 +281,12 @@ impl ReadAt for SimFile {
 
 impl FsFile for SimFile {
     fn bytes(&self) -> io::Result<u64> {
-        lock(&self.machine).operate(self.life)?;
-        Ok(lock(&self.inode).bytes() as u64)
+        self.machine.lock().operate(self.life)?;
+        Ok(self.inode.lock().bytes() as u64)
     }
 
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
-        lock(&self.machine).write(self.life, &self.inode, position, data.as_slice())
+        self.machine.lock().write(self.life, &self.inode, position, data.as_slice())
     }
 
     /// Like a write of zeros, it can fail part of the way, needs space, and is lost in any part until it is synced.
@@ -298,6 +295,6 @@ impl FsFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        lock(&self.machine).sync(self.life, &self.inode)
+        self.machine.lock().sync(self.life, &self.inode)
     }
 }

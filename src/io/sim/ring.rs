@@ -4,13 +4,14 @@
 //! in any order; what to do next is decided by the state machine that the real back ends share.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::SimFile;
 use super::machine::Machine;
-use super::{SimFile, lock};
 use crate::io::progress::{Progress, Step, Sync};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Completion, ManualClock, ReadAt, Ring, Waker};
+use crate::sync::Mutex;
 
 /// Longest time that an attempt takes, in microseconds.
 const SLOWEST_US: u64 = 300;
@@ -38,9 +39,9 @@ impl SimRing {
     }
 
     fn enqueue(&mut self, token: u64, operation: Operation) {
-        let ends = self.now + lock(&self.machine).chance.below(SLOWEST_US);
+        let ends = self.now + self.machine.lock().chance.below(SLOWEST_US);
         if self.queue.last().is_some_and(|(other, ..)| ends < *other) {
-            lock(&self.machine).seen.reordered += 1;
+            self.machine.lock().seen.reordered += 1;
         }
         self.queue.push((ends, token, operation));
     }
@@ -57,7 +58,7 @@ impl SimRing {
         match operation {
             Operation::Read { file, position, bytes } => Ok(file.read_at(position, bytes).map(Some)),
             Operation::Write { file, position, data, mut progress, step } => {
-                let mut machine = lock(&self.machine);
+                let mut machine = self.machine.lock();
                 let step = match step {
                     Step::Write { from } => {
                         let rest = data.as_slice().get(from..).unwrap_or_default();
@@ -90,7 +91,7 @@ fn sync(machine: &mut Machine, life: u64, file: &SimFile) -> Result<(), rustix::
 impl Drop for SimRing {
     /// Writes in flight leave a part.
     fn drop(&mut self) {
-        let mut machine = lock(&self.machine);
+        let mut machine = self.machine.lock();
         if machine.life != self.life {
             return;
         }
@@ -99,7 +100,7 @@ impl Drop for SimRing {
                 machine.seen.partial_in_flight += 1;
                 let blocks = machine.chance.index(data.len().div_ceil(BLOCK_BYTES) + 1);
                 let part = data.as_slice().get(..blocks * BLOCK_BYTES).unwrap_or(data.as_slice());
-                lock(&file.inode).write(position, part);
+                file.inode.lock().write(position, part);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Finds and decodes the blocks of a compressed file.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::CORRUPT;
 use crate::format::compressed::{BLOCK_BYTES_MAX, Bound, Decoder, Dictionary, Header, Part};
 use crate::io::{BLOCK_BYTES, ReadAt};
+use crate::sync::Mutex;
 
 /// Idle decoders, of about 130 KiB each. One per thread would multiply with the blocking threads.
 static DECODERS: Mutex<Vec<Decoder>> = Mutex::new(Vec::new());
@@ -157,7 +158,7 @@ impl Blocks {
             && let bytes @ 1.. = self.available(first.stored.into(), (last.stored - first.stored) as usize)
         {
             let stored = stored(first.stored.into(), bytes)?;
-            let idle = || DECODERS.lock().unwrap_or_else(PoisonError::into_inner);
+            let idle = || DECODERS.lock();
             let decoder = idle().pop();
             let mut decoder = decoder.unwrap_or_else(Decoder::new);
             for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {

@@ -1,6 +1,6 @@
 //! Publishes this node's view of the cluster.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::problems::{self, Known};
 use super::{Consensus, TICKS_PER_HEARTBEAT};
@@ -8,6 +8,7 @@ use crate::io::Fs;
 use crate::replication::api::{ClusterStatus, MemberStatus, NodeId, Role};
 use crate::replication::health::Health;
 use crate::replication::membership::Member;
+use crate::sync::Mutex;
 
 /// A follower is current while it lacks at most this many of the leader's committed entries.
 const CURRENT_LAG: u64 = 256;
@@ -16,14 +17,7 @@ const CURRENT_LAG: u64 = 256;
 const HEALTHY_LAG: u64 = 8192;
 
 /// The last published status.
-#[derive(Clone, Debug, Default)]
-pub(in crate::replication) struct SharedStatus(Arc<Mutex<ClusterStatus>>);
-
-impl SharedStatus {
-    pub(in crate::replication) fn lock(&self) -> MutexGuard<'_, ClusterStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(in crate::replication) type SharedStatus = Arc<Mutex<ClusterStatus>>;
 
 impl<F: Fs> Consensus<F> {
     fn role(&self) -> Role {

@@ -1,7 +1,7 @@
 //! Reads what the ledger needs from a message under one version of a contract, and caches what that takes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hashbrown::HashMap;
@@ -14,6 +14,7 @@ use crate::broker::protocol::evidence::{ContractView, Intent};
 use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::format::contract::Contract;
 use crate::service::{Error, Service};
+use crate::sync::Mutex;
 use crate::types::{QueueId, WallTime};
 
 /// A longer schema version is not recorded.
@@ -23,7 +24,7 @@ const VERSION_BYTES_MAX: u32 = 64;
 pub(crate) type VersionKey = (QueueId, WallTime);
 
 /// A contract version that messages are delivered under.
-pub(super) struct ActiveVersion {
+pub(crate) struct ActiveVersion {
     pub(super) version: RetainedVersion,
     /// Earlier versions that share its operations and define the fingerprint differently.
     former: Vec<Arc<Contract>>,
@@ -35,14 +36,7 @@ pub(super) struct ActiveVersion {
 }
 
 /// A version never changes, so no entry is stale.
-#[derive(Default)]
-pub(crate) struct VersionCache(Mutex<HashMap<VersionKey, Arc<ActiveVersion>>>);
-
-impl VersionCache {
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<VersionKey, Arc<ActiveVersion>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(crate) type VersionCache = Mutex<HashMap<VersionKey, Arc<ActiveVersion>>>;
 
 impl Service {
     pub(super) async fn active_version(&self, key: VersionKey) -> Result<Arc<ActiveVersion>, Error> {

@@ -3,9 +3,8 @@
 //! Such a push needs four allocations per partition, all live at once, which is more than the allocator caches per thread.
 //! Like the allocator's caches, this one belongs to the process, is bounded, and is emptied when the heap is trimmed.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use crate::broker::protocol::PushGroup;
+use crate::sync::Mutex;
 
 /// Partitions of a push from which on reuse pays.
 pub(crate) const WIDE: usize = 4;
@@ -18,13 +17,9 @@ const ENTRY_BYTES_MAX: usize = 1024;
 
 static SPARE: Mutex<Vec<Vec<PushGroup>>> = Mutex::new(Vec::new());
 
-fn spare() -> MutexGuard<'static, Vec<Vec<PushGroup>>> {
-    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Empty batches with allocated buffers; possibly none.
 pub(crate) fn take() -> Vec<PushGroup> {
-    spare().pop().unwrap_or_default()
+    SPARE.lock().pop().unwrap_or_default()
 }
 
 /// Up to `count` empty batches. None if reuse does not pay.
@@ -32,7 +27,7 @@ pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
     if count < WIDE {
         return Vec::new();
     }
-    let (mut batches, mut spare) = (Vec::with_capacity(count), spare());
+    let (mut batches, mut spare) = (Vec::with_capacity(count), SPARE.lock());
     while let Some(list) = spare.last_mut().filter(|_| batches.len() < count) {
         batches.extend(list.drain(list.len().saturating_sub(count - batches.len())..));
         spare.pop_if(|list| list.is_empty());
@@ -53,7 +48,7 @@ pub(crate) fn give(mut batches: Vec<PushGroup>) {
         *packed = None;
         entries.capacity() <= ENTRY_BYTES_MAX && items.capacity() <= WIDE
     });
-    let mut spare = spare();
+    let mut spare = SPARE.lock();
     if spare.len() < REQUESTS_MAX {
         spare.push(batches);
     }
@@ -61,5 +56,5 @@ pub(crate) fn give(mut batches: Vec<PushGroup>) {
 
 /// Frees all buffers.
 pub(crate) fn clear() {
-    *spare() = Vec::new();
+    *SPARE.lock() = Vec::new();
 }

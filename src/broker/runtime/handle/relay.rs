@@ -4,7 +4,6 @@
 //! storage thread and a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, mpsc};
 
@@ -13,6 +12,7 @@ use super::{Answers, Handle};
 use crate::broker::runtime::compat::channel::deliver;
 use crate::broker::staging::task::AnyTask;
 use crate::io::{Clock, Waker};
+use crate::sync::Mutex;
 
 /// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
 const BATCH: u32 = 32;
@@ -64,13 +64,9 @@ impl Relay {
         }
     }
 
-    fn completions(&self) -> MutexGuard<'_, Vec<AnyTask>> {
-        self.completions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes finished tasks. While the relay runs, it completes them when it receives the next batch.
     pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>) {
-        let mut completions = self.completions();
+        let mut completions = self.completions.lock();
         match self.is_running() {
             true => completions.append(tasks),
             false => tasks.drain(..).for_each(|task| task.complete()),
@@ -84,7 +80,7 @@ struct Running<'a>(&'a Relay);
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.0.is_running.store(false, Ordering::Release);
-        self.0.completions().clear();
+        self.0.completions.lock().clear();
     }
 }
 
@@ -105,7 +101,7 @@ pub(in crate::broker::runtime) async fn complete_tasks(
     let _running = Running(relay);
     let (clock, mut policy, mut tasks) = (Clock::system(), SpinPolicy::new(spin_us), Vec::new());
     while let Some(batch) = batches.recv().await {
-        std::mem::swap(&mut tasks, &mut relay.completions());
+        std::mem::swap(&mut tasks, &mut relay.completions.lock());
         let responses = tasks.len() + relay.combined.swap(0, Ordering::Relaxed) as usize;
         waker.set_spin_us(policy.spin_us(clock.boot_us(), responses, waker.is_spinning()));
         tasks.drain(..).for_each(|task| task.complete());

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use super::END_POLLS;
 use crate::cluster::socket::dial;
 use crate::cluster::tls::{PeerTls, Protocol};
 use crate::http::wire::conn::Conn;
+use crate::sync::Mutex;
 
 /// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
 pub(super) const IDLE: Duration = Duration::from_secs(15);
@@ -78,14 +79,6 @@ impl Upstream {
         upstream
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Sender, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn last_response(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_response.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A connection for one request. Cancelling this is safe, because nothing was sent.
     pub(super) async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
         let sender = match self.reuse().await {
@@ -115,7 +108,7 @@ impl Upstream {
 
     async fn reuse(&self) -> Option<Sender> {
         loop {
-            let (mut sender, _) = self.idle().pop()?;
+            let (mut sender, _) = self.idle.lock().pop()?;
             if sender.ready().await.is_ok() {
                 return Some(sender);
             }
@@ -145,8 +138,8 @@ impl Upstream {
     /// planned transfer.
     pub(super) fn retire(self: Arc<Self>) {
         self.is_retired.store(true, Ordering::SeqCst);
-        self.idle().clear();
-        let is_handover = self.last_response().is_some_and(|time| time.elapsed() < HANDOVER_SILENCE);
+        self.idle.lock().clear();
+        let is_handover = self.last_response.lock().is_some_and(|time| time.elapsed() < HANDOVER_SILENCE);
         let limit = if is_handover { HANDOVER_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
         tokio::spawn(async move {
             while self.busy.load(Ordering::SeqCst) > 0 && self.will_respond(limit).await {
@@ -184,7 +177,7 @@ async fn close_unused(upstream: Weak<Upstream>) {
     loop {
         sleep(IDLE / 4).await;
         let Some(upstream) = upstream.upgrade() else { return };
-        upstream.idle().retain(|(_, since)| since.elapsed() < IDLE);
+        upstream.idle.lock().retain(|(_, since)| since.elapsed() < IDLE);
     }
 }
 
@@ -200,7 +193,7 @@ impl Connection {
         let sender = self.sender.as_mut().ok_or(Failure::NotSent)?;
         match sender.try_send_request(request).await {
             Ok(response) => {
-                *self.upstream.last_response() = Some(Instant::now());
+                *self.upstream.last_response.lock() = Some(Instant::now());
                 Ok(response.map(|body| Relayed { body, connection: self, client: None }))
             }
             Err(error) if error.message().is_some() => Err(Failure::NotSent),
@@ -213,7 +206,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         let upstream = &self.upstream;
         upstream.busy.fetch_sub(1, Ordering::SeqCst);
-        let mut idle = upstream.idle();
+        let mut idle = upstream.idle.lock();
         if self.is_reusable && !upstream.is_retired.load(Ordering::SeqCst) {
             idle.extend(self.sender.take().map(|sender| (sender, Instant::now())));
         }

@@ -156,7 +156,7 @@ mod tests {
         let (clock, hands) = Clock::manual(0, begin_us + 59_900_000);
         let app = App::new(Config::defaults(), Arc::new(Status::default()));
         let meters = Arc::clone(app.status.meters());
-        *app.history.lock().unwrap() = History::new(Arc::clone(&meters), clock.clone(), 10, 1 << 20);
+        *app.history.lock() = History::new(Arc::clone(&meters), clock.clone(), 10, 1 << 20);
         let sampling = tokio::spawn(sample(Arc::clone(&app), clock));
         meters.flow.add(Event::PushMessages, 5);
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -87,7 +87,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         counted(&mut page, app.meters());
         log(&mut page, &app, unanswered);
         let most = app.config.metrics.queues as usize;
-        let history = || app.lock_history();
+        let history = || app.history.lock();
         recent(&mut page, &mut history(), most);
         background::write(&mut page, app.meters());
         background::compression(&mut page, &app);
