@@ -18,6 +18,7 @@ pub mod contract;
 pub mod delta;
 pub mod entry;
 pub(crate) mod envelope;
+mod field;
 pub mod file_header;
 pub mod frame;
 pub(crate) mod headers;

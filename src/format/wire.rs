@@ -117,6 +117,14 @@ impl<'a> Reader<'a> {
         u32::try_from(value).map_err(|_| self.field(field, value))
     }
 
+    /// A byte that must be 0 or 1.
+    pub(super) fn flag(&mut self, field: &'static str) -> Result<bool, DecodeError> {
+        match self.u8()? {
+            byte @ 2.. => Err(self.field(field, byte.into())),
+            byte => Ok(byte == 1),
+        }
+    }
+
     /// A varint that counts bytes which must be there.
     pub(super) fn varint_len(&mut self) -> Result<usize, DecodeError> {
         let len = usize::try_from(self.varint()?).unwrap_or(usize::MAX);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::ledger::ContractDef;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
@@ -56,20 +56,7 @@ impl Attribute for ContractVersion {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistorySince(pub(crate) WallTime);
 
-impl Attribute for HistorySince {
-    const KIND: u8 = 74;
-    const NAME: &'static str = "historySince";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<HistorySince, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let since = HistorySince(WallTime(reader.varint()?));
-        reader.end().map(|()| since)
-    }
-}
+attribute!(HistorySince = 74, "historySince" { 0 });
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::Attribute;
+use super::{Attribute, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
 use crate::types::QueueId;
@@ -81,22 +81,7 @@ pub(crate) struct IdOrigin {
     pub(crate) group: Arc<str>,
 }
 
-impl Attribute for IdOrigin {
-    const KIND: u8 = 76;
-    const NAME: &'static str = "idOrigin";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.queue.map_or(0, |queue| queue.0));
-        put_varint_text(out, &self.group);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<IdOrigin, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let queue = Some(QueueId(reader.varint()?)).filter(|queue| queue.0 > 0);
-        let group = reader.varint_text("group")?.into();
-        reader.end().map(|()| IdOrigin { queue, group })
-    }
-}
+attribute!(IdOrigin = 76, "idOrigin" { queue: or_zero(QueueId), group: varint_text("group") });
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use smol_str::SmolStr;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
 use crate::types::{LogTime, Offset, QueueId, WallTime};
@@ -95,20 +95,7 @@ impl Attribute for GroupControls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateUsed(pub(crate) LogTime);
 
-impl Attribute for RateUsed {
-    const KIND: u8 = 115;
-    const NAME: &'static str = "rateUsed";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<RateUsed, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let until = LogTime(reader.varint()?);
-        reader.end().map(|()| RateUsed(until))
-    }
-}
+attribute!(RateUsed = 115, "rateUsed" { 0 });
 
 /// The unsuccessful deliveries of a message that its cursor has not passed. Delivery never depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,37 +111,15 @@ pub(crate) struct FailureHistory {
     pub(crate) error: SmolStr,
 }
 
-impl Attribute for FailureHistory {
-    const KIND: u8 = 116;
-    const NAME: &'static str = "failureHistory";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        for number in
-            [self.offset.0, self.failures.into(), self.expired_leases.into(), self.first.0, self.last.0]
-        {
-            put_varint(out, number);
-        }
-        out.push(self.last_expired.into());
-        put_varint_text(out, &self.error);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<FailureHistory, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let history = FailureHistory {
-            offset: Offset(reader.varint()?),
-            failures: reader.varint32("failures")?,
-            expired_leases: reader.varint32("expired leases")?,
-            first: WallTime(reader.varint()?),
-            last: WallTime(reader.varint()?),
-            last_expired: match reader.u8()? {
-                flags @ 2.. => return Err(reader.field("flags", flags.into())),
-                flags => flags == 1,
-            },
-            error: reader.varint_text("error")?.into(),
-        };
-        reader.end().map(|()| history)
-    }
-}
+attribute!(FailureHistory = 116, "failureHistory" {
+    offset,
+    failures: varint32("failures"),
+    expired_leases: varint32("expired leases"),
+    first,
+    last,
+    last_expired: flag("flags"),
+    error: varint_text("error"),
+});
 
 #[cfg(test)]
 mod tests {

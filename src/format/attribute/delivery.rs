@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::subscription::Subscription;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{Reader, put_varint};
 use crate::types::{Epoch, LogTime, WallTime};
 
 /// A consumer group that receives the messages of queues in which it is not registered yet.
@@ -30,22 +30,7 @@ impl Subscriber {
     }
 }
 
-impl Attribute for Subscriber {
-    const KIND: u8 = 80;
-    const NAME: &'static str = "subscriber";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint_text(out, &self.group);
-        put_varint(out, self.last_used.map_or(0, |time| time.0));
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Subscriber, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let (group, used) = (reader.varint_text("group")?.into(), reader.varint()?);
-        reader.end()?;
-        Ok(Subscriber { group, last_used: (used > 0).then_some(WallTime(used)) })
-    }
-}
+attribute!(Subscriber = 80, "subscriber" { group: varint_text("group"), last_used: or_zero(WallTime) });
 
 /// The clock readings at a process start, and the time that log time missed at that start and earlier ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

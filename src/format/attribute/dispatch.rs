@@ -1,6 +1,6 @@
 //! Attributes for `autoPartitions`, `windowBufferMax` and an enforced `retryDelay`.
 
-use super::Attribute;
+use super::{Attribute, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint};
 use crate::types::LogTime;
@@ -26,10 +26,7 @@ impl DispatchOptions {
         Ok(DispatchOptions {
             auto_partitions: reader.varint32("automatic partitions")?,
             window_max_seconds: reader.varint32("maximum window")?,
-            enforces_retry_delay: match reader.u8()? {
-                flags @ 2.. => return Err(reader.field("flags", flags.into())),
-                flags => flags == 1,
-            },
+            enforces_retry_delay: reader.flag("flags")?,
         })
     }
 }
@@ -59,21 +56,11 @@ pub(crate) struct FormerCounts {
     pub(crate) replaced: LogTime,
 }
 
-impl Attribute for FormerCounts {
-    const KIND: u8 = 102;
-    const NAME: &'static str = "formerCounts";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        [self.min.into(), self.max.into(), self.replaced.0].into_iter().for_each(|n| put_varint(out, n));
-    }
-
-    fn decode(bytes: &[u8]) -> Result<FormerCounts, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let (min, max) = (reader.varint32("minimum")?, reader.varint32("maximum")?);
-        let replaced = LogTime(reader.varint()?);
-        reader.end().map(|()| FormerCounts { min, max, replaced })
-    }
-}
+attribute!(FormerCounts = 102, "formerCounts" {
+    min: varint32("minimum"),
+    max: varint32("maximum"),
+    replaced,
+});
 
 #[cfg(test)]
 mod tests {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::envelope::KeyId;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::Reader;
 use crate::types::LogTime;
 
 /// The key of a partition's messages from the offset in the attribute's id up to the next change. `None` is plaintext.
@@ -59,21 +59,7 @@ impl DeletedEncrypted {
     }
 }
 
-impl Attribute for DeletedEncrypted {
-    const KIND: u8 = 98;
-    const NAME: &'static str = "deletedEncrypted";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint_text(out, &self.queue);
-        put_varint(out, self.deleted.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<DeletedEncrypted, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let (queue, deleted) = (reader.varint_text("queue")?.into(), LogTime(reader.varint()?));
-        reader.end().map(|()| DeletedEncrypted { queue, deleted })
-    }
-}
+attribute!(DeletedEncrypted = 98, "deletedEncrypted" { queue: varint_text("queue"), deleted });
 
 #[cfg(test)]
 mod tests {

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint, put_varint_text};
 
@@ -60,11 +60,7 @@ impl Attribute for Declaration {
         let mut reader = Reader::new(Self::NAME, bytes);
         let queue = reader.varint_text("queue")?.to_owned();
         let options = Options {
-            drop_oldest: match reader.u8()? {
-                0 => false,
-                1 => true,
-                other => return Err(reader.field("policy", other.into())),
-            },
+            drop_oldest: reader.flag("policy")?,
             max_bytes: reader.varint()?,
             max_length: reader.varint()?,
             ttl_seconds: reader.varint()?,
@@ -86,17 +82,4 @@ impl SubscriptionIdle {
     pub(crate) const SINCE_FORMAT: u16 = 4;
 }
 
-impl Attribute for SubscriptionIdle {
-    const KIND: u8 = 113;
-    const NAME: &'static str = "subscriptionIdle";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<SubscriptionIdle, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let seconds = reader.varint()?;
-        reader.end().map(|()| SubscriptionIdle(seconds))
-    }
-}
+attribute!(SubscriptionIdle = 113, "subscriptionIdle" { 0 });

@@ -1,6 +1,6 @@
 //! Attributes for deliveries that do not count towards `maxDeliveries`.
 
-use super::Attribute;
+use super::{Attribute, attribute};
 use crate::format::DecodeError;
 use crate::format::stream::StateId;
 use crate::format::wire::{Reader, put_varint};
@@ -22,31 +22,12 @@ pub(crate) struct Excused {
     pub(crate) covers_failure: bool,
 }
 
-impl Attribute for Excused {
-    const KIND: u8 = 111;
-    const NAME: &'static str = "excused";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.next.0);
-        put_varint(out, self.deliveries.into());
-        out.extend_from_slice(&self.lease.0.to_le_bytes());
-        out.push(self.covers_failure.into());
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Excused, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let excused = Excused {
-            next: Offset(reader.varint()?),
-            deliveries: reader.varint32("deliveries")?,
-            lease: LeaseId(reader.u128()?),
-            covers_failure: match reader.u8()? {
-                flags @ 2.. => return Err(reader.field("flags", flags.into())),
-                flags => flags == 1,
-            },
-        };
-        reader.end().map(|()| excused)
-    }
-}
+attribute!(Excused = 111, "excused" {
+    next,
+    deliveries: varint32("deliveries"),
+    lease: u128(LeaseId),
+    covers_failure: flag("flags"),
+});
 
 /// Whether a stream query has a gate, which holds messages back by letting their lease expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,9 +4,7 @@ use std::ops::RangeInclusive;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Attribute, Key, Owner};
-use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint_text};
+use super::{Key, Owner, attribute};
 
 /// The log owns it, because the subscriptions of the renamed group outlive the deletion of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,18 +30,8 @@ impl FormerName {
     }
 }
 
-impl Attribute for FormerName {
-    const KIND: u8 = 104;
-    const NAME: &'static str = "formerName";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        [&self.queue, &self.from, &self.to].into_iter().for_each(|name| put_varint_text(out, name));
-    }
-
-    fn decode(bytes: &[u8]) -> Result<FormerName, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let mut text = |what| reader.varint_text(what).map(str::to_owned);
-        let name = FormerName { queue: text("queue")?, from: text("old name")?, to: text("new name")? };
-        reader.end().map(|()| name)
-    }
-}
+attribute!(FormerName = 104, "formerName" {
+    queue: varint_text("queue"),
+    from: varint_text("old name"),
+    to: varint_text("new name"),
+});

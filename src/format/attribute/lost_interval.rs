@@ -2,9 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Attribute, Key, Owner};
-use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use super::{Key, Owner, attribute};
 use crate::types::{Offset, QueueId, WallTime};
 
 /// The log does not say what the group did after this time.
@@ -18,36 +16,10 @@ impl LostInterval {
     }
 }
 
-impl Attribute for LostInterval {
-    const KIND: u8 = 72;
-    const NAME: &'static str = "lost_interval";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<LostInterval, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let start = WallTime(reader.varint()?);
-        reader.end().map(|()| LostInterval(start))
-    }
-}
+attribute!(LostInterval = 72, "lost_interval" { 0 });
 
 /// The offset after a partition's last message from a timer that was pending when a lost interval began.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoredTimers(pub(crate) Offset);
 
-impl Attribute for RestoredTimers {
-    const KIND: u8 = 110;
-    const NAME: &'static str = "restoredTimers";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<RestoredTimers, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let end = Offset(reader.varint()?);
-        reader.end().map(|()| RestoredTimers(end))
-    }
-}
+attribute!(RestoredTimers = 110, "restoredTimers" { 0 });

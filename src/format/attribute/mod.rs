@@ -93,6 +93,42 @@ pub trait Attribute: Debug + Send + Sync + Sized + 'static {
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError>;
 }
 
+/// Implements [`Attribute`] for a struct that is stored as the listed fields, in the order of the list.
+///
+/// A field without an encoding is a `Field`, so numbers are varints. `varint32`, `varint_text` and `flag` are the methods
+/// of `Reader`, and take the field's name in errors. `or_zero` stores an optional number as a varint, with 0 for `None`,
+/// and `u128` stores an id in 16 bytes; both take the type that wraps the number.
+macro_rules! attribute {
+    ($type:ident = $kind:literal, $name:literal { $($field:tt $(: $encoding:ident($with:expr))?),* $(,)? }) => {
+        impl $crate::format::attribute::Attribute for $type {
+            const KIND: u8 = $kind;
+            const NAME: &'static str = $name;
+
+            fn encode(&self, out: &mut Vec<u8>) {
+                $(attribute!(@put out, self.$field $(, $encoding)?);)*
+            }
+
+            fn decode(bytes: &[u8]) -> Result<$type, $crate::format::DecodeError> {
+                let mut reader = $crate::format::wire::Reader::new($name, bytes);
+                let value = $type { $($field: attribute!(@get reader $(, $encoding, $with)?)),* };
+                reader.end().map(|()| value)
+            }
+        }
+    };
+    (@put $out:ident, $value:expr) => { $crate::format::field::Field::put(&$value, $out) };
+    (@put $out:ident, $value:expr, varint32) => { attribute!(@put $out, u64::from($value)) };
+    (@put $out:ident, $value:expr, varint_text) => { $crate::format::wire::put_varint_text($out, &$value) };
+    (@put $out:ident, $value:expr, flag) => { $out.push($value.into()) };
+    (@put $out:ident, $value:expr, or_zero) => { attribute!(@put $out, $value.map_or(0, |number| number.0)) };
+    (@put $out:ident, $value:expr, u128) => { $out.extend_from_slice(&$value.0.to_le_bytes()) };
+    (@get $reader:ident) => { $crate::format::field::Field::get(&mut $reader)? };
+    (@get $reader:ident, or_zero, $wrap:expr) => { Some($wrap($reader.varint()?)).filter(|number| number.0 > 0) };
+    (@get $reader:ident, u128, $wrap:expr) => { $wrap($reader.u128()?) };
+    (@get $reader:ident, $method:ident, $label:expr) => { $reader.$method($label)?.into() };
+}
+
+pub(super) use attribute;
+
 /// A value of any kind.
 pub(crate) trait Value: Any + Debug + Send + Sync {
     fn append_to(&self, out: &mut Vec<u8>);

@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::{Attribute, Key, Owner};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{Reader, put_varint};
 use crate::types::{IdHash, LeaseId, LogId, LogTime, MessageId, Offset, PartitionId, QueueId};
@@ -15,40 +15,14 @@ pub(crate) const SINCE_FORMAT: u16 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionIdle(pub(crate) u32);
 
-impl Attribute for PartitionIdle {
-    const KIND: u8 = 121;
-    const NAME: &'static str = "partitionIdle";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.into());
-    }
-
-    fn decode(bytes: &[u8]) -> Result<PartitionIdle, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let seconds = reader.varint32("seconds")?;
-        reader.end().map(|()| PartitionIdle(seconds))
-    }
-}
+attribute!(PartitionIdle = 121, "partitionIdle" { 0: varint32("seconds") });
 
 /// Until this time, tombstones and the ids of removed partitions are needed. The id of the key is their maximum age in
 /// seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TombstonesUntil(pub(crate) LogTime);
 
-impl Attribute for TombstonesUntil {
-    const KIND: u8 = 122;
-    const NAME: &'static str = "tombstonesUntil";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<TombstonesUntil, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let until = LogTime(reader.varint()?);
-        reader.end().map(|()| TombstonesUntil(until))
-    }
-}
+attribute!(TombstonesUntil = 122, "tombstonesUntil" { 0 });
 
 /// Removed partitions that had the owner's name, newest first, each with the time of its last push.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,20 +67,7 @@ impl FirstOffset {
     }
 }
 
-impl Attribute for FirstOffset {
-    const KIND: u8 = 93;
-    const NAME: &'static str = "firstOffset";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0.0);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<FirstOffset, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let first = Offset(reader.varint()?);
-        reader.end().map(|()| FirstOffset(first))
-    }
-}
+attribute!(FirstOffset = 93, "firstOffset" { 0 });
 
 /// An entry of a bare run of [`Tombstone::PARTITION`]. It has a key in place of the hash of a transaction id, and two
 /// numbers in place of a message id.

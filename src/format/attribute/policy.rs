@@ -3,10 +3,10 @@
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
-use super::Attribute;
 use super::dispatch::DispatchOptions;
+use super::{Attribute, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{Reader, put_varint};
 use crate::types::{Epoch, LogTime, Offset, QueueOptions, WallTime};
 
 /// Exponential backoff between the redeliveries of a failed message.
@@ -177,25 +177,12 @@ pub(crate) struct Isolation {
     pub(crate) attempts_before: u32,
 }
 
-impl Attribute for Isolation {
-    const KIND: u8 = 66;
-    const NAME: &'static str = "isolation";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_all(out, [self.head.0, self.end.0, self.earlier_deliveries.into(), self.attempts_before.into()]);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Isolation, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let isolation = Isolation {
-            head: Offset(reader.varint()?),
-            end: Offset(reader.varint()?),
-            earlier_deliveries: reader.varint32("deliveries")?,
-            attempts_before: reader.varint32("attempts")?,
-        };
-        reader.end().map(|()| isolation)
-    }
-}
+attribute!(Isolation = 66, "isolation" {
+    head,
+    end,
+    earlier_deliveries: varint32("deliveries"),
+    attempts_before: varint32("attempts"),
+});
 
 /// Consecutive messages that were replayed to one consumer group. The id of the key is their first offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,21 +193,7 @@ pub(crate) struct Audience {
     pub(crate) group: SmolStr,
 }
 
-impl Attribute for Audience {
-    const KIND: u8 = 67;
-    const NAME: &'static str = "audience";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.end.0);
-        put_varint_text(out, &self.group);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Audience, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let audience = Audience { end: Offset(reader.varint()?), group: reader.varint_text("group")?.into() };
-        reader.end().map(|()| audience)
-    }
-}
+attribute!(Audience = 67, "audience" { end, group: varint_text("group") });
 
 #[cfg(test)]
 mod tests {

@@ -60,11 +60,8 @@ impl Attribute for SteadyAnchor {
         while anchor.stretches.is_empty()
             || (!reader.rest().is_empty() && anchor.stretches.len() < STRETCHES_MAX)
         {
-            let (steady_us, stamp, rate) = (reader.u64()?, WallTime(reader.u64()?), reader.u8()?);
-            if rate > 1 {
-                return Err(reader.field("rate", rate.into()));
-            }
-            anchor.stretches.push(Stretch { steady_us, stamp, is_slow: rate == 1 });
+            let (steady_us, stamp, is_slow) = (reader.u64()?, WallTime(reader.u64()?), reader.flag("rate")?);
+            anchor.stretches.push(Stretch { steady_us, stamp, is_slow });
         }
         reader.end().map(|()| anchor)
     }

@@ -1,8 +1,6 @@
 //! The attribute that dates group commits for point-in-time restore.
 
-use super::Attribute;
-use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use super::attribute;
 use crate::types::{LogTime, WallTime};
 
 /// Maps log time to wall time, from the commit that contains this record until the next such record.
@@ -25,20 +23,4 @@ impl Timeline {
     }
 }
 
-impl Attribute for Timeline {
-    const KIND: u8 = 88;
-    const NAME: &'static str = "timeline";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        for number in [self.log_time.0, self.wall_time.0, self.window_seconds] {
-            put_varint(out, number);
-        }
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Timeline, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let (log_time, wall_time) = (LogTime(reader.varint()?), WallTime(reader.varint()?));
-        let timeline = Timeline { log_time, wall_time, window_seconds: reader.varint()? };
-        reader.end().map(|()| timeline)
-    }
-}
+attribute!(Timeline = 88, "timeline" { log_time, wall_time, window_seconds });

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use super::ids::IdSet;
 use super::row::StoredSpan;
-use super::summary::{Field, LetterSummary, Pairs, Summary, put_map};
+use super::summary::{LetterSummary, Pairs, Summary, put_map};
 use crate::format::DecodeError;
-use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
+use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, attribute};
+use crate::format::field::Field;
 use crate::format::record::Record;
 use crate::format::wire::Reader;
 use crate::types::{FileNumber, PartitionId, QueueId};
@@ -23,20 +24,7 @@ pub(crate) struct TableFile {
     pub(crate) rows: u64,
 }
 
-impl Attribute for TableFile {
-    const KIND: u8 = 124;
-    const NAME: &'static str = "partitionTable";
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        [self.number, self.bytes, self.rows].iter().for_each(|number| number.put(out));
-    }
-
-    fn decode(bytes: &[u8]) -> Result<TableFile, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let file = TableFile { number: reader.varint()?, bytes: reader.varint()?, rows: reader.varint()? };
-        reader.end().map(|()| file)
-    }
-}
+attribute!(TableFile = 124, "partitionTable" { number, bytes, rows });
 
 /// A part of the encoded id sets and summaries.
 #[derive(Debug)]

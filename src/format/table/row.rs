@@ -2,9 +2,10 @@
 
 use smallvec::SmallVec;
 
-use super::summary::{Field, Pairs};
+use super::summary::Pairs;
 use crate::format::DecodeError;
 use crate::format::delta::{Deltas, PartitionDef};
+use crate::format::field::Field;
 use crate::format::record::Record;
 use crate::format::wire::{Reader, put_varint, put_varint_text, unzigzag, zigzag};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, QueueId, WallTime};
