@@ -54,6 +54,24 @@ pub struct PartitionDef<'a> {
     pub created: WallTime,
 }
 
+impl<'a> PartitionDef<'a> {
+    /// An ordinary partition that has never had a message.
+    pub(crate) fn empty(partition: PartitionId, queue: QueueId, name: &'a str, created: WallTime) -> Self {
+        PartitionDef {
+            partition,
+            queue,
+            name,
+            dead_letters_of: None,
+            lane_of: None,
+            next: Offset(0),
+            start: Offset(0),
+            last_created: WallTime(0),
+            last_logged: LogTime(0),
+            created,
+        }
+    }
+}
+
 /// Where a group begins in a partition that it has not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartPolicy {
@@ -80,6 +98,19 @@ pub struct GroupDef<'a> {
     pub retired: bool,
     /// When it was registered.
     pub created: WallTime,
+}
+
+impl<'a> GroupDef<'a> {
+    /// A group that is active and does not conflate.
+    pub(crate) fn new(
+        group: GroupId,
+        queue: QueueId,
+        name: &'a str,
+        start: StartPolicy,
+        created: WallTime,
+    ) -> Self {
+        GroupDef { group, queue, name, start, conflating: false, retired: false, created }
+    }
 }
 
 /// Why a cursor record was written; for people and tools, never for decisions.

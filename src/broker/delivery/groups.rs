@@ -237,15 +237,7 @@ impl Dispatcher {
         group_room(cx, 1, name)?;
         let created = cx.stamp();
         let group = cx.state.next_group;
-        cx.stage(&Delta::Group(GroupDef {
-            group,
-            queue,
-            name,
-            start,
-            conflating: false,
-            retired: false,
-            created,
-        }));
+        cx.stage(&Delta::Group(GroupDef::new(group, queue, name, start, created)));
         self.look_at_group(cx, keeper, queue, group);
         Ok(group)
     }

@@ -394,15 +394,8 @@ impl Dispatcher {
         let only_new = matches!((pop.start, start), (StartRequest::Arrived(arrived), StartPolicy::From(from)) if from >= arrived);
         cx.admit_group(queue, &pop.group, !only_new).map_err(Stop::Refused)?;
         let (group, created) = (cx.state.next_group, cx.stamp());
-        cx.stage(&Delta::Group(GroupDef {
-            group,
-            queue,
-            name: &pop.group,
-            start,
-            conflating: pop.conflation,
-            retired: false,
-            created,
-        }));
+        let def = GroupDef::new(group, queue, &pop.group, start, created);
+        cx.stage(&Delta::Group(GroupDef { conflating: pop.conflation, ..def }));
         self.look_at_group(cx, keeper, queue, group);
         Ok(Some(group))
     }

@@ -169,15 +169,7 @@ pub(in crate::broker) fn stage(
             None => {
                 let (group, created) = (cx.state.next_group, cx.stamp());
                 let start = if position.only_new { StartPolicy::From(created) } else { StartPolicy::All };
-                cx.stage(&Delta::Group(GroupDef {
-                    group,
-                    queue,
-                    name,
-                    start,
-                    conflating: false,
-                    retired: false,
-                    created,
-                }));
+                cx.stage(&Delta::Group(GroupDef::new(group, queue, name, start, created)));
                 registered.push((queue, group));
                 group
             }

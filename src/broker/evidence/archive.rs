@@ -382,17 +382,6 @@ fn archive_for(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32) -> Part
     };
     cx.stage_one(&Delta::Queue(QueueDef { queue, name: "", namespace: "", task: "", created, options }));
     let (partition, created) = (cx.state.next_partition, cx.stamp());
-    cx.stage_one(&Delta::Partition(PartitionDef {
-        partition,
-        queue,
-        name: "",
-        dead_letters_of: None,
-        lane_of: None,
-        next: Offset(0),
-        start: Offset(0),
-        last_created: WallTime(0),
-        last_logged: LogTime(0),
-        created,
-    }));
+    cx.stage_one(&Delta::Partition(PartitionDef::empty(partition, queue, "", created)));
     partition
 }

@@ -30,7 +30,7 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef}
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::note::{Event, EventKind};
 use crate::format::run::Packing;
-use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, WallTime};
+use crate::types::{GroupId, LeaseId, Offset, PartitionId};
 
 impl EvidenceKeeper {
     /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
@@ -172,18 +172,8 @@ pub(in crate::broker) fn stage_lane(
     }
     let lane = lane.unwrap_or_else(|| {
         let (lane, created) = (cx.state.next_partition, cx.stamp());
-        cx.stage_one(&Delta::Partition(PartitionDef {
-            partition: lane,
-            queue,
-            name: &name,
-            dead_letters_of: None,
-            lane_of: Some(group),
-            next: Offset(0),
-            start: Offset(0),
-            last_created: WallTime(0),
-            last_logged: LogTime(0),
-            created,
-        }));
+        let empty = PartitionDef::empty(lane, queue, &name, created);
+        cx.stage_one(&Delta::Partition(PartitionDef { lane_of: Some(group), ..empty }));
         lane
     });
     let offset_there = cx.stage_run(lane, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);

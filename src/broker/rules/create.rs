@@ -6,7 +6,7 @@ use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{AllOptions, OwnOptions};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
-use crate::types::{LogTime, PartitionId, QueueId, QueueOptions, WallTime};
+use crate::types::{PartitionId, QueueId, QueueOptions};
 
 /// Namespace and task of a queue that nobody configured: the first two parts of its dotted name.
 #[must_use]
@@ -58,18 +58,8 @@ pub(in crate::broker) fn partition_on_use(
     );
     let (partition, created) = (cx.state.next_partition, cx.stamp());
     let first = cx.state.first_offset(queue, name);
-    cx.stage(&Delta::Partition(PartitionDef {
-        partition,
-        queue,
-        name,
-        dead_letters_of: None,
-        lane_of: None,
-        next: first,
-        start: first,
-        last_created: WallTime(0),
-        last_logged: LogTime(0),
-        created,
-    }));
+    let empty = PartitionDef::empty(partition, queue, name, created);
+    cx.stage(&Delta::Partition(PartitionDef { next: first, start: first, ..empty }));
     cx.meters.count(cx.state, queue, &[(Event::PartitionsCreated, 1)]);
     cx.meters.follow_queue(cx.state, queue);
     partition

@@ -8,7 +8,7 @@ use crate::broker::state::journal::Journal;
 use crate::format::delta::{DeadLetterDef, Delta, PartitionDef};
 use crate::format::run::Packing;
 use crate::meters::Event;
-use crate::types::{DeadLetterId, LogTime, Offset, PartitionId, WallTime};
+use crate::types::{DeadLetterId, Offset, PartitionId};
 
 /// Introduces the note that a failure's reason gets when its status word is unknown.
 pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
@@ -58,18 +58,8 @@ fn dead_letter_partition(cx: &mut Staging<'_, impl Journal>, (partition, group):
     let queue = cx.state.loaded(partition).expect("a planned partition exists").queue;
     let created = cx.stamp();
     let partition = cx.state.next_partition;
-    cx.stage(&Delta::Partition(PartitionDef {
-        partition,
-        queue,
-        name: "",
-        dead_letters_of: Some(group),
-        lane_of: None,
-        next: Offset(0),
-        start: Offset(0),
-        last_created: WallTime(0),
-        last_logged: LogTime(0),
-        created,
-    }));
+    let empty = PartitionDef::empty(partition, queue, "", created);
+    cx.stage(&Delta::Partition(PartitionDef { dead_letters_of: Some(group), ..empty }));
     partition
 }
 
