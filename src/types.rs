@@ -23,6 +23,46 @@ macro_rules! number {
     };
 }
 
+/// Declares an enum whose variants are listed once, each with an optional name or code: `Variant => value`.
+///
+/// The declarations that follow the enum select what is derived from the list: `const ALL;` for the variants in order,
+/// `fn name(self) -> Type;` for the value of a variant, and `fn name(Type) -> Option<Self>;` for the variant of a value.
+macro_rules! enum_table {
+    (@items $table:tt $copy:tt) => {};
+    (@items $table:tt [$($variant:ident $($value:literal)?),*] $(#[$meta:meta])* $vis:vis const ALL; $($rest:tt)*) => {
+        $(#[$meta])*
+        $vis const ALL: [Self; [$(stringify!($variant)),*].len()] = [$(Self::$variant),*];
+        enum_table!(@items $table $table $($rest)*);
+    };
+    (@items $table:tt [$($variant:ident $value:literal),*]
+        $(#[$meta:meta])* $vis:vis fn $name:ident(self) -> $type:ty; $($rest:tt)*
+    ) => {
+        $(#[$meta])*
+        $vis fn $name(self) -> $type {
+            match self { $(Self::$variant => $value,)* }
+        }
+        enum_table!(@items $table $table $($rest)*);
+    };
+    (@items $table:tt [$($variant:ident $value:literal),*] fn $name:ident($type:ty) -> Option<Self>; $($rest:tt)*) => {
+        fn $name(value: $type) -> Option<Self> {
+            match value { $($value => Some(Self::$variant),)* _ => None }
+        }
+        enum_table!(@items $table $table $($rest)*);
+    };
+    ($(#[$meta:meta])* $vis:vis enum $name:ident {
+        $($(#[$doc:meta])* $variant:ident $(=> $value:literal)?,)*
+    } $($items:tt)*) => {
+        $(#[$meta])*
+        $vis enum $name { $($(#[$doc])* $variant,)* }
+
+        impl $name {
+            enum_table!(@items [$($variant $($value)?),*] [$($variant $($value)?),*] $($items)*);
+        }
+    };
+}
+
+pub(crate) use enum_table;
+
 macro_rules! wide {
     ($(#[$meta:meta])* $name:ident) => {
         $(#[$meta])*

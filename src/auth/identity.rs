@@ -1,29 +1,21 @@
 //! The caller of a request, and its permissions.
 
 use super::QueueScope;
-use crate::types::WallTime;
+use crate::types::{WallTime, enum_table};
 
-/// A role. Roles are not ordered: each route lists those that it accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
-    Admin,
-    ReadWrite,
-    ReadOnly,
-    WriteOnly,
-}
-
-impl Role {
-    pub(crate) const ALL: [Role; 4] = [Role::Admin, Role::ReadWrite, Role::ReadOnly, Role::WriteOnly];
-
-    /// The standard name, whatever the tokens call it.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Role::Admin => "admin",
-            Role::ReadWrite => "read-write",
-            Role::ReadOnly => "read-only",
-            Role::WriteOnly => "write-only",
-        }
+enum_table! {
+    /// A role. Roles are not ordered: each route lists those that it accepts.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Role {
+        Admin => "admin",
+        ReadWrite => "read-write",
+        ReadOnly => "read-only",
+        WriteOnly => "write-only",
     }
+
+    pub(crate) const ALL;
+    /// The standard name, whatever the tokens call it.
+    pub(crate) fn name(self) -> &'static str;
 }
 
 /// The verified claims of a token.

@@ -9,7 +9,8 @@ use super::trace::TraceDef;
 use super::wire::{Reader, VARINT_MAX_BYTES, put_varint, put_varint_text, unzigzag, zigzag};
 use super::{DecodeError, options};
 use crate::types::{
-    DeadLetterId, FileNumber, GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime,
+    DeadLetterId, FileNumber, GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, QueueOptions,
+    WallTime, enum_table,
 };
 
 /// A queue, as it is from now on.
@@ -113,27 +114,32 @@ impl<'a> GroupDef<'a> {
     }
 }
 
-/// Why a cursor record was written; for people and tools, never for decisions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// From a checkpoint.
-    Checkpoint,
-    /// A pop took a lease.
-    Claim,
-    /// A pop committed at delivery.
-    AutoAck,
-    /// An acknowledgement moved or released it.
-    Ack,
-    /// An explicit failure.
-    Nack,
-    /// A lease was extended.
-    Extend,
-    /// A claim that nobody received was handed back.
-    Return,
-    /// A seek.
-    Seek,
-    /// What it remembered of a settled batch is not asked for any more.
-    Forget,
+enum_table! {
+    /// Why a cursor record was written; for people and tools, never for decisions.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Cause {
+        /// From a checkpoint.
+        Checkpoint => 0,
+        /// A pop took a lease.
+        Claim => 1,
+        /// A pop committed at delivery.
+        AutoAck => 2,
+        /// An acknowledgement moved or released it.
+        Ack => 3,
+        /// An explicit failure.
+        Nack => 4,
+        /// A lease was extended.
+        Extend => 5,
+        /// A claim that nobody received was handed back.
+        Return => 6,
+        /// A seek.
+        Seek => 7,
+        /// What it remembered of a settled batch is not asked for any more.
+        Forget => 8,
+    }
+
+    fn code(self) -> u8;
+    fn from_code(u8) -> Option<Self>;
 }
 
 /// A lease on a span of one partition for one group.
@@ -309,37 +315,6 @@ pub const RESERVED_KINDS: [(u8, &str); 4] = [
 ];
 
 const WHAT: &str = "delta";
-
-impl Cause {
-    fn code(self) -> u8 {
-        match self {
-            Cause::Checkpoint => 0,
-            Cause::Claim => 1,
-            Cause::AutoAck => 2,
-            Cause::Ack => 3,
-            Cause::Nack => 4,
-            Cause::Extend => 5,
-            Cause::Return => 6,
-            Cause::Seek => 7,
-            Cause::Forget => 8,
-        }
-    }
-
-    fn from_code(code: u8) -> Option<Cause> {
-        Some(match code {
-            0 => Cause::Checkpoint,
-            1 => Cause::Claim,
-            2 => Cause::AutoAck,
-            3 => Cause::Ack,
-            4 => Cause::Nack,
-            5 => Cause::Extend,
-            6 => Cause::Return,
-            7 => Cause::Seek,
-            8 => Cause::Forget,
-            _ => return None,
-        })
-    }
-}
 
 /// Appends a record: its kind, the length of its fields, and the fields.
 #[inline]

@@ -2,17 +2,22 @@
 
 use super::wire::{Cells, Prefix, seal_block};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
-use crate::types::{Epoch, FileNumber, LogId, Seq};
+use crate::types::{Epoch, FileNumber, LogId, Seq, enum_table};
 
-/// What a file is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileKind {
-    /// Messages of all partitions.
-    Segment,
-    /// The write-ahead cursor file.
-    Cursor,
-    /// Everything the cursor files say, as of one seq.
-    Checkpoint,
+enum_table! {
+    /// What a file is.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum FileKind {
+        /// Messages of all partitions.
+        Segment => 1,
+        /// The write-ahead cursor file.
+        Cursor => 2,
+        /// Everything the cursor files say, as of one seq.
+        Checkpoint => 3,
+    }
+
+    const ALL;
+    fn code(self) -> u8;
 }
 
 /// A file's header; one block.
@@ -46,16 +51,6 @@ pub(super) const WHAT: &str = "file header";
 const BLOCK: u32 = BLOCK_BYTES as u32;
 
 impl FileKind {
-    const ALL: [FileKind; 3] = [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint];
-
-    fn code(self) -> u8 {
-        match self {
-            FileKind::Segment => 1,
-            FileKind::Cursor => 2,
-            FileKind::Checkpoint => 3,
-        }
-    }
-
     /// First four bytes of a file of this kind: `CbSg`, `CbCu` or `CbCk`.
     #[must_use]
     pub fn magic(self) -> u32 {

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::wire::{Cells, Prefix, Reader, seal_block};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
-use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
+use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, enum_table};
 
 /// First four bytes of a frame: `CbFr`.
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CbFr");
@@ -19,17 +19,22 @@ const MESSAGE_REF: &str = "message reference";
 /// Bytes of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 128;
 
-/// What a frame is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FrameKind {
-    /// A group commit.
-    Commit,
-    /// The end of a file; nothing follows it.
-    Seal,
-    /// Carries the watermark only.
-    Noop,
-    /// Messages moved from a mostly dead segment. Reserved.
-    Rewrite,
+enum_table! {
+    /// What a frame is.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum FrameKind {
+        /// A group commit.
+        Commit => 1,
+        /// The end of a file; nothing follows it.
+        Seal => 2,
+        /// Carries the watermark only.
+        Noop => 3,
+        /// Messages moved from a mostly dead segment. Reserved.
+        Rewrite => 4,
+    }
+
+    fn code(self) -> u8;
+    fn from_code(u8) -> Option<Self>;
 }
 
 /// A frame's header.
@@ -82,27 +87,6 @@ pub struct SealBody {
     pub last_seq: Seq,
     /// The file that follows.
     pub successor: FileNumber,
-}
-
-impl FrameKind {
-    fn code(self) -> u8 {
-        match self {
-            FrameKind::Commit => 1,
-            FrameKind::Seal => 2,
-            FrameKind::Noop => 3,
-            FrameKind::Rewrite => 4,
-        }
-    }
-
-    fn from_code(code: u8) -> Option<FrameKind> {
-        match code {
-            1 => Some(FrameKind::Commit),
-            2 => Some(FrameKind::Seal),
-            3 => Some(FrameKind::Noop),
-            4 => Some(FrameKind::Rewrite),
-            _ => None,
-        }
-    }
 }
 
 impl FrameHeader {

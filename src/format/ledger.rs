@@ -12,40 +12,52 @@ use super::DecodeError;
 use super::alike;
 use super::contract::Contract;
 use super::wire::{Reader, put_varint, put_varint_text};
-use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
+use crate::types::{
+    GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime, enum_table,
+};
 
-/// What is known of the effect.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Effect {
-    /// Nothing was begun.
-    #[default]
-    None,
-    /// Somebody owns it and has begun nothing that lasts.
-    Owned,
-    /// A handoff is durable, or an attempt is known to have had no effect: it can be resumed.
-    Pending,
-    /// The provider may have been called.
-    Attempted,
-    /// Nobody knows whether it happened.
-    Unknown,
-    /// It happened, and there is evidence.
-    Confirmed,
+enum_table! {
+    /// What is known of the effect.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Effect {
+        /// Nothing was begun.
+        #[default]
+        None => 0,
+        /// Somebody owns it and has begun nothing that lasts.
+        Owned => 1,
+        /// A handoff is durable, or an attempt is known to have had no effect: it can be resumed.
+        Pending => 2,
+        /// The provider may have been called.
+        Attempted => 3,
+        /// Nobody knows whether it happened.
+        Unknown => 4,
+        /// It happened, and there is evidence.
+        Confirmed => 5,
+    }
+
+    fn code(self) -> u8;
+    fn from_code(u8) -> Option<Self>;
 }
 
-/// What became of the acknowledgement.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Settlement {
-    /// Nothing yet.
-    #[default]
-    Open,
-    /// Asked for, and held up by a message below it. Holds while the lease lives.
-    Intended,
-    /// The cursor passed it as completed.
-    Acknowledged,
-    /// Confirmed after the cursor had passed it as not completed.
-    ByLane,
-    /// Given up: the effect will not be attempted again.
-    Terminal,
+enum_table! {
+    /// What became of the acknowledgement.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Settlement {
+        /// Nothing yet.
+        #[default]
+        Open => 0,
+        /// Asked for, and held up by a message below it. Holds while the lease lives.
+        Intended => 1,
+        /// The cursor passed it as completed.
+        Acknowledged => 2,
+        /// Confirmed after the cursor had passed it as not completed.
+        ByLane => 3,
+        /// Given up: the effect will not be attempted again.
+        Terminal => 4,
+    }
+
+    fn code(self) -> u8;
+    fn from_code(u8) -> Option<Self>;
 }
 
 /// Who may act on an operation, and until when.
@@ -365,45 +377,6 @@ const HANDOFF: u8 = 0b0001_0000;
 const EVIDENCE: u8 = 0b0010_0000;
 const LANE: u8 = 0b0100_0000;
 
-fn effect_code(effect: Effect) -> u8 {
-    match effect {
-        Effect::None => 0,
-        Effect::Owned => 1,
-        Effect::Pending => 2,
-        Effect::Attempted => 3,
-        Effect::Unknown => 4,
-        Effect::Confirmed => 5,
-    }
-}
-
-fn effect_of(code: u8) -> Option<Effect> {
-    [Effect::None, Effect::Owned, Effect::Pending, Effect::Attempted, Effect::Unknown, Effect::Confirmed]
-        .into_iter()
-        .find(|effect| effect_code(*effect) == code)
-}
-
-fn settlement_code(settlement: Settlement) -> u8 {
-    match settlement {
-        Settlement::Open => 0,
-        Settlement::Intended => 1,
-        Settlement::Acknowledged => 2,
-        Settlement::ByLane => 3,
-        Settlement::Terminal => 4,
-    }
-}
-
-fn settlement_of(code: u8) -> Option<Settlement> {
-    [
-        Settlement::Open,
-        Settlement::Intended,
-        Settlement::Acknowledged,
-        Settlement::ByLane,
-        Settlement::Terminal,
-    ]
-    .into_iter()
-    .find(|settlement| settlement_code(*settlement) == code)
-}
-
 impl Operation {
     /// Appends the fields: flags, the two states, identity, and then whatever the flags say is there.
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -424,7 +397,7 @@ impl Operation {
             (self.lane.is_some(), LANE),
         ];
         out.push(flags.iter().fold(0, |flags, (is_set, flag)| if *is_set { flags | flag } else { flags }));
-        out.push(effect_code(self.effect) << 4 | settlement_code(self.settlement));
+        out.push(self.effect.code() << 4 | self.settlement.code());
         out.extend_from_slice(&member.map_or(self.id, |member| member.id).0.to_le_bytes());
         out.extend_from_slice(member.map_or(&self.fingerprint, |member| &member.fingerprint));
         for number in [
@@ -500,7 +473,9 @@ impl Operation {
             return Err(reader.field("flags", u64::from(flags)));
         }
         let states = reader.u8()?;
-        let (Some(effect), Some(settlement)) = (effect_of(states >> 4), settlement_of(states & 0xf)) else {
+        let (Some(effect), Some(settlement)) =
+            (Effect::from_code(states >> 4), Settlement::from_code(states & 0xf))
+        else {
             return Err(reader.field("states", u64::from(states)));
         };
         let id = OperationId(reader.u128()?);

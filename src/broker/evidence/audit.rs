@@ -22,7 +22,7 @@ use crate::broker::state::ledger::rests_from;
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::index::Lookup;
-use crate::types::{Offset, OperationId, PartitionId, WallTime};
+use crate::types::{Offset, OperationId, PartitionId, WallTime, enum_table};
 
 const ARCHIVED_PER_STEP: usize = 256;
 const IN_MEMORY_PER_STEP: usize = 2048;
@@ -30,23 +30,19 @@ const IN_MEMORY_PER_STEP: usize = 2048;
 /// A page ends after this many steps, even if it is empty. Each step may load a run that is held until then.
 const STEPS_PER_PAGE: usize = 256;
 
-/// Work that remains although the outcome is recorded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awaiting {
-    LocalCommit,
-    Recheck,
+enum_table! {
+    /// Work that remains although the outcome is recorded.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Awaiting {
+        LocalCommit => "local_commit",
+        Recheck => "recheck",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
 }
 
 impl Awaiting {
-    pub(crate) const ALL: [Awaiting; 2] = [Awaiting::LocalCommit, Awaiting::Recheck];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Awaiting::LocalCommit => "local_commit",
-            Awaiting::Recheck => "recheck",
-        }
-    }
-
     fn applies_to(self, operation: &Operation) -> bool {
         match self {
             Awaiting::LocalCommit => local_commit::is_missing(operation),

@@ -22,7 +22,7 @@ use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, namespace_of};
 use crate::format::row::Space;
-use crate::types::WallTime;
+use crate::types::{WallTime, enum_table};
 
 /// The namespace of lock permits. No scoped token may use it.
 pub(crate) const LOCK_NAMESPACE: &str = "queen-locks";
@@ -122,26 +122,18 @@ pub(crate) struct Increment {
     pub(crate) ttl_seconds: Option<u64>,
 }
 
-/// Why a write or check was not applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
-    Exists,
-    Absent,
-    Version,
-    Limit,
-    Type,
-}
-
-impl Reason {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Reason::Exists => "exists",
-            Reason::Absent => "absent",
-            Reason::Version => "version",
-            Reason::Limit => "limit",
-            Reason::Type => "type",
-        }
+enum_table! {
+    /// Why a write or check was not applied.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Reason {
+        Exists => "exists",
+        Absent => "absent",
+        Version => "version",
+        Limit => "limit",
+        Type => "type",
     }
+
+    pub(crate) fn name(self) -> &'static str;
 }
 
 /// An entry, or the key that has none.

@@ -19,7 +19,7 @@ use super::{budget, history, unproven, unresolved};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
 use crate::format::note::{self, Event, EventKind};
-use crate::types::{LeaseId, LogTime, WallTime};
+use crate::types::{LeaseId, LogTime, WallTime, enum_table};
 
 /// Contradicting results kept per operation. More of them is a flood, of which the first ones stay and the newest.
 const ANOMALIES_MAX: usize = 32;
@@ -27,46 +27,40 @@ const ANOMALIES_MAX: usize = 32;
 /// Why the effect is unknown of what was said not to have happened, or was not even attempted.
 const CONTESTED: &str = "a result arrived where no effect was to be expected";
 
-/// The state of an operation, as people name it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Standing {
-    /// Delivered, and nobody owns it.
-    Received,
-    /// Its key was used for another intent.
-    Conflicting,
-    /// Owned.
-    Reserved,
-    /// It can be resumed.
-    PendingEffect,
-    /// The provider may have been called.
-    AttemptOpen,
-    /// Nobody knows whether it happened.
-    Indeterminate,
-    /// It happened.
-    Confirmed,
-    /// It happened, and its acknowledgement waits for a message below it.
-    AckPending,
-    /// Done.
-    Acknowledged,
-    /// Given up.
-    Terminal,
+enum_table! {
+    /// The state of an operation, as people name it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum Standing {
+        /// Delivered, and nobody owns it.
+        Received => "received",
+        /// Its key was used for another intent.
+        Conflicting => "conflicting",
+        /// Owned.
+        Reserved => "reserved",
+        /// It can be resumed.
+        PendingEffect => "pending_effect",
+        /// The provider may have been called.
+        AttemptOpen => "attempt_open",
+        /// Nobody knows whether it happened.
+        Indeterminate => "effect_indeterminate",
+        /// It happened.
+        Confirmed => "effect_confirmed",
+        /// It happened, and its acknowledgement waits for a message below it.
+        AckPending => "ack_pending",
+        /// Done.
+        Acknowledged => "acknowledged",
+        /// Given up.
+        Terminal => "terminal_failure",
+    }
+
+    /// All of them.
+    pub const ALL;
+    /// Its name on the wire.
+    #[must_use]
+    pub fn name(self) -> &'static str;
 }
 
 impl Standing {
-    /// All of them.
-    pub const ALL: [Standing; 10] = [
-        Standing::Received,
-        Standing::Conflicting,
-        Standing::Reserved,
-        Standing::PendingEffect,
-        Standing::AttemptOpen,
-        Standing::Indeterminate,
-        Standing::Confirmed,
-        Standing::AckPending,
-        Standing::Acknowledged,
-        Standing::Terminal,
-    ];
-
     /// The state of an operation.
     #[must_use]
     pub fn of(operation: &Operation) -> Standing {
@@ -81,23 +75,6 @@ impl Standing {
             (Settlement::Open, Effect::Attempted) => Standing::AttemptOpen,
             (Settlement::Open, Effect::Unknown) => Standing::Indeterminate,
             (Settlement::Open, Effect::Confirmed) => Standing::Confirmed,
-        }
-    }
-
-    /// Its name on the wire.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Standing::Received => "received",
-            Standing::Conflicting => "conflicting",
-            Standing::Reserved => "reserved",
-            Standing::PendingEffect => "pending_effect",
-            Standing::AttemptOpen => "attempt_open",
-            Standing::Indeterminate => "effect_indeterminate",
-            Standing::Confirmed => "effect_confirmed",
-            Standing::AckPending => "ack_pending",
-            Standing::Acknowledged => "acknowledged",
-            Standing::Terminal => "terminal_failure",
         }
     }
 
@@ -180,38 +157,26 @@ pub enum Step {
     },
 }
 
-/// A step without what it carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the names are those of Step")]
-pub enum StepKind {
-    Reserve,
-    Claim,
-    Handoff,
-    Attempt,
-    Confirm,
-    Deny,
-    Unknown,
-    LeaseEnd,
-    Reconcile,
-    Terminate,
-    Reopen,
-}
+enum_table! {
+    /// A step without what it carries.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    #[expect(missing_docs, reason = "the names are those of Step")]
+    pub enum StepKind {
+        Reserve,
+        Claim,
+        Handoff,
+        Attempt,
+        Confirm,
+        Deny,
+        Unknown,
+        LeaseEnd,
+        Reconcile,
+        Terminate,
+        Reopen,
+    }
 
-impl StepKind {
     /// All of them.
-    pub const ALL: [StepKind; 11] = [
-        StepKind::Reserve,
-        StepKind::Claim,
-        StepKind::Handoff,
-        StepKind::Attempt,
-        StepKind::Confirm,
-        StepKind::Deny,
-        StepKind::Unknown,
-        StepKind::LeaseEnd,
-        StepKind::Reconcile,
-        StepKind::Terminate,
-        StepKind::Reopen,
-    ];
+    pub const ALL;
 }
 
 impl Step {

@@ -6,31 +6,28 @@ use super::steps::Standing;
 use super::{local_commit, unresolved};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note;
+use crate::types::enum_table;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Complete,
-    InProgress,
-    /// The effect may have happened, whether or not the operation was terminated.
-    Indeterminate,
-    /// Terminated without any sign of an effect.
-    Failed,
-    /// Terminated, and compensated afterwards.
-    Compensated,
-    /// Different results were reported.
-    DoubleEffect,
+enum_table! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Verdict {
+        Complete => "complete",
+        InProgress => "in_progress",
+        /// The effect may have happened, whether or not the operation was terminated.
+        Indeterminate => "indeterminate",
+        /// Terminated without any sign of an effect.
+        Failed => "failed",
+        /// Terminated, and compensated afterwards.
+        Compensated => "compensated",
+        /// Different results were reported.
+        DoubleEffect => "double_effect",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
 }
 
 impl Verdict {
-    pub(crate) const ALL: [Verdict; 6] = [
-        Verdict::Complete,
-        Verdict::InProgress,
-        Verdict::Indeterminate,
-        Verdict::Failed,
-        Verdict::Compensated,
-        Verdict::DoubleEffect,
-    ];
-
     pub(crate) fn of(operation: &Operation) -> Verdict {
         let newest_result = note::contrary_results(operation).map(|result| result.recorded).max();
         let settled = Some(operation.times.settled);
@@ -50,17 +47,6 @@ impl Verdict {
             }
             Standing::Terminal => Verdict::Failed,
             _ => Verdict::InProgress,
-        }
-    }
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Verdict::Complete => "complete",
-            Verdict::InProgress => "in_progress",
-            Verdict::Indeterminate => "indeterminate",
-            Verdict::Failed => "failed",
-            Verdict::Compensated => "compensated",
-            Verdict::DoubleEffect => "double_effect",
         }
     }
 }

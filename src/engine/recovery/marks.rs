@@ -5,96 +5,70 @@
 //!
 //! Must not: influence a decision.
 
-/// A decision of recovery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Mark {
-    /// The directory was empty: a superblock was made.
-    FreshDirectory,
-    /// The first files were made.
-    FirstFiles,
-    /// There is no checkpoint yet.
-    NoCheckpoint,
-    /// The newest checkpoint was restored.
-    CheckpointNewest,
-    /// The older checkpoint stood in for the newest.
-    CheckpointOlder,
-    /// A checkpoint could not be used.
-    CheckpointDamaged,
-    /// A group that the checkpoint covers was passed over.
-    GroupCovered,
-    /// A segment ended in a seal while it was indexed.
-    SegmentSealed,
-    /// A segment that was left for its successor had no seal yet.
-    SegmentUnsealed,
-    /// The messages of a group are in a later segment.
-    SegmentLeft,
-    /// The last whole frame stands in a segment that was dropped: its successor goes on.
-    DroppedEnd,
-    /// A noop was passed.
-    Noop,
-    /// A cursor file ended in a seal.
-    CursorSealed,
-    /// A cursor file was left for its successor before its seal was written.
-    CursorUnsealed,
-    /// The cursor frame of a group is whole and its messages are not.
-    MessagesTorn,
-    /// `Verdict::Corruption`.
-    Corruption,
-    /// `Verdict::Impossible`.
-    Impossible,
-    /// `Verdict::NotATornWrite`.
-    NotATornWrite,
-    /// `Verdict::CutInFlight`.
-    CutInFlight,
-    /// `Verdict::TornTail`.
-    TornTail,
-    /// `Verdict::CleanEnd`.
-    CleanEnd,
-    /// A stretch was copied to quarantine.
-    Quarantined,
-    /// The copy of an interrupted start was kept.
-    QuarantinedBefore,
-    /// There was no space for the copy.
-    QuarantineFull,
-    /// A file that was prepared under other settings was removed.
-    SpareOutdated,
-    /// A half-made file was removed.
-    LeftoverFile,
-    /// A checkpoint that the superblock does not name was removed.
-    LeftoverCheckpoint,
-}
+use crate::types::enum_table;
 
-impl Mark {
+enum_table! {
+    /// A decision of recovery.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum Mark {
+        /// The directory was empty: a superblock was made.
+        FreshDirectory,
+        /// The first files were made.
+        FirstFiles,
+        /// There is no checkpoint yet.
+        NoCheckpoint,
+        /// The newest checkpoint was restored.
+        CheckpointNewest,
+        /// The older checkpoint stood in for the newest.
+        CheckpointOlder,
+        /// A checkpoint could not be used.
+        CheckpointDamaged,
+        /// A group that the checkpoint covers was passed over.
+        GroupCovered,
+        /// A segment ended in a seal while it was indexed.
+        SegmentSealed,
+        /// A segment that was left for its successor had no seal yet.
+        SegmentUnsealed,
+        /// The messages of a group are in a later segment.
+        SegmentLeft,
+        /// The last whole frame stands in a segment that was dropped: its successor goes on.
+        DroppedEnd,
+        /// A noop was passed.
+        Noop,
+        /// A cursor file ended in a seal.
+        CursorSealed,
+        /// A cursor file was left for its successor before its seal was written.
+        CursorUnsealed,
+        /// The cursor frame of a group is whole and its messages are not.
+        MessagesTorn,
+        /// `Verdict::Corruption`.
+        Corruption,
+        /// `Verdict::Impossible`.
+        Impossible,
+        /// `Verdict::NotATornWrite`.
+        NotATornWrite,
+        /// `Verdict::CutInFlight`.
+        CutInFlight,
+        /// `Verdict::TornTail`.
+        TornTail,
+        /// `Verdict::CleanEnd`.
+        CleanEnd,
+        /// A stretch was copied to quarantine.
+        Quarantined,
+        /// The copy of an interrupted start was kept.
+        QuarantinedBefore,
+        /// There was no space for the copy.
+        QuarantineFull,
+        /// A file that was prepared under other settings was removed.
+        SpareOutdated,
+        /// A half-made file was removed.
+        LeftoverFile,
+        /// A checkpoint that the superblock does not name was removed.
+        LeftoverCheckpoint,
+    }
+
     /// All of them.
-    pub const ALL: [Mark; 27] = [
-        Mark::FreshDirectory,
-        Mark::FirstFiles,
-        Mark::NoCheckpoint,
-        Mark::CheckpointNewest,
-        Mark::CheckpointOlder,
-        Mark::CheckpointDamaged,
-        Mark::GroupCovered,
-        Mark::SegmentSealed,
-        Mark::SegmentUnsealed,
-        Mark::SegmentLeft,
-        Mark::DroppedEnd,
-        Mark::Noop,
-        Mark::CursorSealed,
-        Mark::CursorUnsealed,
-        Mark::MessagesTorn,
-        Mark::Corruption,
-        Mark::Impossible,
-        Mark::NotATornWrite,
-        Mark::CutInFlight,
-        Mark::TornTail,
-        Mark::CleanEnd,
-        Mark::Quarantined,
-        Mark::QuarantinedBefore,
-        Mark::QuarantineFull,
-        Mark::SpareOutdated,
-        Mark::LeftoverFile,
-        Mark::LeftoverCheckpoint,
-    ];
+    pub const ALL;
 }
 
 #[cfg(any(test, feature = "sim"))]

@@ -7,40 +7,25 @@ use super::policy::QueuePolicy;
 use super::{Attribute, Key, Owner};
 use crate::format::wire::{Reader, put_varint, put_varint_text};
 use crate::format::{DecodeError, options};
-use crate::types::QueueOptions;
+use crate::types::{QueueOptions, enum_table};
 
-/// What a quota limits. The order is that of the encoding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Quota {
-    StoredBytes,
-    Partitions,
-    Queues,
-    KvBytes,
-    TimerBytes,
-    Contracts,
+enum_table! {
+    /// What a quota limits. The order is that of the encoding.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub(crate) enum Quota {
+        StoredBytes => "storedBytes",
+        Partitions => "partitions",
+        Queues => "queues",
+        KvBytes => "kvBytes",
+        TimerBytes => "timerBytes",
+        Contracts => "contracts",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
 }
 
 impl Quota {
-    pub(crate) const ALL: [Quota; 6] = [
-        Quota::StoredBytes,
-        Quota::Partitions,
-        Quota::Queues,
-        Quota::KvBytes,
-        Quota::TimerBytes,
-        Quota::Contracts,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Quota::StoredBytes => "storedBytes",
-            Quota::Partitions => "partitions",
-            Quota::Queues => "queues",
-            Quota::KvBytes => "kvBytes",
-            Quota::TimerBytes => "timerBytes",
-            Quota::Contracts => "contracts",
-        }
-    }
-
     pub(crate) fn is_size(self) -> bool {
         matches!(self, Quota::StoredBytes | Quota::KvBytes | Quota::TimerBytes)
     }

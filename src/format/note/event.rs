@@ -6,74 +6,46 @@ use smol_str::SmolStr;
 
 use super::NoteValue;
 use crate::format::ledger::Evidence;
-use crate::types::WallTime;
+use crate::types::{WallTime, enum_table};
 
-/// What happened to an operation. `docs/features/EVIDENCE.md` describes each kind.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum EventKind {
-    #[default]
-    Received,
-    Reserved,
-    Claimed,
-    HandedOff,
-    Attempted,
-    Confirmed,
-    Denied,
-    Indeterminate,
-    Failed,
-    ReconciledHappened,
-    ReconciledDidNotHappen,
-    ContraryResult,
-    Terminated,
-    Reopened,
-    Released,
-    Parked,
-    DeadLettered,
-    Replayed,
-    Compensated,
-    Heartbeat,
-    AckAttempted,
-    Acknowledged,
-    Settled,
-    Redelivered,
-    Postponed,
-    LocalCommitted,
-}
-
-/// The name of each kind, on disk and on the wire.
-pub(super) const NAMES: [(EventKind, &str); 26] = [
-    (EventKind::Received, "received"),
-    (EventKind::Reserved, "reserved"),
-    (EventKind::Claimed, "claimed"),
-    (EventKind::HandedOff, "handed_off"),
-    (EventKind::Attempted, "attempted"),
-    (EventKind::Confirmed, "confirmed"),
-    (EventKind::Denied, "denied"),
-    (EventKind::Indeterminate, "indeterminate"),
-    (EventKind::Failed, "failed"),
-    (EventKind::ReconciledHappened, "reconciled_happened"),
-    (EventKind::ReconciledDidNotHappen, "reconciled_did_not_happen"),
-    (EventKind::ContraryResult, "contrary_result"),
-    (EventKind::Terminated, "terminated"),
-    (EventKind::Reopened, "reopened"),
-    (EventKind::Released, "released"),
-    (EventKind::Parked, "parked"),
-    (EventKind::DeadLettered, "dead_lettered"),
-    (EventKind::Replayed, "replayed"),
-    (EventKind::Compensated, "compensated"),
-    (EventKind::Heartbeat, "heartbeat"),
-    (EventKind::AckAttempted, "ack_attempted"),
-    (EventKind::Acknowledged, "acknowledged"),
-    (EventKind::Settled, "settled"),
-    (EventKind::Redelivered, "redelivered"),
-    (EventKind::Postponed, "postponed"),
-    (EventKind::LocalCommitted, "local_committed"),
-];
-
-impl EventKind {
-    pub(crate) fn name(self) -> &'static str {
-        NAMES.iter().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
+enum_table! {
+    /// What happened to an operation. `docs/features/EVIDENCE.md` describes each kind.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) enum EventKind {
+        #[default]
+        Received => "received",
+        Reserved => "reserved",
+        Claimed => "claimed",
+        HandedOff => "handed_off",
+        Attempted => "attempted",
+        Confirmed => "confirmed",
+        Denied => "denied",
+        Indeterminate => "indeterminate",
+        Failed => "failed",
+        ReconciledHappened => "reconciled_happened",
+        ReconciledDidNotHappen => "reconciled_did_not_happen",
+        ContraryResult => "contrary_result",
+        Terminated => "terminated",
+        Reopened => "reopened",
+        Released => "released",
+        Parked => "parked",
+        DeadLettered => "dead_lettered",
+        Replayed => "replayed",
+        Compensated => "compensated",
+        Heartbeat => "heartbeat",
+        AckAttempted => "ack_attempted",
+        Acknowledged => "acknowledged",
+        Settled => "settled",
+        Redelivered => "redelivered",
+        Postponed => "postponed",
+        LocalCommitted => "local_committed",
     }
+
+    #[cfg(test)]
+    pub(super) const ALL;
+    /// The name of each kind, on disk and on the wire.
+    pub(crate) fn name(self) -> &'static str;
+    fn from_name(&str) -> Option<Self>;
 }
 
 /// One event. A field that does not apply is empty or 0.
@@ -169,8 +141,7 @@ impl NoteValue for Events {
     fn decode(mut rest: &str) -> Option<Events> {
         let mut events = Events { omitted: take(&mut rest, ' ')?.parse().ok()?, list: Vec::new() };
         while !rest.is_empty() {
-            let name = take(&mut rest, ' ')?;
-            let (kind, _) = NAMES.into_iter().find(|(_, known)| *known == name)?;
+            let kind = EventKind::from_name(take(&mut rest, ' ')?)?;
             let mut number = || take(&mut rest, ' ')?.parse().ok();
             let (at, fence, observed) = (WallTime(number()?), number()?, WallTime(number()?));
             let mut event = Event { fence, observed, ..Event::new(kind, at) };

@@ -61,7 +61,7 @@ fn stored_notes_do_not_change() {
 
 #[test]
 fn every_kind_of_event_round_trips_within_its_size_bound() {
-    for (kind, name) in event::NAMES {
+    for (kind, name) in event::EventKind::ALL.map(|kind| (kind, kind.name())) {
         let time = WallTime(u64::MAX);
         let mut event = Event { fence: u64::MAX, observed: time, ..Event::new(kind, time) };
         event.texts_mut().into_iter().for_each(|text| *text = "\0 :\n".repeat(1024).into());

@@ -2,26 +2,20 @@
 
 use serde::Serialize;
 
-/// Who may call a route where authentication is on. Levels are sets of roles, not a ladder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Level {
-    Public,
-    ReadOnly,
-    WriteOnly,
-    ReadWrite,
-    Admin,
-}
+use crate::types::enum_table;
 
-impl Level {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Level::Public => "public",
-            Level::ReadOnly => "read-only",
-            Level::WriteOnly => "write-only",
-            Level::ReadWrite => "read-write",
-            Level::Admin => "admin",
-        }
+enum_table! {
+    /// Who may call a route where authentication is on. Levels are sets of roles, not a ladder.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Level {
+        Public => "public",
+        ReadOnly => "read-only",
+        WriteOnly => "write-only",
+        ReadWrite => "read-write",
+        Admin => "admin",
     }
+
+    pub(crate) fn name(self) -> &'static str;
 }
 
 /// What a route does for a token that is restricted to some queues. OpenAPI shows it as `x-comb-scope`.
