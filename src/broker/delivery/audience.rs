@@ -4,9 +4,9 @@
 //! `Audience` attribute marks it. The claims of other groups end before it, and their cursors skip it.
 
 use super::Dispatcher;
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::audiences::audience_key;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -67,17 +67,12 @@ pub(super) fn skip_foreign(
 
 pub(crate) struct SkipForeign(CursorKey);
 
-impl Task for SkipForeign {
-    type Output = ();
-    type Uses<'a> = &'a mut Dispatcher;
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<(), Interrupt> {
-        skip_foreign(cx, self.0).map_err(|_| Wait::Room)?;
-        dispatcher.skipping.remove(&self.0);
-        Ok(())
+tasks! {
+    impl Task for SkipForeign => () {
+        |task, cx, dispatcher: Dispatcher| {
+            skip_foreign(cx, task.0).map_err(|_| Wait::Room)?;
+            dispatcher.skipping.remove(&task.0);
+            Ok(())
+        };
     }
 }

@@ -11,12 +11,12 @@ use hashbrown::HashMap;
 use super::Dispatcher;
 use super::lease::held_by;
 use crate::broker::protocol::pop::Claim;
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::retry::stage_excuse;
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::Fetched;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
@@ -285,24 +285,19 @@ pub(super) fn remove_head(
 /// Takes an exhausted message out of its cursor's way.
 pub(crate) struct RetirePoison(CursorKey);
 
-impl Task for RetirePoison {
-    type Output = ();
-    type Uses<'a> = &'a mut Dispatcher;
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<(), Interrupt> {
-        let (partition, group) = self.0;
-        match retire_poison(cx, self.0)? {
-            Ok(()) => drop(dispatcher.poison.retiring.remove(&self.0)),
-            // The entry in `retiring` delays the next attempt.
-            Err(cause) => tracing::error!(
-                %partition, %group, cause,
-                "a message reached maxDeliveries and cannot be dead-lettered; its partition is blocked until it can"
-            ),
-        }
-        Ok(())
+tasks! {
+    impl Task for RetirePoison => () {
+        |task, cx, dispatcher: Dispatcher| {
+            let (partition, group) = task.0;
+            match retire_poison(cx, task.0)? {
+                Ok(()) => drop(dispatcher.poison.retiring.remove(&task.0)),
+                // The entry in `retiring` delays the next attempt.
+                Err(cause) => tracing::error!(
+                    %partition, %group, cause,
+                    "a message reached maxDeliveries and cannot be dead-lettered; its partition is blocked until it can"
+                ),
+            }
+            Ok(())
+        };
     }
 }

@@ -36,9 +36,9 @@ use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
 use crate::broker::operation::{history, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::{LIGHT_ITEMS, Task};
+use crate::broker::staging::task::{LIGHT_ITEMS, tasks};
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::PassedMessages;
@@ -472,24 +472,17 @@ pub(crate) struct AdmitVersioned {
     pub(crate) done: Vec<Admitted>,
 }
 
-impl Task for AdmitVersioned {
-    type Output = Option<Vec<Admitted>>;
-    type Uses<'a> = &'a mut EvidenceKeeper;
+tasks! {
+    impl Task for AdmitVersioned => Option<Vec<Admitted>> {
+        |AdmitVersioned { admit, details, done }, cx, keeper: EvidenceKeeper|
+            Ok(keeper.admit(cx, admit, details, done)?.then(|| std::mem::take(done)));
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
-        let AdmitVersioned { admit, details, done } = self;
-        Ok(keeper.admit(cx, admit, details, done)?.then(|| std::mem::take(done)))
-    }
+        fn weight(&self) -> usize {
+            usize::MAX
+        }
 
-    fn weight(&self) -> usize {
-        usize::MAX
-    }
-
-    fn is_light(&self) -> bool {
-        self.admit.messages.len() <= LIGHT_ITEMS
+        fn is_light(&self) -> bool {
+            self.admit.messages.len() <= LIGHT_ITEMS
+        }
     }
 }

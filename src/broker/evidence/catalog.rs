@@ -8,7 +8,7 @@ use super::stage::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
@@ -212,16 +212,15 @@ impl Task for Versions {
 /// Reads the further fields of contract versions, each given by its queue and creation time.
 pub(crate) struct AdditionsOf(pub(crate) Vec<(QueueId, WallTime)>);
 
-impl Task for AdditionsOf {
-    type Output = Vec<Additions>;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        let versions = self.0.iter().map(|(queue, changed)| cx.state.contract_version(*queue, *changed));
-        Ok(versions
-            .map(|found| found.map(|found| cx.state.retained(found).additions).unwrap_or_default())
-            .collect())
+tasks! {
+    impl Task for AdditionsOf => Vec<Additions> {
+        |task, cx| {
+            let versions = task.0.iter().map(|(queue, changed)| cx.state.contract_version(*queue, *changed));
+            Ok(versions
+                .map(|found| found.map(|found| cx.state.retained(found).additions).unwrap_or_default())
+                .collect())
+        };
+        const READ_ONLY: bool = true;
     }
 }
 

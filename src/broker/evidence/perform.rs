@@ -23,7 +23,7 @@ use crate::broker::operation::steps::Step as Taking;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
@@ -45,16 +45,9 @@ impl TakeSteps {
     }
 }
 
-impl Task for TakeSteps {
-    type Output = Vec<Outcome>;
-    type Uses<'a> = &'a mut EvidenceKeeper;
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Vec<Outcome>, Interrupt> {
-        self.take(cx, keeper, |_, _| Ok(()))
+tasks! {
+    impl Task for TakeSteps => Vec<Outcome> {
+        |task, cx, keeper: EvidenceKeeper| task.take(cx, keeper, |_, _| Ok(()));
     }
 }
 

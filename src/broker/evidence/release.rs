@@ -12,7 +12,7 @@ use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::ledger::Effect;
@@ -22,13 +22,10 @@ use crate::types::{GroupId, WallTime};
 /// Finds when the unreleased lost interval of each group began.
 pub(crate) struct LostIntervals(pub(crate) Vec<GroupId>);
 
-impl Task for LostIntervals {
-    type Output = Vec<Option<WallTime>>;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        Ok(self.0.iter().map(|group| lost_since(cx.state, *group)).collect())
+tasks! {
+    impl Task for LostIntervals => Vec<Option<WallTime>> {
+        |task, cx| Ok(task.0.iter().map(|group| lost_since(cx.state, *group)).collect());
+        const READ_ONLY: bool = true;
     }
 }
 

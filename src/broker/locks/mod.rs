@@ -6,7 +6,7 @@ use crate::broker::kv::{self, Key};
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
@@ -219,15 +219,14 @@ impl ListPermits {
     }
 }
 
-impl Task for ListPermits {
-    type Output = (Vec<Permit>, Option<String>);
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        let (mut permits, next) = self.read(cx);
-        permits.iter_mut().for_each(|permit| cx.view().shown(&mut permit.row));
-        Ok((permits, next))
+tasks! {
+    impl Task for ListPermits => (Vec<Permit>, Option<String>) {
+        |task, cx| {
+            let (mut permits, next) = task.read(cx);
+            permits.iter_mut().for_each(|permit| cx.view().shown(&mut permit.row));
+            Ok((permits, next))
+        };
+        const READ_ONLY: bool = true;
     }
 }
 

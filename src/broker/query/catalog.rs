@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::View;
-use crate::broker::staging::{Staging, task::Task};
-use crate::broker::state::journal::Journal;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::{Queue, State};
 use crate::types::{OperationId, QueueId, QueueOptions, WallTime};
 
@@ -139,15 +138,14 @@ impl ListCatalog {
     }
 }
 
-impl Task for ListCatalog {
-    type Output = Catalog;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Catalog, Interrupt> {
-        self.catalog.now = cx.view().corrected(cx.moment());
-        self.list_queues(cx.state)?;
-        self.count_operations(cx.view())?;
-        Ok(std::mem::take(&mut self.catalog))
+tasks! {
+    impl Task for ListCatalog => Catalog {
+        |task, cx| {
+            task.catalog.now = cx.view().corrected(cx.moment());
+            task.list_queues(cx.state)?;
+            task.count_operations(cx.view())?;
+            Ok(std::mem::take(&mut task.catalog))
+        };
+        const READ_ONLY: bool = true;
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::Journal;
 use crate::broker::traces::store::NameRow;
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceRow};
@@ -18,14 +18,13 @@ const SCANNED_BYTES_PER_STEP: u64 = 128 << 10;
 /// Whether the caller sees a partition.
 pub(crate) struct SeesPartition(pub(crate) PartitionId);
 
-impl Task for SeesPartition {
-    type Output = bool;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<bool, Interrupt> {
-        cx.state.need([self.0])?;
-        Ok(cx.sees_partition(self.0))
+tasks! {
+    impl Task for SeesPartition => bool {
+        |task, cx| {
+            cx.state.need([task.0])?;
+            Ok(cx.sees_partition(task.0))
+        };
+        const READ_ONLY: bool = true;
     }
 }
 

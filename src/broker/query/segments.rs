@@ -1,9 +1,7 @@
 //! Tells the scrub which segments are in use.
 
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::{Staging, task::Task};
+use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::types::FileNumber;
 
 /// Finds the first segment in use with this number or a higher one.
@@ -23,12 +21,9 @@ impl LiveSegment {
     }
 }
 
-impl Task for FindSegment {
-    type Output = Option<LiveSegment>;
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
-        Ok(LiveSegment::first_from(cx.state, self.0))
+tasks! {
+    impl Task for FindSegment => Option<LiveSegment> {
+        |task, cx| Ok(LiveSegment::first_from(cx.state, task.0));
+        const READ_ONLY: bool = true;
     }
 }

@@ -8,7 +8,8 @@ use super::survey::{Survey, SurveyQuery, SurveyWork, survey};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::{Staging, task::Task};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::Journal;
 use crate::types::{QueueId, WallTime};
 
@@ -51,18 +52,13 @@ impl TakeSurvey {
     }
 }
 
-impl Task for TakeSurvey {
-    type Output = FullSurvey;
-    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
-    const READ_ONLY: bool = true;
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (keeper, retention): Self::Uses<'_>,
-    ) -> Result<FullSurvey, Interrupt> {
-        let survey = *survey(cx, keeper, retention, &mut self.0)?;
-        Ok(FullSurvey { survey, disk_use: std::mem::take(&mut self.0.disk_use) })
+tasks! {
+    impl Task for TakeSurvey => FullSurvey {
+        |task, cx, keeper: EvidenceKeeper, retention: Retention| {
+            let survey = *survey(cx, keeper, retention, &mut task.0)?;
+            Ok(FullSurvey { survey, disk_use: std::mem::take(&mut task.0.disk_use) })
+        };
+        const READ_ONLY: bool = true;
     }
 }
 

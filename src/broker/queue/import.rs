@@ -4,11 +4,11 @@
 
 use super::push::{PushWork, push};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::Journal;
 use crate::index::Ids;
 use crate::index::id_query::IdQuery;
@@ -80,21 +80,16 @@ impl Import {
     }
 }
 
-impl Task for Import {
-    type Output = Imported;
-    type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (keeper, retention): Self::Uses<'_>,
-    ) -> Result<Imported, Interrupt> {
-        if let Some(offset) = self.stored_at(cx)? {
-            return Ok(Imported { offset, duplicate: true });
-        }
-        let verdicts = push(cx, keeper, retention, &mut self.push)?;
-        let verdict = verdicts.into_iter().flatten().next();
-        let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
-        Ok(Imported { offset, duplicate })
+tasks! {
+    impl Task for Import => Imported {
+        |task, cx, keeper: EvidenceKeeper, retention: Retention| {
+            if let Some(offset) = task.stored_at(cx)? {
+                return Ok(Imported { offset, duplicate: true });
+            }
+            let verdicts = push(cx, keeper, retention, &mut task.push)?;
+            let verdict = verdicts.into_iter().flatten().next();
+            let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
+            Ok(Imported { offset, duplicate })
+        };
     }
 }

@@ -12,7 +12,7 @@ use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::Journal;
 use crate::broker::timers::Timers;
 use crate::broker::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
@@ -65,25 +65,20 @@ impl RiderTransaction {
     }
 }
 
-impl Task for RiderTransaction {
-    type Output = RiderReply;
-    type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention, &'a mut Timers);
-
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (dispatcher, keeper, retention, timers): Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
-        let mut registered = Vec::new();
-        let rider = Combined {
-            positions: &self.riders.positions,
-            registered: &mut registered,
-            kv: &self.riders.kv,
-            timers: TimerRider::new(cx, timers, &mut self.riders.timers)?,
+tasks! {
+    impl Task for RiderTransaction => RiderReply {
+        |task, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper, retention: Retention, timers: Timers| {
+            let mut registered = Vec::new();
+            let rider = Combined {
+                positions: &task.riders.positions,
+                registered: &mut registered,
+                kv: &task.riders.kv,
+                timers: TimerRider::new(cx, timers, &mut task.riders.timers)?,
+            };
+            let result = transaction_with(cx, dispatcher, keeper, retention, &mut task.work, rider);
+            dispatcher.add_groups(cx, keeper, registered);
+            result
         };
-        let result = transaction_with(cx, dispatcher, keeper, retention, &mut self.work, rider);
-        dispatcher.add_groups(cx, keeper, registered);
-        result
     }
 }
 

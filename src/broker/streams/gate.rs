@@ -3,9 +3,8 @@
 //! The published runners do not declare a gate, and send nothing when it denies a whole batch. ADR 58 lists the signs.
 
 use super::queries::Stream;
-use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::excuse::{Gate, SINCE_FORMAT, StreamGate};
@@ -58,15 +57,14 @@ struct NotePossibleGate {
     state: StateId,
 }
 
-impl Task for NotePossibleGate {
-    type Output = ();
-    type Uses<'a> = ();
-
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
-        if let Some(change) = GateChange::after(cx, self.group, self.state, Gate::Possible) {
-            cx.room(DELTA_BYTES)?;
-            change.stage(cx);
-        }
-        Ok(())
+tasks! {
+    impl Task for NotePossibleGate => () {
+        |task, cx| {
+            if let Some(change) = GateChange::after(cx, task.group, task.state, Gate::Possible) {
+                cx.room(DELTA_BYTES)?;
+                change.stage(cx);
+            }
+            Ok(())
+        };
     }
 }
