@@ -24,7 +24,7 @@ use crate::broker::query::reads::times::first_from;
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, State};
@@ -316,10 +316,7 @@ impl Dispatcher {
 }
 
 fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Result<(), Wait> {
-    match cx.journal.fits(0, records * (DELTA_BYTES + name.len() as u64)) {
-        Fit::Later => Err(Wait::Room),
-        Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => Ok(()),
-    }
+    cx.room(records * (DELTA_BYTES + name.len() as u64)).map_err(|_| Wait::Room)
 }
 
 /// Finds out about a target what takes long. Returns whether that is complete.

@@ -12,12 +12,12 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use crate::broker::evidence::extend::judge_extension;
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::format::ledger::LedgerDelta;
 use crate::types::{GroupId, LeaseId, PartitionId};
@@ -77,9 +77,7 @@ pub(in crate::broker) fn extend(
     for (key, mut cursor, mut live) in held.iter().copied() {
         if live.expires < until {
             // One by one, so that any number fits. What was extended before a wait is found extended after it.
-            if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-                return Err(Wait::Room.into());
-            }
+            cx.room(DELTA_BYTES)?;
             live.expires = until;
             cursor.lease = Some(live);
             stage_cursor(cx, key, Cause::Extend, cursor);
@@ -87,9 +85,7 @@ pub(in crate::broker) fn extend(
         earliest = Some(earliest.map_or(live.expires, |time| live.expires.min(time)));
     }
     if let Some((lease_use, _)) = contracted {
-        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return Err(Wait::Room.into());
-        }
+        cx.room(DELTA_BYTES)?;
         cx.stage(&Delta::Ledger(LedgerDelta::LeaseUse(lease_use)));
     }
     Ok(ExtendReply {
@@ -133,9 +129,7 @@ pub(in crate::broker) fn return_lease(
     held.retain(|((partition, _), ..)| only.is_none_or(|only| only.contains(partition)));
     held.retain(|(_, cursor, _)| cursor.attempts > 0 && cursor.attempt_first == cursor.next);
     for (key, mut cursor, _) in held {
-        if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-            return Err(Wait::Room.into());
-        }
+        cx.room(DELTA_BYTES)?;
         cursor.lease = None;
         cursor.attempts -= 1;
         stage_cursor(cx, key, Cause::Return, cursor);

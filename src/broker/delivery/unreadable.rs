@@ -5,12 +5,12 @@ use std::ops::RangeInclusive;
 use super::Dispatcher;
 use super::groups::seek;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{BrokerError, GroupReply};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::types::{LeaseId, Offset, PartitionId};
 
@@ -27,9 +27,7 @@ impl Task for ShortenLease {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
         while let Some(&(partition, end)) = self.last.last() {
-            if cx.journal.fits(0, DELTA_BYTES) == Fit::Later {
-                return Err(Wait::Room.into());
-            }
+            cx.room(DELTA_BYTES)?;
             let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
             if let Some(&(_, group)) =
                 holders.find(|key| key.0 == partition && cx.state.groups.contains_key(&key.1))

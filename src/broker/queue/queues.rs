@@ -252,9 +252,7 @@ pub(in crate::broker) fn delete_queue(
         return Ok(false);
     };
     remember_groups(cx, queue)?;
-    if cx.journal.fits(0, 2 * DELTA_BYTES + name.len() as u64) == Fit::Later {
-        return Err(Wait::Room.into());
-    }
+    cx.room(2 * DELTA_BYTES + name.len() as u64)?;
     cx.stage(&Delta::QueueDeleted(queue));
     cx.remember_encryption(name);
     cx.meters.all.flow.add(Event::PartitionsDeleted, partitions);

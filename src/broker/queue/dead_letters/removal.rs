@@ -80,10 +80,7 @@ pub(in crate::broker) fn remove_letters(
                 return Err(Wait::Yield.into());
             }
             steps -= 1;
-            match cx.journal.fits(0, REMOVAL_BYTES) {
-                Fit::Later => return Err(Wait::Room.into()),
-                Fit::Now | Fit::Full { .. } | Fit::TooLarge { .. } => {}
-            }
+            cx.room(REMOVAL_BYTES)?;
             cx.state.need_letter(&key)?;
             work.removed += u64::from(end_letter(cx, key.1));
             work.left.pop();
