@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use super::store::Store;
 use super::{ArchiveError, Result};
-use crate::engine::index_file::remove_if_there;
 use crate::engine::tier::copies::{Objects, Receipt};
 use crate::engine::tier::{Limits, Tier, Wait};
 use crate::format::stub::{CHUNK_BYTES, FOLDER, Half, RemoteCopy, segment_in};
-use crate::io::{AlignedBuf, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, Unavailable};
+use crate::io::{
+    AlignedBuf, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, Unavailable, remove_if_there,
+};
 use crate::problems::{Code, Problem};
 use crate::types::FileNumber;
 

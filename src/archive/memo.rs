@@ -5,8 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::engine::index_file::remove_if_there;
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile as _, OpenMode, ReadAt as _};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile as _, OpenMode, ReadAt as _, write_new};
 
 /// `None` if the file is missing or invalid.
 pub(super) fn read<T: DeserializeOwned>(fs: &impl Fs, path: &Path) -> Option<T> {
@@ -19,10 +18,7 @@ pub(super) fn write(fs: &impl Fs, path: &Path, value: &impl Serialize) {
     let write = || -> std::io::Result<()> {
         let (mut text, temporary) = (serde_json::to_vec(value)?, path.with_extension("tmp"));
         text.resize(text.len().next_multiple_of(BLOCK_BYTES), b' ');
-        remove_if_there(fs, &temporary)?;
-        let file = fs.open(&temporary, OpenMode::Create)?;
-        file.write_at(0, &AlignedBuf::from(&text[..]))?;
-        file.sync_data()?;
+        write_new(fs, &temporary, &AlignedBuf::from(&text[..]))?;
         fs.replace(&temporary, path)?;
         fs.sync_dir(path.parent().unwrap_or(path))
     };

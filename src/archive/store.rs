@@ -22,9 +22,10 @@ use super::object::{FILES, HOLDS, LOG, PROBE, SNAPSHOTS};
 use super::panics::contain;
 use super::transport::Connector;
 use super::{ArchiveError, Result};
-use crate::engine::index_file::remove_if_there;
 use crate::io::background::{link_new, sleep};
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, create_data_dir, entropy};
+use crate::io::{
+    AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, create_data_dir, entropy, remove_if_there,
+};
 
 /// The folder for unfinished objects of a directory archive.
 pub(super) const TEMPORARY: &str = "tmp";

@@ -29,7 +29,7 @@ use crate::engine::tables::work::TableJob;
 use crate::format::checkpoint::{CheckpointInfo, Encoder, Ending};
 use crate::format::record::Record;
 use crate::format::table::manifest::{EncodedManifest, SpanList};
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring, remove_if_there};
 use crate::log::files::Layout;
 use crate::types::{FileNumber, Seq, WallTime};
 
@@ -372,10 +372,7 @@ impl<File: FsFile> Writing<File> {
     /// What the operating system said.
     pub fn begin<F: Fs<File = File>>(fs: &F, layout: &Layout, seq: Seq) -> io::Result<Writing<File>> {
         let temporary = layout.spare_dir().join(format!("{:016}.ckpt.tmp", seq.0));
-        match fs.remove(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_there(fs, &temporary)?;
         let file = fs.open(&temporary, OpenMode::Create)?;
         Ok(Writing { seq, file, temporary, position: BLOCK_BYTES as u64, rest: Vec::new() })
     }

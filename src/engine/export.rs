@@ -14,7 +14,6 @@ use bytes::Bytes;
 use crate::format::record::Record;
 use crate::format::table::manifest::{EncodedManifest, TableFile};
 
-use super::index_file::remove_if_there;
 pub use super::pins::{Pin, Pins};
 use super::superblock;
 use super::tables::{Directory, read::Table};
@@ -25,7 +24,7 @@ use crate::format::delta::Delta;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FrameHeader, FrameKind, frame_bytes};
 use crate::format::superblock::Superblock;
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
 use crate::log::content::Content;
 use crate::log::files::Layout;
 use crate::log::walk::{Found, OpenError, Walk};

@@ -12,9 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::index_file::remove_if_there;
 use crate::format::file_header::FileKind;
-use crate::io::{Clock, Fs};
+use crate::io::{Clock, Fs, remove_if_there};
 use crate::log::files::Layout;
 use crate::types::WallTime;
 

@@ -14,7 +14,7 @@ use crate::format::run::{RunForm, Runs};
 use crate::index::rows::SegmentRows;
 
 use crate::index::tiers::{self, Due, Keys, Leaf};
-use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::{Found, OpenError, Walk};
@@ -355,15 +355,4 @@ fn fill<File: FsFile>(file: &File, builder: Builder) -> io::Result<()> {
         file.write_at(position, &data)?;
     }
     file.sync_data()
-}
-
-/// Removes a file that may not be there.
-///
-/// # Errors
-/// What the operating system said.
-pub(crate) fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
-    match fs.remove(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

@@ -7,14 +7,13 @@ use std::io;
 use bytes::Bytes;
 
 use crate::engine::export::{invalid, open_walk};
-use crate::engine::index_file::remove_if_there;
 use crate::engine::{Layout, superblock};
 use crate::format::delta::{Delta, Deltas};
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{FrameKind, MessageRef, frame_bytes};
 use crate::format::record::Record;
 use crate::format::superblock::Superblock;
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::appender::{Appender, Frame, Stamp, empty_body};
 use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};

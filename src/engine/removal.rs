@@ -13,7 +13,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::engine::history::History;
-use crate::engine::index_file::remove_if_there;
 use crate::engine::maintenance::Maintenance;
 use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Reader;
@@ -22,7 +21,7 @@ use crate::engine::superblock::WrittenVersion;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::io::{Fs, FsFile, OpenMode, Unavailable};
+use crate::io::{Fs, FsFile, OpenMode, Unavailable, remove_if_there};
 use crate::log::files::Blank;
 use crate::log::sealed::IndexError;
 use crate::log::walk::Walk;

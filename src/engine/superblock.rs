@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::format::superblock::Superblock;
 use crate::format::{DecodeError, FORMAT_VERSION};
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, write_new};
 use crate::log::files::Layout;
 use crate::sync::Mutex;
 
@@ -64,16 +64,10 @@ pub(crate) fn create_as<F: Fs>(
     version: u16,
 ) -> io::Result<()> {
     let temporary = layout.spare_dir().join("SUPERBLOCK.tmp");
-    match fs.remove(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let file = fs.open(&temporary, OpenMode::Create)?;
     let mut data = AlignedBuf::with_capacity(2 * BLOCK_BYTES);
     data.extend_from_slice(&superblock.encode_as(version)[..]);
     data.extend_from_slice(&superblock.encode_as(version)[..]);
-    file.write_at(0, &data)?;
-    file.sync_data()?;
+    write_new(fs, &temporary, &data)?;
     fs.rename(&temporary, &layout.superblock())?;
     fs.sync_dir(layout.root())
 }

@@ -273,6 +273,25 @@ pub trait Ring {
     fn name(&self) -> &'static str;
 }
 
+/// Removes a file that may not be there.
+///
+/// # Errors
+/// What the operating system said.
+pub(crate) fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
+    match fs.remove(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Writes and syncs a new file, after removing any that an earlier attempt left. The caller makes its name durable.
+pub(crate) fn write_new<F: Fs>(fs: &F, path: &Path, blocks: &AlignedBuf) -> io::Result<()> {
+    remove_if_there(fs, path)?;
+    let file = fs.open(path, OpenMode::Create)?;
+    file.write_at(0, blocks)?;
+    file.sync_data()
+}
+
 /// Adds the path to an error of the operating system.
 #[must_use]
 pub fn with_path(error: &io::Error, doing: &str, path: &Path) -> io::Error {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::format::file_header::{FileHeader, FileKind};
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
 use crate::types::{FileNumber, Seq};
 
 /// Bytes written at a time while a file is filled with zeros.
@@ -204,10 +204,7 @@ pub(crate) fn prepare_as<F: Fs>(
     let path = layout.path(header.kind, header.number);
     let temporary =
         layout.spare_dir().join(format!("{:016}.{}.tmp", header.number.0, extension(header.kind)));
-    match fs.remove(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_there(fs, &temporary)?;
     let filled = fs.open(&temporary, OpenMode::Create).and_then(|file| blank.initialize(&file, header));
     if let Err(error) = filled.and_then(|()| fs.rename(&temporary, &path)) {
         // A file that could not be filled must not keep its space: the disk is probably full.
@@ -225,17 +222,14 @@ pub(crate) fn prepare_as<F: Fs>(
 /// # Errors
 /// What the operating system said.
 pub fn fill<F: FsFile>(file: &F, header: &FileHeader) -> io::Result<()> {
-    let mut first = AlignedBuf::with_capacity(BLOCK_BYTES);
-    first.extend_from_slice(&header.encode()[..]);
-    let mut zeros = AlignedBuf::with_capacity(FILL_BYTES);
-    zeros.resize_zeroed(FILL_BYTES);
+    let first = AlignedBuf::from(&header.encode()[..]);
+    let mut zeros = AlignedBuf::zeroed(FILL_BYTES);
     file.write_at(0, &first)?;
     let mut position = BLOCK_BYTES as u64;
     while position < header.file_bytes {
         let left = header.file_bytes - position;
         if left < FILL_BYTES as u64 {
-            zeros = AlignedBuf::with_capacity(FILL_BYTES);
-            zeros.resize_zeroed(usize::try_from(left).unwrap_or(FILL_BYTES));
+            zeros = AlignedBuf::zeroed(usize::try_from(left).unwrap_or(FILL_BYTES));
         }
         file.write_at(position, &zeros)?;
         position += zeros.len() as u64;
@@ -263,8 +257,7 @@ pub fn scrub<F: FsFile>(file: &F, from: u64, to: u64) -> io::Result<u64> {
         let data = file.read_at(position, bytes)?;
         for (index, block) in data.chunks(BLOCK_BYTES).enumerate() {
             if !is_blank(block) {
-                let mut zeros = AlignedBuf::with_capacity(BLOCK_BYTES);
-                zeros.resize_zeroed(BLOCK_BYTES);
+                let zeros = AlignedBuf::zeroed(BLOCK_BYTES);
                 file.write_at(position + (index * BLOCK_BYTES) as u64, &zeros)?;
                 scrubbed += BLOCK_BYTES as u64;
             }

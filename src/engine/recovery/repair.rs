@@ -14,7 +14,7 @@ use crate::engine::readers::Readers;
 use crate::engine::superblock;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FrameKind;
-use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
 use crate::log::content::expand;
 use crate::log::files::{prepare, scrub};
 use crate::log::tail::{Findings, Verdict, decide};
@@ -489,13 +489,6 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
         let active = active.unwrap_or_else(|| unreachable!("a lane has a file at least"));
         Ok(Lane::new(kind, active, prepared, Vec::new()))
-    }
-}
-
-fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
-    match fs.remove(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
     }
 }
 

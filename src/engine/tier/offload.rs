@@ -15,13 +15,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::copies::{Local, Objects, Receipt, download, in_either, is_damage, read_chunks};
 use super::{Tier, Wait, path_of};
-use crate::engine::index_file::{self, remove_if_there};
+use crate::engine::index_file;
 use crate::engine::pins::{FileId, Pins};
 use crate::engine::{Layout, superblock};
 use crate::format::checkpoint::Decoder;
 use crate::format::file_header::FileKind;
 use crate::format::stub::{Half, RemoteCopy, SINCE_FORMAT, Stub};
-use crate::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode, ReadAt, write_new};
 use crate::log::offloaded::{copy_of, read_stub};
 use crate::log::sealed::Sealed;
 use crate::types::{FileNumber, LogId, PartitionId, Seq};
@@ -102,10 +102,7 @@ pub(crate) fn write_stub(
     rename: impl FnOnce(&dyn Fn() -> io::Result<()>) -> io::Result<()>,
 ) -> io::Result<()> {
     let temporary = layout.spare_dir().join("stub.tmp");
-    remove_if_there(fs, &temporary)?;
-    let file = fs.open(&temporary, OpenMode::Create)?;
-    file.write_at(0, &AlignedBuf::from(&stub.encode()[..]))?;
-    file.sync_data()?;
+    write_new(fs, &temporary, &AlignedBuf::from(&stub.encode()[..]))?;
     rename(&|| fs.replace(&temporary, &path_of(layout, stub.header.copy.segment, stub.header.half)))?;
     fs.sync_dir(&layout.dir(FileKind::Segment))?;
     fs.sync_dir(&layout.spare_dir())

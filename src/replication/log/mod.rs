@@ -26,9 +26,8 @@ use super::api::NodeId;
 use super::membership::{Base, Geometry};
 use super::wire::Entry;
 use crate::engine::Layout;
-use crate::engine::index_file::remove_if_there;
 use crate::format::FIRST_CLUSTER_VERSION;
-use crate::io::{AlignedBuf, Fs, FsFile, IdSource, OpenMode};
+use crate::io::{AlignedBuf, Fs, FsFile, IdSource, OpenMode, remove_if_there};
 use crate::types::FileNumber;
 
 /// The retained entries are spread over about this many files.

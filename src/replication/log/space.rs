@@ -4,8 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use super::{FILE_BYTES, FILES, Place, RaftLog};
-use crate::engine::index_file::remove_if_there;
-use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, remove_if_there};
 
 /// Maximum number of files that are kept for absent members. Each start adds one.
 const FILES_MAX: usize = 4096;

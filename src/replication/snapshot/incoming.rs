@@ -11,10 +11,9 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::engine::export::{ImageFile, directories, log_files};
-use crate::engine::index_file::remove_if_there;
 use crate::engine::{Layout, history, superblock};
 use crate::format::superblock::Superblock;
-use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, ReadAt, remove_if_there, write_new};
 use crate::replication::init::has_data;
 use crate::replication::wire::{Wire, fields};
 
@@ -55,10 +54,7 @@ pub(super) fn install(fs: &impl Fs, layout: &Layout, manifest: &Manifest) -> io:
     let mut data = AlignedBuf::new();
     Checked { hash: xxh3_64(&encoded), manifest: encoded.into() }.put(&mut data);
     data.pad_to_block();
-    remove_if_there(fs, &manifest_path(layout))?;
-    let file = fs.open(&manifest_path(layout), OpenMode::Create)?;
-    file.write_at(0, &data)?;
-    file.sync_data()?;
+    write_new(fs, &manifest_path(layout), &data)?;
     fs.sync_dir(incoming(layout).root())?;
     remove_if_there(fs, &layout.superblock())?;
     resume(fs, layout)

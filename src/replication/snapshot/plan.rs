@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 use super::incoming::{Manifest, incoming};
 use crate::engine::export::{ImageFile, Import, log_files};
-use crate::engine::index_file::remove_if_there;
 use crate::engine::integrity::{
     FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };
@@ -15,7 +14,7 @@ use crate::engine::tables::check::check_copy;
 use crate::engine::{Content, Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
-use crate::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
 use crate::replication::messages::Context;
 use crate::types::{FileNumber, Seq};
 

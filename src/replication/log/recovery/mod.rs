@@ -10,9 +10,8 @@ use bytes::Bytes;
 
 use super::file::{BLOCK, Header, LogFile, corrupt};
 use super::{Entries, LogError, Place, RaftLog};
-use crate::engine::index_file::remove_if_there;
 use crate::format::FIRST_CLUSTER_VERSION;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt, remove_if_there};
 use crate::types::FileNumber;
 
 struct Loaded<File> {
