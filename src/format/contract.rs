@@ -180,10 +180,7 @@ impl Contract {
 
     /// Reads the fields.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Contract, DecodeError> {
-        let version = reader.u8()?;
-        if version != CONTRACT_VERSION {
-            return Err(reader.field("version of the contract's fields", u64::from(version)));
-        }
+        reader.u8_in("version of the contract's fields", CONTRACT_VERSION..=CONTRACT_VERSION)?;
         let flags = reader.u8()?;
         let has = |flag: u8| flags & flag != 0;
         // Fields of a struct expression are read in the order written here, which is the order on disk.

@@ -664,10 +664,7 @@ fn decode_queue(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 
 fn decode_partition(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
     let mut reader = Reader::new("partition definition", body);
-    let flags = reader.u8()?;
-    if flags > PARTITION_LANE {
-        return Err(reader.field("flags", u64::from(flags)));
-    }
+    let flags = reader.u8_in("flags", 0..=PARTITION_LANE)?;
     let (partition, queue) = (PartitionId(reader.varint()?), QueueId(reader.varint()?));
     let group = if flags == 0 { None } else { Some(GroupId(reader.varint()?)) };
     let def = PartitionDef {
@@ -688,10 +685,7 @@ fn decode_partition(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 
 fn decode_group(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
     let mut reader = Reader::new("group definition", body);
-    let flags = reader.u8()?;
-    if flags > GROUP_FROM | GROUP_CONFLATING | GROUP_RETIRED {
-        return Err(reader.field("flags", u64::from(flags)));
-    }
+    let flags = reader.u8_in("flags", 0..=GROUP_FROM | GROUP_CONFLATING | GROUP_RETIRED)?;
     let def = GroupDef {
         group: GroupId(reader.varint()?),
         queue: QueueId(reader.varint()?),

@@ -59,14 +59,8 @@ pub(super) fn encode(options: &QueueOptions, out: &mut Vec<u8>) {
 
 /// Reads the options of a queue record.
 pub(super) fn decode(reader: &mut Reader<'_>) -> Result<QueueOptions, DecodeError> {
-    let version = reader.u8()?;
-    if version != OPTIONS_VERSION {
-        return Err(reader.field("version of the options", u64::from(version)));
-    }
-    let switches = reader.u8()?;
-    if switches > 0b1111 {
-        return Err(reader.field("switches", u64::from(switches)));
-    }
+    reader.u8_in("version of the options", OPTIONS_VERSION..=OPTIONS_VERSION)?;
+    let switches = reader.u8_in("switches", 0..=0b1111)?;
     // Fields of a struct expression are read in the order written here, which is the order on disk.
     Ok(QueueOptions {
         dead_letter_queue: switches & 1 != 0,

@@ -7,6 +7,8 @@
 //!
 //! Must not: know any structure.
 
+use std::ops::RangeInclusive;
+
 use super::DecodeError;
 
 /// Longest varint: ten groups of seven bits hold 64.
@@ -117,12 +119,19 @@ impl<'a> Reader<'a> {
         u32::try_from(value).map_err(|_| self.field(field, value))
     }
 
+    /// A byte that must be in a range.
+    pub(super) fn u8_in(
+        &mut self,
+        field: &'static str,
+        valid: RangeInclusive<u8>,
+    ) -> Result<u8, DecodeError> {
+        let byte = self.u8()?;
+        if valid.contains(&byte) { Ok(byte) } else { Err(self.field(field, byte.into())) }
+    }
+
     /// A byte that must be 0 or 1.
     pub(super) fn flag(&mut self, field: &'static str) -> Result<bool, DecodeError> {
-        match self.u8()? {
-            byte @ 2.. => Err(self.field(field, byte.into())),
-            byte => Ok(byte == 1),
-        }
+        Ok(self.u8_in(field, 0..=1)? == 1)
     }
 
     /// A varint that counts bytes which must be there.
@@ -291,10 +300,7 @@ impl Prefix {
             return Err(reader.field("version", 0));
         }
         let kind = reader.u8()?;
-        let flags = reader.u8()?;
-        if flags != 0 {
-            return Err(reader.field("flags", u64::from(flags)));
-        }
+        reader.u8_in("flags", 0..=0)?;
         let _crc = reader.u32()?;
         Ok((kind, reader))
     }

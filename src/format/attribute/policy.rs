@@ -103,10 +103,7 @@ impl Attribute for QueuePolicy {
 
     fn decode(bytes: &[u8]) -> Result<QueuePolicy, DecodeError> {
         let mut reader = Reader::new(Self::NAME, bytes);
-        let flags = reader.u8()?;
-        if flags > HAS_BACKOFF | MESSAGE_SCOPE {
-            return Err(reader.field("flags", flags.into()));
-        }
+        let flags = reader.u8_in("flags", 0..=HAS_BACKOFF | MESSAGE_SCOPE)?;
         let policy = QueuePolicy {
             retry_scope: if flags & MESSAGE_SCOPE == 0 { RetryScope::Batch } else { RetryScope::Message },
             max_deliveries: reader.varint32("maximum deliveries")?,
