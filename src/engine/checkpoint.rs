@@ -47,7 +47,7 @@ const STRIDE: usize = 4;
 const CHUNKS_IN_FLIGHT: usize = 4;
 
 /// The storage thread's side.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Checkpointing {
     /// Bytes of cursor frames since the newest checkpoint began.
     pub(super) cursor_bytes: u64,
@@ -69,8 +69,9 @@ pub(super) struct Checkpointing {
     manifest: EncodedManifest,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Stage {
+    #[default]
     Idle,
     Scanning(Box<Scanning>),
     /// All records are taken; waits for the watermark.
@@ -102,13 +103,7 @@ impl Checkpointing {
             message_bytes: parts.message_bytes,
             file_bytes: parts.checkpoint_bytes,
             newest: parts.checkpoint,
-            requested: false,
-            chunks_in_flight: 0,
-            stage: Stage::Idle,
-            copied: Copied::default(),
-            hurries_at_us: 0,
-            headroom: Arc::default(),
-            manifest: EncodedManifest::default(),
+            ..Checkpointing::default()
         }
     }
 

@@ -60,7 +60,7 @@ pub struct LetterFilter {
 }
 
 /// A walk over the dead letters that match.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::broker) struct Walk {
     pub(in crate::broker) filter: LetterFilter,
     /// It goes on below this key; nothing before the first step.
@@ -80,16 +80,7 @@ pub(in crate::broker) struct Walk {
 
 impl Walk {
     pub(in crate::broker) fn new(filter: LetterFilter) -> Walk {
-        Walk {
-            filter,
-            below: None,
-            below_row: END,
-            unsearched: Vec::new(),
-            named: None,
-            over: false,
-            units: 0,
-            reasons: Reasons::default(),
-        }
+        Walk { filter, below_row: END, ..Walk::default() }
     }
 
     /// Whether it took its first step.

@@ -86,7 +86,7 @@ impl PushWork {
 }
 
 /// A group, deduplicated. Offsets hold for the state it was made from.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::broker) struct PushPlan {
     /// One per item; new messages are those that are no duplicates.
     verdicts: Vec<PushVerdict>,
@@ -345,12 +345,8 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
     let mut plan = PushPlan {
         verdicts: Vec::with_capacity(group.items.len()),
         partition: partition.map(|partition| partition.id),
-        predecessors: None,
         base,
-        fresh: 0,
-        bytes: 0,
-        stored: None,
-        asked: Vec::new(),
+        ..PushPlan::default()
     };
     let predecessors =
         queue.map(|queue| cx.predecessors(queue, &group.partition, plan.partition, &mut plan.asked));
