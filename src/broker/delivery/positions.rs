@@ -15,7 +15,7 @@ use crate::broker::state::{Group, Partition};
 use crate::format::attribute::Owner;
 use crate::format::attribute::position::PositionMetadata;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};
-use crate::index::{Found, Lookup};
+use crate::index::Lookup;
 use crate::types::{GroupId, Offset, PartitionId, QueueId};
 
 /// Maximum size of a cursor record without a lease, plus the removal of the cursor's three attributes.
@@ -147,11 +147,7 @@ fn subscription_start(
     group: &Group,
 ) -> Result<Offset, Lookup> {
     let StartPolicy::From(time) = group.start else { return Ok(partition.start) };
-    let first = cx.state.index.first_created_from(partition.id, &partition.spans, time, partition.next);
-    first.or_else(|lookup| match cx.finds.get(&lookup) {
-        Some(Found::Created(offset)) => Ok(*offset),
-        _ => Err(lookup),
-    })
+    cx.created_from(partition, time)
 }
 
 /// Stages the moves, and returns the groups that they registered for [`Dispatcher::add_groups`].

@@ -1,15 +1,16 @@
-//! Finds messages by transaction id, in memory and through index lookups.
+//! Finds messages by transaction id or time, in memory and through index lookups.
 //!
 //! The cost on the storage thread depends on the number of results, not on how often an id was pushed.
 
 use std::collections::VecDeque;
 
 use super::Staging;
+use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::index::id_query::IdQuery;
 use crate::index::{Found, IdHit, Ids, Lookup};
-use crate::types::{IdHash, LogTime, PartitionId};
+use crate::types::{IdHash, LogTime, Offset, PartitionId, WallTime};
 
 /// A lookup result with at least this many hits is cached.
 const CACHED_FROM_HITS: usize = 1024;
@@ -29,6 +30,15 @@ impl Slack for RepeatedIds {
 }
 
 impl<J: Journal> Staging<'_, J> {
+    /// The first offset of a partition that was created at or after `time`, or the lookup that finds it.
+    pub(in crate::broker) fn created_from(&self, of: &Partition, time: WallTime) -> Result<Offset, Lookup> {
+        let first = self.state.index.first_created_from(of.id, &of.spans, time, of.next);
+        first.or_else(|lookup| match self.finds.get(&lookup) {
+            Some(Found::Created(offset)) => Ok(*offset),
+            _ => Err(lookup),
+        })
+    }
+
     /// Runs a query. `enough` says whether the hits in memory already answer it. If this adds lookups to `asked`, the
     /// result is incomplete.
     pub(in crate::broker) fn query_ids(

@@ -32,8 +32,8 @@ use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
+use crate::index::Lookup;
 use crate::index::runs::Run;
-use crate::index::{Found, Lookup};
 use crate::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 
 /// What one step looks at: partitions, groups of them, runs. Some 100 ns each.
@@ -420,7 +420,7 @@ fn next_messages(
 ) -> Result<Option<Next>, Lookup> {
     let below = match head.below {
         Some(below) => below,
-        None => first_created_after(cx, partition, work.window.1)?,
+        None => cx.created_from(partition, WallTime(work.window.1.0 + 1))?,
     };
     let below = below.min(partition.next);
     let (low, high) = match work.query.status {
@@ -483,22 +483,6 @@ fn standing_in(
         Some(standing) => Ok(Arc::clone(standing)),
         None => standing_of(cx, queue, partition).map(Arc::new),
     }
-}
-
-/// The offset behind the last message that was created at this time or before.
-fn first_created_after(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    time: WallTime,
-) -> Result<Offset, Lookup> {
-    let (index, time) = (&cx.state.index, WallTime(time.0 + 1));
-    index.first_created_from(partition.id, &partition.spans, time, partition.next).or_else(|lookup| match cx
-        .finds
-        .get(&lookup)
-    {
-        Some(Found::Created(offset)) => Ok(*offset),
-        _ => Err(lookup),
-    })
 }
 
 /// What the next partitions need to have looked up as well, so that not each of them waits for itself.
