@@ -12,12 +12,12 @@ use crate::failure::Failure;
 use crate::oracle::state::at;
 use crate::state::{rows, text};
 
-const PARTITIONS: u64 = 20;
+const PARTITIONS: u64 = 14;
 
 /// Names, with the `subscriptionMode` of their pops.
-const GROUPS: [(&str, &str); 3] = [("g", "all"), ("g", "all"), ("h", "new")];
+const GROUPS: [(&str, &str); 5] = [("g", "all"), ("g", "all"), ("g", "all"), ("h", "new"), ("c", "all&conflation=true")];
 
-const LISTINGS: [&str; 22] = [
+const LISTINGS: [&str; 26] = [
     "consumer-groups",
     "consumer-groups/g",
     "consumer-groups/h",
@@ -37,6 +37,10 @@ const LISTINGS: [&str; 22] = [
     "messages?queue=q&partition=p1&transactionId=t0",
     "dlq?queue=q&limit=500",
     "policies",
+    "policies/team",
+    "resources/tasks",
+    "subscriptions",
+    "console/dead-letters?queue=q",
     "problems",
     "console/queues",
     "console/groups",
@@ -72,16 +76,43 @@ fn seconds(random: &mut Chance) -> u64 {
     TICK / 2 + TICK * random.pick(&[0, 1, 3, 8, 50])
 }
 
+/// A time before the first action, or between two of the first ones.
+fn time(random: &mut Chance) -> String {
+    let second = 13 * 60 + 19 + TICK / 2 + TICK * random.pick(&[0, 0, 3, 6, 10, 15]);
+    format!("2023-11-14T22:{:02}:{:02}Z", second / 60, second % 60)
+}
+
+/// A read or write of one partition that is neither a push nor a pop.
+fn access(random: &mut Chance, partition: u64, id: u64) -> Action {
+    let (partition, id) = (format!("p{partition}"), format!("t{id}"));
+    let items = json!([{"queue": "q", "partition": partition, "transactionId": id, "payload": 1}]);
+    let (path, body) = match random.below(6) {
+        0 => ("fetch", json!({"entries": [{"queue": "q", "partition": partition, "offset": 0}]})),
+        1 => ("fetch/offsets", json!({"entries": [{"queue": "q", "partition": partition, "timestamp": time(random)}]})),
+        2 => ("partitions/changed", json!({"entries": [{"queue": "q"}]})),
+        3 => ("push/check", json!({"items": items})),
+        4 => ("transaction", json!({"operations": [{"type": "push", "items": items}]})),
+        _ => {
+            let timer = json!({"op": "schedule", "queue": "q", "partition": partition, "timerKey": id, "txn": id, "delayMs": (TICK - 10) * 1000, "payload": "Mw=="});
+            ("timers", json!({"operations": [timer]}))
+        }
+    };
+    Action::Request(format!("POST {path}"), body)
+}
+
 fn options(random: &mut Chance) -> Value {
     let duration = if random.one_in(2) { 0 } else { seconds(random) };
-    match random.below(11) {
+    match random.below(14) {
         0..4 => json!({"delayedProcessing": duration}),
         4 => json!({"windowBuffer": duration}),
         5 => json!({"windowBufferMax": duration}),
         6 => json!({"maxDeliveries": random.below(3), "retryLimit": random.below(3)}),
         7 => json!({"retentionEnabled": true, "retentionSeconds": duration}),
         8 => json!({"retentionEnabled": true, "completedRetentionSeconds": duration}),
-        9 => json!({"maxBacklog": {"messages": random.pick(&[30, 60, 1000])}}),
+        9 => json!({"maxBacklog": {"messages": random.pick(&[20, 40, 1000])}}),
+        10 => json!({"maxWaitTimeSeconds": duration}),
+        11 => json!({"partitionIdleSeconds": seconds(random)}),
+        12 => json!({"retryDelay": duration * 1000}),
         _ => json!({"leaseTime": seconds(random)}),
     }
 }
@@ -91,7 +122,7 @@ fn configure(options: &Value) -> Action {
 }
 
 fn consume(random: &mut Chance, (group, mode): (&'static str, &str), target: &str) -> Action {
-    let acks = random.one_in(2).then(|| random.bits());
+    let acks = (random.one_in(2) || mode.contains("conflation")).then(|| random.bits());
     // A pop may return fewer messages than it could, so only a lease of one message is the same on both brokers.
     let size = if acks.is_some() { "batch=1" } else { "batch=100&partitions=3&autoAck=true" };
     let route = format!("GET pop{target}consumerGroup={group}&subscriptionMode={mode}&{size}");
@@ -99,20 +130,25 @@ fn consume(random: &mut Chance, (group, mode): (&'static str, &str), target: &st
 }
 
 fn control(random: &mut Chance, group: &str, partition: u64) -> Action {
-    let (path, body) = match random.below(10) {
+    let (path, body) = match random.below(12) {
         0 => ("pause".to_owned(), Value::Null),
         1 | 2 => ("resume".to_owned(), Value::Null),
         3 => ("seek".to_owned(), json!({"toEnd": true})),
-        4 | 5 => ("seek".to_owned(), json!({"timestamp": "2020-01-01T00:00:00Z"})),
+        4 | 5 => ("seek".to_owned(), json!({"timestamp": time(random)})),
         6 => (format!("partitions/p{partition}/seek"), json!({"offset": random.below(3)})),
         7 => (format!("partitions/p{partition}/retry"), Value::Null),
         8 => (format!("partitions/p{partition}/release"), Value::Null),
+        9 => (format!("partitions/p{partition}/dead-letter"), json!({"offset": random.below(2)})),
+        10 => {
+            let route = format!("POST consumer-groups/{group}/subscription");
+            return Action::Request(route, json!({"subscriptionTimestamp": time(random)}));
+        }
         _ => return Action::Request(format!("DELETE consumer-groups/{group}/queues/q"), Value::Null),
     };
     Action::Request(format!("POST consumer-groups/{group}/queues/q/{path}"), body)
 }
 
-/// A history with this many random actions. It ends by lifting the delays and consuming what is left.
+/// A history with this many random actions. It ends by lifting the delays and consuming what is left for one group.
 pub(super) fn draw(random: &mut Chance, count: u64) -> Vec<Action> {
     let request = |route: &str, body| Action::Request(route.to_owned(), body);
     let delay = random.pick(&[0, 0, 50 * TICK]);
@@ -124,7 +160,7 @@ pub(super) fn draw(random: &mut Chance, count: u64) -> Vec<Action> {
     ];
     for number in 1..=count {
         let (group, partition) = (random.pick(&GROUPS), random.below(PARTITIONS));
-        actions.push(match random.below(26) {
+        actions.push(match random.below(28) {
             0..6 => Action::Push(number / 2, (0..PARTITIONS).filter(|_| random.one_in(2)).collect()),
             6..10 => consume(random, group, "/queue/q?"),
             10 => consume(random, group, "?namespace=n&"),
@@ -136,16 +172,15 @@ pub(super) fn draw(random: &mut Chance, count: u64) -> Vec<Action> {
                 Value::Null,
             ),
             18..21 => control(random, group.0, partition),
-            21 => request(
-                "POST fetch",
-                json!({"entries": [{"queue": "q", "partition": format!("p{partition}"), "offset": 0}]}),
-            ),
+            21..24 => access(random, partition, number / 2),
+            24 if random.one_in(8) => request("DELETE resources/queues/q", Value::Null),
             _ => Action::List((0..3).map(|_| random.pick(&LISTINGS)).collect()),
         });
     }
     actions.push(configure(&json!({"delayedProcessing": 0, "windowBuffer": 0})));
-    actions.extend(GROUPS.into_iter().skip(1).map(|group| consume(random, group, "/queue/q?")));
-    actions.push(Action::List(LISTINGS.into()));
+    let group = random.pick(&GROUPS);
+    actions.push(consume(random, group, "/queue/q?"));
+    actions.push(Action::List(LISTINGS.into_iter().filter(|_| random.one_in(4)).collect()));
     actions
 }
 

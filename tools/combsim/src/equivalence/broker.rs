@@ -108,6 +108,10 @@ impl Broker {
         assert!((0..STEPS_MAX).any(|_| !self.step(100)), "background work does not end");
     }
 
+    pub(super) fn second(&self) -> u64 {
+        self.machine.clock.boot_us() / 1_000_000
+    }
+
     /// Sends a request such as `GET dlq`. A relative path is below `/api/v1/`.
     #[must_use]
     pub fn send(&self, route: &str, body: &Value) -> Pending {

@@ -8,8 +8,8 @@ use super::TICK;
 
 /// Fields and metrics that may differ, by a part of their name in lower case.
 const IGNORED: [&str; 9] = [
-    // A restart forgets it.
-    "lastpopat",
+    // This follows the last commit, and storing partitions adds commits.
+    "safetime",
     // A replayed dead letter has a random transaction id.
     "txnhash",
     // Early seals and compaction change the number and size of stored runs.
@@ -26,9 +26,33 @@ const IGNORED: [&str; 9] = [
     "stuck",
 ];
 
+/// The fields and problems that describe recent events, which a restart forgets.
+const FORGOTTEN: [&str; 4] = ["lastPopAt", "leaseHolder", "backlog_full", "expired_unread"];
+
+fn forget_events(value: &mut Value) {
+    let is_forgotten = |text: &str| FORGOTTEN.iter().any(|name| text.contains(name));
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|key, _| !is_forgotten(key));
+            fields.values_mut().for_each(forget_events);
+        }
+        Value::Array(rows) => {
+            rows.retain(|row| !row.get("code").and_then(Value::as_str).is_some_and(is_forgotten));
+            rows.iter_mut().for_each(forget_events);
+        }
+        // The time of the last pop decides between these two.
+        Value::String(text) if text == "no_worker" => "ready".clone_into(text),
+        Value::String(text) if text.starts_with("# HELP") => {
+            *text = text.split_inclusive('\n').filter(|line| !is_forgotten(line)).collect();
+        }
+        _ => {}
+    }
+}
+
 fn is_ignored(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
     // The diagnosis of a single partition is exact.
-    key != "stuck" && IGNORED.iter().any(|part| key.to_lowercase().contains(part))
+    key != "stuck" && IGNORED.iter().any(|part| key.contains(part))
 }
 
 /// Whether this is such a problem, or a row of `group-controls` that has no other reason to be listed.
@@ -38,17 +62,20 @@ fn is_about_stuck_partitions(key: &str, row: &Value) -> bool {
 }
 
 /// Describes each value that differs although it must not.
-pub(super) fn differences(expected: &Value, actual: &Value) -> Vec<String> {
+pub(super) fn differences(mut expected: Value, mut actual: Value, has_restarted: bool) -> Vec<String> {
+    if has_restarted {
+        [&mut expected, &mut actual].into_iter().for_each(forget_events);
+    }
     let mut found = Vec::new();
-    compare("", expected, actual, &mut found);
+    compare("", &expected, &actual, &mut found);
     found
 }
 
 fn compare(path: &str, expected: &Value, actual: &Value, found: &mut Vec<String>) {
     match (expected, actual) {
         (Value::Object(one), Value::Object(other)) => {
-            for key in one.keys().chain(other.keys()).filter(|key| !is_ignored(key)).collect::<BTreeSet<_>>()
-            {
+            let differs = |key: &&String| one.get(*key) != other.get(*key) && !is_ignored(key);
+            for key in one.keys().chain(other.keys()).filter(differs).collect::<BTreeSet<_>>() {
                 let [one, other] = [one, other]
                     .map(|fields| fields.get(key).map(|it| normalize(key, it)).unwrap_or_default());
                 compare(&format!("{path}.{key}"), &one, &other, found);

@@ -20,9 +20,8 @@ use crate::sequential::unexpected;
 
 /// Seconds between two actions. None of the daemon's fixed periods is close to a multiple of it.
 const TICK: u64 = 140;
-const ACTIONS: u64 = 30;
-/// A restart forgets the problems that are events of the last five minutes, so listings wait until those have expired.
-const EVENT_TICKS: u64 = 3;
+/// The possible numbers of random actions in a history.
+const LENGTHS: [u64; 4] = [8, 12, 16, 32];
 
 /// Runs the history of a seed, and returns the broker that keeps its state on disk.
 ///
@@ -40,33 +39,33 @@ pub fn run(seed: u64) -> Result<Broker, Failure> {
     let in_memory = Placement { segment_bytes: Some(1 << 20), ..Placement::default() };
     let (mut resident, mut paged) = (Broker::new(seed, in_memory)?, Broker::new(seed, placement)?);
     let mut history = vec![format!("{placement:?}")];
-    let (mut tick, mut restarted) = (0, None);
-    for action in actions::draw(&mut random, ACTIONS) {
+    let (length, mut has_restarted) = (random.pick(&LENGTHS), false);
+    for (tick, action) in (1..).zip(actions::draw(&mut random, length)) {
         if random.one_in(12) {
             history.push("restart".to_owned());
             let crash = random.pick(&[Crash::Kill, Crash::Power]);
             paged.restart(crash)?;
-            restarted = Some(tick);
-        }
-        tick += 1;
-        if let (Action::List(_), Some(restarted)) = (&action, restarted) {
-            tick = tick.max(restarted + EVENT_TICKS);
+            has_restarted = true;
         }
         history.push(format!("{tick}: {action}"));
-        play(&action, tick, [&mut resident, &mut paged])
+        play(&action, tick, has_restarted, [&mut resident, &mut paged])
             .map_err(|failure| unexpected(format!("{failure}\nafter\n  {}", history.join("\n  "))))?;
     }
     Ok(paged)
 }
 
-fn play(action: &Action, tick: u64, brokers: [&mut Broker; 2]) -> Result<(), Failure> {
+fn play(action: &Action, tick: u64, has_restarted: bool, brokers: [&mut Broker; 2]) -> Result<(), Failure> {
     let [expected, actual] = brokers.map(|broker| {
         // A sweep can miss a partition that moves to or from disk meanwhile, so several run before each action.
-        for early in [45, 30, 15, 0] {
+        for early in [30, 15, 0] {
             broker.settle(tick * TICK - early);
         }
-        action.play(broker)
+        let seen = action.play(broker)?;
+        match broker.second() - tick * TICK {
+            ..10 => Ok(seen),
+            seconds => Err(unexpected(format!("the action and the work before it took {seconds} s"))),
+        }
     });
-    let differences = compare::differences(&expected?, &actual?);
+    let differences = compare::differences(expected?, actual?, has_restarted);
     if differences.is_empty() { Ok(()) } else { Err(unexpected(differences.join("\n"))) }
 }
