@@ -13,6 +13,7 @@ use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::expiry::Cutoffs;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::BacklogLimit;
 use crate::problems::Code;
@@ -134,7 +135,9 @@ fn expire_backlog(
     retention: &mut Retention,
     queue: QueueId,
 ) -> Result<(), Wait> {
-    for id in cx.backlogs.expiry_candidates(queue) {
+    let cutoff = cx.state.queues.get(&queue).and_then(|queue| Cutoffs::of(cx.state, queue, cx.now).all);
+    let Some(cutoff) = cutoff else { return Ok(()) };
+    for id in cx.backlogs.expiry_candidates(cx.state, queue, cutoff)? {
         retention.expire_before_read(cx, keeper, id, Offset(0))?;
     }
     if cx.backlogs.is_stale(queue) { Err(Wait::Yield) } else { Ok(()) }

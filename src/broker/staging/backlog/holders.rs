@@ -52,9 +52,13 @@ impl Holders {
         }
     }
 
-    /// The name of the group with the largest charge; the first name among equals.
-    pub(super) fn largest(&self, state: &State, amount: impl Fn(Size) -> u64) -> Option<Arc<str>> {
-        let mut held: BTreeMap<Consumer, u64> = BTreeMap::new();
+    /// The name of the group with the largest charge, in addition to `held`; the first name among equals.
+    pub(super) fn largest(
+        &self,
+        state: &State,
+        mut held: BTreeMap<Consumer, u64>,
+        amount: impl Fn(Size) -> u64,
+    ) -> Option<Arc<str>> {
         for (groups, size) in self.0.iter().take(SETS_MAX) {
             groups.iter().for_each(|group| *held.entry(*group).or_default() += amount(*size));
         }

@@ -20,7 +20,7 @@ use crate::format::delta::{Cause, Delta};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::table::ids::IdSet;
 use crate::index::Lookup;
-use crate::types::{Offset, PartitionId, QueueId};
+use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
 /// Index lookups that one step requests.
 const STEP_LOOKUPS: usize = 64;
@@ -247,15 +247,12 @@ impl Backlogs {
         bytes: bool,
     ) -> Option<Arc<str>> {
         let backlog = self.queues.get(&queue)?;
-        if backlog.stored.is_some_and(|stored| stored.messages > backlog.total.messages) {
-            let consumers: BTreeSet<_> = state.consumers(state.queues.get(&queue)?).collect();
-            let slowest = consumers
-                .into_iter()
-                .rev()
-                .max_by_key(|consumer| state.stored_sum(queue, Position::Of(*consumer)).messages);
-            return Some(state.describe(slowest?)?.0);
-        }
-        backlog.holders.largest(state, |size| if bytes { size.bytes } else { size.messages })
+        let consumers: Vec<_> = state.consumers(state.queues.get(&queue)?).collect();
+        // A summary does not say which group is the slowest in each partition, so every group is charged its lag.
+        let stored = consumers.into_iter().map(|it| (it, state.stored_sum(queue, Position::Of(it))));
+        let stored = stored.filter(|(_, sum)| sum.messages > 0);
+        let held = stored.map(|(it, sum)| (it, if bytes { sum.bytes } else { sum.messages })).collect();
+        backlog.holders.largest(state, held, |size| if bytes { size.bytes } else { size.messages })
     }
 
     /// Counts admitted messages until the reservation is dropped.
@@ -265,14 +262,23 @@ impl Backlogs {
         reservation
     }
 
-    /// The next partitions to check for expired messages, in round-robin order.
-    pub(in crate::broker) fn expiry_candidates(&mut self, queue: QueueId) -> Vec<PartitionId> {
-        let Some(backlog) = self.queues.get_mut(&queue) else { return Vec::new() };
+    /// The next partitions to check for expired messages, in round-robin order, and the first stored ones that may have
+    /// messages from before `cutoff`.
+    pub(in crate::broker) fn expiry_candidates(
+        &mut self,
+        state: &State,
+        queue: QueueId,
+        cutoff: LogTime,
+    ) -> Result<Vec<PartitionId>, Wait> {
+        let Some(backlog) = self.queues.get_mut(&queue) else { return Ok(Vec::new()) };
+        let stored = state.stored_older(queue, cutoff).filter(|id| !state.store.is_unreadable(*id));
+        let stored: Vec<_> = stored.take(EXPIRY_CHECKS).collect();
+        state.need(stored.iter().copied())?;
         let from = backlog.next_expiry_check;
         let in_turn = backlog.windows.range(from..).chain(backlog.windows.range(..from));
         let partitions: Vec<PartitionId> = in_turn.take(EXPIRY_CHECKS).map(|(id, _)| *id).collect();
         backlog.next_expiry_check = partitions.last().copied().unwrap_or(from);
-        partitions
+        Ok(partitions.into_iter().filter(|id| !state.is_cold(*id)).chain(stored).collect())
     }
 
     /// Whether a partition has changed since the queue was measured.

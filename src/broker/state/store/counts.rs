@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::summary::lower_ages;
+use super::summary::{Stored, lower_ages};
 use crate::broker::state::State;
 use crate::broker::state::consumers::Consumer;
 use crate::format::delta::StartPolicy;
@@ -216,6 +216,21 @@ impl State {
             }
             (queue, first) = (*self.store.queues.range(QueueId(queue.0 + 1)..).next()?.0, PartitionId(0));
         }
+    }
+
+    /// The stored partitions of a queue that may have messages from before this time.
+    pub(in crate::broker) fn stored_older(
+        &self,
+        queue: QueueId,
+        cutoff: LogTime,
+    ) -> impl Iterator<Item = PartitionId> {
+        self.store.queues.get(&queue).into_iter().flat_map(move |Stored { summary, .. }| {
+            let zones = summary
+                .zones
+                .iter()
+                .filter(move |(_, zone)| zone.ages.message.is_some_and(|age| age < cutoff));
+            zones.flat_map(|(first, zone)| summary.nonempty.within(*first..PartitionId(zone.last.0 + 1)))
+        })
     }
 
     /// The members of a zone. Its ages become exact again if each is passed to `note_swept` before `end_zone_sweep`.

@@ -192,3 +192,14 @@ fn the_failures_of_one_queue_do_not_hide_that_another_is_stuck() {
     let queues: Vec<_> = listed["groups"].as_array().unwrap().iter().map(|row| &row["queue"]).collect();
     assert_eq!(queues, ["noisy", "quiet"], "{listed}");
 }
+
+#[test]
+fn expired_messages_on_disk_do_not_fill_the_backlog_until_the_next_sweep() {
+    let mut broker = paged(4, 64 << 10);
+    push(&mut broker, 0..40);
+    (1..4).for_each(|round| broker.settle(round * 100));
+    assert_eq!(metric(&mut broker, "queen_stored_partitions"), 40);
+    configure(&mut broker, &json!({"maxWaitTimeSeconds": 100, "maxBacklog": {"messages": 40}}));
+    push(&mut broker, 40..80);
+    assert_eq!(drain(&mut broker), 40);
+}
