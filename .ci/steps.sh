@@ -129,6 +129,9 @@ step_faults() {
     cargo test --workspace --test faults -- --ignored --test-threads 2
 }
 
+step equivalence main build "a broker in memory against one on disk"
+step_equivalence() { "$target/debug/combsim" equivalence --seeds 0..300; }
+
 step power main build "power cuts under load"
 step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }
 

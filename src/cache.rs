@@ -1,6 +1,7 @@
 //! A cache with a limit on the total weight of its entries.
 //!
-//! The oldest entry is evicted first. A read changes nothing, so readers can share a lock.
+//! The oldest entry is evicted first. A read changes nothing, so readers can share a lock. Pools that lend their entries, or that
+//! must evict the least recently used one, cannot use it.
 
 use std::collections::VecDeque;
 use std::hash::Hash;

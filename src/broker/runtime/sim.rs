@@ -34,7 +34,9 @@ pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
 
 /// Whether I/O is in progress, or the storage thread has work that is due within `horizon`.
 pub fn is_busy(storage: &Storage<impl Ring>, horizon: Duration) -> bool {
-    !storage.core.journal.is_idle() || storage.timeout.is_some_and(|timeout| timeout <= horizon)
+    !storage.core.journal.is_idle()
+        || storage.core.state.store.is_loading()
+        || storage.timeout.is_some_and(|timeout| timeout <= horizon)
 }
 
 /// The compression thread of assembled storage, as with `log.compression = "eager"`.

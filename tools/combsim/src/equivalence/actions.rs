@@ -15,13 +15,14 @@ use crate::state::{rows, text};
 const PARTITIONS: u64 = 14;
 
 /// Names, with the `subscriptionMode` of their pops.
-const GROUPS: [(&str, &str); 5] = [("g", "all"), ("g", "all"), ("g", "all"), ("h", "new"), ("c", "all&conflation=true")];
+const GROUPS: [(&str, &str); 5] =
+    [("g", "all"), ("g", "all"), ("g", "all"), ("h", "new"), ("c", "all&conflation=true")];
 
 const LISTINGS: [&str; 26] = [
     "consumer-groups",
     "consumer-groups/g",
     "consumer-groups/h",
-    "consumer-groups/lagging?minLagSeconds=350",
+    "consumer-groups/lagging?minLagSeconds=385",
     "consumer-groups/g/queues/q/partitions/p1",
     "group-controls",
     "resources/queues",
@@ -88,7 +89,10 @@ fn access(random: &mut Chance, partition: u64, id: u64) -> Action {
     let items = json!([{"queue": "q", "partition": partition, "transactionId": id, "payload": 1}]);
     let (path, body) = match random.below(6) {
         0 => ("fetch", json!({"entries": [{"queue": "q", "partition": partition, "offset": 0}]})),
-        1 => ("fetch/offsets", json!({"entries": [{"queue": "q", "partition": partition, "timestamp": time(random)}]})),
+        1 => (
+            "fetch/offsets",
+            json!({"entries": [{"queue": "q", "partition": partition, "timestamp": time(random)}]}),
+        ),
         2 => ("partitions/changed", json!({"entries": [{"queue": "q"}]})),
         3 => ("push/check", json!({"items": items})),
         4 => ("transaction", json!({"operations": [{"type": "push", "items": items}]})),

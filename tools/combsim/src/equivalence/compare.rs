@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::TICK;
 
 /// Fields and metrics that may differ, by a part of their name in lower case.
-const IGNORED: [&str; 9] = [
+const IGNORED: [&str; 10] = [
     // This follows the last commit, and storing partitions adds commits.
     "safetime",
     // A replayed dead letter has a random transaction id.
@@ -19,6 +19,7 @@ const IGNORED: [&str; 9] = [
     "caveats",
     // These are measured by the real clock, or more finely than the two clocks agree.
     "throughput",
+    "per_minute",
     "pop_lag_milliseconds",
     // The text of a problem has an age in whole minutes. Its other fields are compared.
     "cause",
@@ -27,23 +28,27 @@ const IGNORED: [&str; 9] = [
 ];
 
 /// The fields and problems that describe recent events, which a restart forgets.
-const FORGOTTEN: [&str; 4] = ["lastPopAt", "leaseHolder", "backlog_full", "expired_unread"];
+pub(super) const FORGOTTEN: [&str; 4] = ["lastPopAt", "leaseHolder", "backlog_full", "expired_unread"];
 
-fn forget_events(value: &mut Value) {
-    let is_forgotten = |text: &str| FORGOTTEN.iter().any(|name| text.contains(name));
+/// What depends on the age of the oldest unread message. That is estimated if only an offloaded index knows it, so that
+/// listings work during an outage of the archive.
+pub(super) const ESTIMATED: [&str; 7] =
+    ["lagging", "consumer_behind", "oldest", "lag_seconds", "lagSeconds", "maxTimeLag", "time"];
+
+/// Removes the fields, problems and metrics whose name contains one of these.
+fn remove(value: &mut Value, names: &[&str]) {
+    let is_named = |text: &str| names.iter().any(|name| text.contains(name));
     match value {
         Value::Object(fields) => {
-            fields.retain(|key, _| !is_forgotten(key));
-            fields.values_mut().for_each(forget_events);
+            fields.retain(|key, _| !is_named(key));
+            fields.values_mut().for_each(|field| remove(field, names));
         }
         Value::Array(rows) => {
-            rows.retain(|row| !row.get("code").and_then(Value::as_str).is_some_and(is_forgotten));
-            rows.iter_mut().for_each(forget_events);
+            rows.retain(|row| !row.get("code").and_then(Value::as_str).is_some_and(is_named));
+            rows.iter_mut().for_each(|row| remove(row, names));
         }
-        // The time of the last pop decides between these two.
-        Value::String(text) if text == "no_worker" => "ready".clone_into(text),
         Value::String(text) if text.starts_with("# HELP") => {
-            *text = text.split_inclusive('\n').filter(|line| !is_forgotten(line)).collect();
+            *text = text.split_inclusive('\n').filter(|line| !is_named(line)).collect();
         }
         _ => {}
     }
@@ -62,10 +67,9 @@ fn is_about_stuck_partitions(key: &str, row: &Value) -> bool {
 }
 
 /// Describes each value that differs although it must not.
-pub(super) fn differences(mut expected: Value, mut actual: Value, has_restarted: bool) -> Vec<String> {
-    if has_restarted {
-        [&mut expected, &mut actual].into_iter().for_each(forget_events);
-    }
+pub(super) fn differences(mut expected: Value, mut actual: Value, exempt: &[&str]) -> Vec<String> {
+    remove(&mut expected, exempt);
+    remove(&mut actual, exempt);
     let mut found = Vec::new();
     compare("", &expected, &actual, &mut found);
     found
@@ -81,7 +85,10 @@ fn compare(path: &str, expected: &Value, actual: &Value, found: &mut Vec<String>
                 compare(&format!("{path}.{key}"), &one, &other, found);
             }
         }
-        (Value::Array(one), Value::Array(other)) if one.len() == other.len() => {
+        (Value::Array(one), Value::Array(other)) => {
+            if one.len() != other.len() {
+                found.push(format!("{path}: {} rows in memory, {} on disk", one.len(), other.len()));
+            }
             for (index, (one, other)) in one.iter().zip(other).enumerate() {
                 compare(&format!("{path}[{index}]"), one, other, found);
             }
@@ -104,6 +111,13 @@ fn normalize(key: &str, value: &Value) -> Value {
             if text.trim_start_matches("dlq:").len() == 36 && text.matches('-').count() == 4 =>
         {
             "an id".into()
+        }
+        // See "caveats" above.
+        Value::String(text) if text == "dead_letter_removed" => "completed".into(),
+        // Whether a group has workers is guessed from its last pop and from the leases in memory.
+        Value::String(text) if text == "no_worker" => "ready".into(),
+        Value::String(text) if key == "error" => {
+            text.split(' ').map(|word| normalize("", &word.into())).collect()
         }
         Value::String(text) => seconds_since_boot(text).map_or_else(|| value.clone(), round),
         Value::Number(age) if ["seconds", "timelag"].iter().any(|it| key.to_lowercase().contains(it)) => {

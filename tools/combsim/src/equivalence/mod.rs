@@ -39,22 +39,23 @@ pub fn run(seed: u64) -> Result<Broker, Failure> {
     let in_memory = Placement { segment_bytes: Some(1 << 20), ..Placement::default() };
     let (mut resident, mut paged) = (Broker::new(seed, in_memory)?, Broker::new(seed, placement)?);
     let mut history = vec![format!("{placement:?}")];
-    let (length, mut has_restarted) = (random.pick(&LENGTHS), false);
+    let (length, mut exempt) = (random.pick(&LENGTHS), Vec::new());
+    exempt.extend(compare::ESTIMATED.into_iter().filter(|_| placement.offloads));
     for (tick, action) in (1..).zip(actions::draw(&mut random, length)) {
         if random.one_in(12) {
             history.push("restart".to_owned());
             let crash = random.pick(&[Crash::Kill, Crash::Power]);
             paged.restart(crash)?;
-            has_restarted = true;
+            exempt.extend(compare::FORGOTTEN);
         }
         history.push(format!("{tick}: {action}"));
-        play(&action, tick, has_restarted, [&mut resident, &mut paged])
+        play(&action, tick, &exempt, [&mut resident, &mut paged])
             .map_err(|failure| unexpected(format!("{failure}\nafter\n  {}", history.join("\n  "))))?;
     }
     Ok(paged)
 }
 
-fn play(action: &Action, tick: u64, has_restarted: bool, brokers: [&mut Broker; 2]) -> Result<(), Failure> {
+fn play(action: &Action, tick: u64, exempt: &[&str], brokers: [&mut Broker; 2]) -> Result<(), Failure> {
     let [expected, actual] = brokers.map(|broker| {
         // A sweep can miss a partition that moves to or from disk meanwhile, so several run before each action.
         for early in [30, 15, 0] {
@@ -66,6 +67,6 @@ fn play(action: &Action, tick: u64, has_restarted: bool, brokers: [&mut Broker; 
             seconds => Err(unexpected(format!("the action and the work before it took {seconds} s"))),
         }
     });
-    let differences = compare::differences(expected?, actual?, has_restarted);
+    let differences = compare::differences(expected?, actual?, exempt);
     if differences.is_empty() { Ok(()) } else { Err(unexpected(differences.join("\n"))) }
 }
