@@ -247,7 +247,8 @@ impl Backlogs {
         bytes: bool,
     ) -> Option<Arc<str>> {
         let backlog = self.queues.get(&queue)?;
-        let consumers: Vec<_> = state.consumers(state.queues.get(&queue)?).collect();
+        let paged = backlog.stored.and(state.queues.get(&queue));
+        let consumers: Vec<_> = paged.into_iter().flat_map(|queue| state.consumers(queue)).collect();
         // A summary does not say which group is the slowest in each partition, so every group is charged its lag.
         let stored = consumers.into_iter().map(|it| (it, state.stored_sum(queue, Position::Of(it))));
         let stored = stored.filter(|(_, sum)| sum.messages > 0);
@@ -273,12 +274,12 @@ impl Backlogs {
         let Some(backlog) = self.queues.get_mut(&queue) else { return Ok(Vec::new()) };
         let stored = state.stored_older(queue, cutoff).filter(|id| !state.store.is_unreadable(*id));
         let stored: Vec<_> = stored.take(EXPIRY_CHECKS).collect();
-        state.need(stored.iter().copied())?;
+        state.need_next(stored.iter().copied())?;
         let from = backlog.next_expiry_check;
         let in_turn = backlog.windows.range(from..).chain(backlog.windows.range(..from));
         let partitions: Vec<PartitionId> = in_turn.take(EXPIRY_CHECKS).map(|(id, _)| *id).collect();
         backlog.next_expiry_check = partitions.last().copied().unwrap_or(from);
-        Ok(partitions.into_iter().filter(|id| !state.is_cold(*id)).chain(stored).collect())
+        Ok(partitions.into_iter().chain(stored).filter(|id| !state.is_cold(*id)).collect())
     }
 
     /// Whether a partition has changed since the queue was measured.
