@@ -3,6 +3,7 @@
 //! A group needs every message from the offset at which its next pop would start. That includes partitions in which
 //! it has no cursor yet, and queues in which it is not registered yet but which one of its subscriptions covers.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::subscriptions::targets;
@@ -10,7 +11,7 @@ use super::{Partition, Queue, State};
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::delta::{CursorState, StartPolicy};
 use crate::format::subscription::{Subscription, group_hash};
-use crate::index::Lookup;
+use crate::index::{Lookup, RUNS_PER_LOOKUP};
 use crate::types::{GroupId, Offset, WallTime};
 
 /// Shown for a subscription from format version 1, which stored no name, until its group pops again.
@@ -85,9 +86,6 @@ impl State {
     }
 
     /// The cursor from which a consumer's next pop reads. A deleted group needs nothing, so it is at the end.
-    ///
-    /// If the start of an unregistered group lies inside a sealed segment, the result is the partition's first offset
-    /// in that segment: too early rather than too late.
     pub(in crate::broker) fn position(
         &self,
         partition: &Partition,
@@ -101,12 +99,33 @@ impl State {
             Consumer::Subscribed { since, .. } if since > partition.last_created => partition.next,
             Consumer::Subscribed { since, .. } => {
                 match self.index.first_created_from(partition.id, &partition.spans, since, partition.next) {
-                    Err(Lookup::Created { base, .. }) => base,
+                    Err(Lookup::Created { segment, base, .. }) if self.index.is_unreadable(segment) => base,
+                    Err(Lookup::Created { base, end, .. }) => {
+                        self.skip_before(partition, base..end, since)?
+                    }
                     found => found?,
                 }
             }
         };
         Ok(CursorState { next: next.max(partition.start), ..CursorState::default() })
+    }
+
+    /// Skips the runs of a span that were created before a time. An unregistered group has no seed to remember the
+    /// result, so this reads only what one lookup returns, and can stop too early but never too late.
+    fn skip_before(
+        &self,
+        partition: &Partition,
+        span: Range<Offset>,
+        time: WallTime,
+    ) -> Result<Offset, Lookup> {
+        let mut next = span.start;
+        let mut runs = self.runs(partition, next).take(RUNS_PER_LOOKUP as usize);
+        while next < span.end
+            && let Some(run) = runs.next().transpose()?.filter(|run| run.created < time)
+        {
+            next = run.end();
+        }
+        Ok(next)
     }
 
     /// The lowest offset that any consumer needs. A queue without registered groups keeps everything for the first.

@@ -559,7 +559,8 @@ impl Retention {
 fn unknown_position(state: &State, queue: &Queue, partition: &Partition, start: Offset) -> Option<Lookup> {
     let mut lookups = state.consumers(queue).filter_map(|consumer| state.position(partition, consumer).err());
     lookups.find(|lookup| {
-        matches!(*lookup, Lookup::Created { segment, base, .. } if base < start && !state.index.is_unreadable(segment))
+        matches!(*lookup, Lookup::Created { base, .. } | Lookup::Runs { from: base, .. } if base < start)
+            && !state.index.is_unreadable(lookup.segment())
     })
 }
 
@@ -580,6 +581,7 @@ fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Part
             Ok(cursor) => cursor.next,
             // The group begins no later than the end of this span, and it has not read the last message.
             Err(Lookup::Created { end, .. }) => end.min(Offset(partition.next.0 - 1)).max(partition.start),
+            Err(Lookup::Runs { from, .. }) => from,
             Err(_) => start,
         };
         let unread = start.0.saturating_sub(next.0);
