@@ -384,6 +384,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     #[cfg(feature = "sim")]
     if let Some(partitions) = super::sim::RESIDENT.get() {
         state.store.limits.fix(partitions);
+        state.store.limits.keeps_histories = false;
         state.index.set_lean_filters(partitions == 1);
     }
     options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));

@@ -155,6 +155,8 @@ impl Task for ListControlled {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        // Without these, the problem would clear as soon as the partitions in memory were dealt with.
+        cx.state.need(cx.state.stored_failing())?;
         let controls = slice_after::<GroupControls>(cx.state, &mut self.last_controls);
         for (key, controls) in &controls {
             if let Owner::Queue(queue) = key.owner

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use super::BATCH;
+use super::flush::FAILING_SAMPLE;
 use super::summary::{Stored, lower_ages};
 use crate::broker::state::State;
 use crate::broker::state::consumers::Consumer;
@@ -216,6 +218,12 @@ impl State {
             }
             (queue, first) = (*self.store.queues.range(QueueId(queue.0 + 1)..).next()?.0, PartitionId(0));
         }
+    }
+
+    /// A sample of each queue's stored partitions that have failures.
+    pub(in crate::broker) fn stored_failing(&self) -> impl Iterator<Item = PartitionId> {
+        let sample = self.store.queues.values().flat_map(|stored| stored.failing.iter().take(FAILING_SAMPLE));
+        sample.filter(|id| !self.store.is_unreadable(*id)).take(BATCH)
     }
 
     /// The stored partitions of a queue that may have messages from before this time.

@@ -24,6 +24,8 @@ const TABLE_BYTES: u64 = 32 << 20;
 const ATTRIBUTES_MAX: usize = 32;
 /// The sums of a queue take about as much memory as half this many partitions, so smaller queues are not stored.
 pub(in crate::broker::state) const QUEUE_PARTITIONS_MIN: usize = 48;
+/// The failing partitions of each queue that the list of problems can see even if memory is short.
+pub(super) const FAILING_SAMPLE: usize = QUEUE_PARTITIONS_MIN / 2;
 /// With enough memory, the first table is written at this multiple of `Limits::changed`. Below it a start takes about
 /// a second anyway.
 const FIRST_TABLE_FACTOR: u64 = 4;
@@ -301,10 +303,14 @@ impl State {
         let has_failure = groups
             .filter_map(|group| self.cursors.get(&(id, *group)))
             .any(|cursor| cursor.attempts > 0 || cursor.lease.is_some());
-        if has_failure || attributes.iter().any(|record| record.kind == FailureHistory::KIND) {
+        let has_history = attributes.iter().any(|record| record.kind == FailureHistory::KIND);
+        if has_failure || has_history {
             // Each queue keeps some, so that the failures of one cannot hide that another is stuck.
             let kept = self.store.flush.failing.entry(queue).or_default();
-            if keeps_failing || *kept < (self.store.limits.resident / 4).min(QUEUE_PARTITIONS_MIN / 2) {
+            if keeps_failing
+                || (has_history && self.store.limits.keeps_histories)
+                || *kept < (self.store.limits.resident / 4).min(FAILING_SAMPLE)
+            {
                 *kept += 1;
                 return Err(Obstacle::Failing);
             }
@@ -322,6 +328,9 @@ impl State {
         let (hash, zone_size) = (store.name_hash(queue, &partition.name), 4 * store.batch() as u64);
         let (stored, rows) = (store.queues.entry(queue).or_default(), &mut store.flush.rows);
         stored.add(partition, &share, zone_size);
+        if has_history {
+            stored.failing.insert(id);
+        }
         PartitionRow::begin(&partition.def(), partition.spans.iter().map(Span::stored), &mut rows.bytes);
         PartitionRow::put_letters(store.letters.of_partition(id), &mut rows.bytes);
         for group in stored.summary.readers.iter().map(|reader| reader.group) {
@@ -346,6 +355,7 @@ impl State {
     pub(in crate::broker) fn spill_partitions(&mut self) {
         let limits = self.store.limits;
         (self.store.limits.resident, self.store.limits.is_urgent) = (16 * BATCH, true);
+        self.store.limits.keeps_histories = false;
         self.begin_pass();
         while self.store.flush.pass.is_some() {
             if let Some(mut writer) = self.continue_pass(LogTime(0))

@@ -57,6 +57,8 @@ pub(in crate::broker) struct Limits {
     pub(in crate::broker) is_tight: bool,
     /// Partitions with failures are stored too.
     pub(in crate::broker) is_urgent: bool,
+    /// Those with a `FailureHistory` stay all the same, because only `memory.partitions` is exceeded.
+    pub(in crate::broker) keeps_histories: bool,
     /// So many changed partitions are worth a table.
     pub(in crate::broker) changed: u64,
     /// For the Bloom filters of names.
@@ -85,6 +87,7 @@ impl Limits {
             is_reduced,
             is_tight: self.fixed.is_some() || shares.fullness() > 0.5,
             is_urgent: self.fixed.is_some() || shares.fullness() > 0.7,
+            keeps_histories: shares.fullness() <= 0.7,
             changed: (Limits::default().changed * PLAIN_BYTES / partition_bytes).max(BATCH as u64),
             filter_bytes: share,
             fixed: self.fixed,
@@ -100,6 +103,7 @@ impl Default for Limits {
             is_reduced: false,
             is_tight: false,
             is_urgent: false,
+            keeps_histories: true,
             changed: 1 << 17,
             filter_bytes: u64::MAX,
             fixed: None,

@@ -24,6 +24,8 @@ pub(super) struct Stored {
     total: Option<Zone>,
     /// Partitions that entered or left the sums, once `maxBacklog` has asked for them.
     pub(super) recounted: Option<IdSet>,
+    /// The members that were stored with a `FailureHistory` since the start.
+    pub(super) failing: IdSet,
     /// The zone that retention is visiting, and the ages that it will have afterwards.
     pub(super) sweep: Option<(PartitionId, Ages)>,
     /// The highest group that was removed. Replay can bring back one that a checkpoint lacks, and rows have its cursors.
@@ -202,7 +204,7 @@ impl Stored {
     pub(super) fn memory_bytes(&self) -> u64 {
         let Summary { stored, nonempty, uncounted, readers, zones, segments, .. } = &self.summary;
         // Each ready list has a copy of its group's set.
-        let sets = 2 * stored.bytes() + nonempty.bytes() + uncounted.bytes();
+        let sets = 2 * stored.bytes() + nonempty.bytes() + uncounted.bytes() + self.failing.bytes();
         let work: u64 = readers.iter().map(|reader| 2 * reader.partitions.bytes()).sum();
         let zone = 2 * size_of::<Zone>() + readers.len() * size_of::<Unread>();
         sets + work + (8192 + zones.len() * zone + segments.len() * 32) as u64
@@ -298,6 +300,7 @@ impl Stored {
 
     pub(super) fn remove(&mut self, partition: &Partition, share: &Share) {
         let (summary, id) = (&mut self.summary, partition.id);
+        self.failing.remove(id);
         summary.stored.remove(id);
         summary.nonempty.remove(id);
         summary.readers.iter_mut().for_each(|reader| _ = reader.partitions.remove(id));

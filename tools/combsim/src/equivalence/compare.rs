@@ -23,7 +23,7 @@ const IGNORED: [&str; 10] = [
     "pop_lag_milliseconds",
     // The text of a problem has an age in whole minutes. Its other fields are compared.
     "cause",
-    // Partitions on disk are not counted as stuck (`docs/storage/MEMORY.md`). See also `is_about_stuck_partitions`.
+    // If memory is short, only a sample is counted as stuck (`docs/storage/MEMORY.md`). See also `is_about_stuck_partitions`.
     "stuck",
 ];
 

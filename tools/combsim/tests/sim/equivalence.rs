@@ -10,16 +10,13 @@ const POP: &str = "GET pop/queue/q?consumerGroup=g&subscriptionMode=all&autoAck=
 /// `combsim equivalence` runs more seeds.
 #[test]
 fn random_histories() {
-    let failures: Vec<_> =
-        (0..12).filter_map(|seed| Some(format!("seed {seed}: {}", run(seed).err()?))).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-}
-
-#[test]
-fn a_history_pages_and_offloads() {
-    let mut broker = run(5).unwrap();
-    assert!(metric(&mut broker, "queen_partition_loads_total") > 0);
-    assert!(broker.segments(b"CbRm") > 0, "nothing is offloaded");
+    let (mut paged, mut offloaded) = (0, 0);
+    for seed in 0..12 {
+        let mut broker = run(seed).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        paged += u32::from(metric(&mut broker, "queen_partition_loads_total") > 0);
+        offloaded += u32::from(broker.segments(b"CbRm") > 0);
+    }
+    assert!(paged >= 6 && offloaded >= 3, "{paged} histories loaded partitions, and {offloaded} offloaded");
 }
 
 /// After a restart, only an index file tells where the group `h` begins.
@@ -167,15 +164,18 @@ fn idle_partitions_do_not_keep_memory_low() {
     assert!(memory["fullness"].as_f64().unwrap() < 0.8, "{memory}");
 }
 
-#[test]
-fn the_failures_of_one_queue_do_not_hide_that_another_is_stuck() {
-    let mut broker = paged(8, 64 << 10);
-    for (queue, partitions) in [("noisy", 20), ("quiet", 1)] {
+/// Makes 40 partitions of `noisy` stuck, and one of `quiet`.
+fn with_stuck_partitions(memory_bytes: Option<u64>) -> Broker {
+    let mut broker =
+        Broker::new(1, Placement { partitions: Some(8), memory_bytes, ..Placement::default() }).unwrap();
+    for (queue, partitions) in [("noisy", 40), ("quiet", 1)] {
         for partition in 0..partitions {
             let item = json!({"queue": queue, "partition": format!("p{partition}"), "payload": 1});
             broker.call("POST push", &json!({"items": [item]})).unwrap();
-            let popped = broker.call(&format!("GET pop/queue/{queue}"), &Value::Null).unwrap();
-            let mut ack = json!({"status": "failed", "retryAfterMs": 3_600_000});
+            let popped = broker
+                .call(&format!("GET pop/queue/{queue}?consumerGroup=g&subscriptionMode=all"), &Value::Null)
+                .unwrap();
+            let mut ack = json!({"consumerGroup": "g", "status": "failed", "retryAfterMs": 3_600_000});
             for key in ["transactionId", "partitionId", "leaseId"] {
                 ack[key] = popped["messages"][0][key].clone();
             }
@@ -184,10 +184,47 @@ fn the_failures_of_one_queue_do_not_hide_that_another_is_stuck() {
     }
     push(&mut broker, 0..40);
     (1..4).for_each(|round| broker.settle(round * 10));
-    assert!(metric(&mut broker, "queen_stored_partitions") > 50);
+    broker
+}
+
+/// The number of stuck partitions of each listed group.
+fn stuck(broker: &mut Broker) -> Vec<Value> {
     let listed = broker.call("GET group-controls", &Value::Null).unwrap();
-    let queues: Vec<_> = listed["groups"].as_array().unwrap().iter().map(|row| &row["queue"]).collect();
-    assert_eq!(queues, ["noisy", "quiet"], "{listed}");
+    listed["groups"].as_array().unwrap().iter().map(|row| row["stuckPartitions"].clone()).collect()
+}
+
+#[test]
+fn every_stuck_partition_is_counted_while_there_is_memory() {
+    assert_eq!(stuck(&mut with_stuck_partitions(Some(1 << 30))), [40, 1]);
+}
+
+#[test]
+fn a_queue_is_stuck_until_its_stored_partitions_are_dealt_with_and_hides_no_other() {
+    let mut broker = with_stuck_partitions(None);
+    assert!(metric(&mut broker, "queen_stored_partitions") > 70);
+    for partition in 0..30 {
+        let route = format!("POST consumer-groups/g/queues/noisy/partitions/p{partition}/dead-letter");
+        broker.call(&route, &json!({"offset": 0})).unwrap();
+    }
+    broker.settle(40);
+    assert_eq!(stuck(&mut broker), [10, 1]);
+    broker.restart(comb::io::sim::Crash::Kill).unwrap();
+    assert_eq!(stuck(&mut broker).last().unwrap(), 1);
+}
+
+#[test]
+fn a_subscribed_group_does_not_lag_by_the_messages_before_its_start() {
+    let mut broker = Broker::new(1, Placement { partitions: Some(4), ..Placement::default() }).unwrap();
+    broker.call("GET pop?namespace=n&consumerGroup=h&subscriptionMode=new", &Value::Null).unwrap();
+    broker.call("POST configure", &json!({"queue": "q", "namespace": "n"})).unwrap();
+    broker.call("GET pop?namespace=n&consumerGroup=h&subscriptionMode=new", &Value::Null).unwrap();
+    push(&mut broker, 0..2);
+    broker.call("DELETE consumer-groups/h/queues/q", &Value::Null).unwrap();
+    push(&mut broker, 0..20);
+    (1..4).for_each(|round| broker.settle(round * 10));
+    let groups = broker.call("GET consumer-groups", &Value::Null).unwrap();
+    let lags: Vec<_> = groups.as_array().unwrap().iter().map(|row| &row["totalLag"]).collect();
+    assert_eq!(lags, [20], "{groups}");
 }
 
 #[test]
