@@ -134,6 +134,12 @@ fn measure(
     Ok(true)
 }
 
+/// The messages after a position in the partitions that the queue's summary counts.
+fn stored_size(state: &mut State, queue: QueueId, position: Position) -> Size {
+    let sum = state.stored_sum(queue, position);
+    Size { messages: sum.messages, bytes: sum.bytes.saturating_sub(sum.partitions * RUN_HEADER_BYTES as u64) }
+}
+
 impl Backlog {
     /// Takes the sum of the stored partitions, and finds out which others are stale.
     fn prepare(&mut self, state: &mut State, queue: QueueId) {
@@ -152,11 +158,7 @@ impl Backlog {
         }
         self.stored = has_summary.then(|| {
             let is_read = state.queues.get(&queue).is_some_and(|queue| !queue.groups.is_empty());
-            let sum = state.stored_sum(queue, if is_read { Position::Slowest } else { Position::Start });
-            Size {
-                messages: sum.messages,
-                bytes: sum.bytes.saturating_sub(sum.partitions * RUN_HEADER_BYTES as u64),
-            }
+            stored_size(state, queue, if is_read { Position::Slowest } else { Position::Start })
         });
     }
 
@@ -249,8 +251,7 @@ impl Backlogs {
         let backlog = self.queues.get(&queue)?;
         let paged = backlog.stored.and(state.queues.get(&queue));
         let consumers: Vec<_> = paged.into_iter().flat_map(|queue| state.consumers(queue)).collect();
-        // A summary does not say which group is the slowest in each partition, so every group is charged its lag.
-        let stored = consumers.into_iter().map(|it| (it, state.stored_sum(queue, Position::Of(it))));
+        let stored = consumers.into_iter().map(|it| (it, stored_size(state, queue, Position::Of(it))));
         let stored = stored.filter(|(_, sum)| sum.messages > 0);
         let held = stored.map(|(it, sum)| (it, if bytes { sum.bytes } else { sum.messages })).collect();
         backlog.holders.largest(state, held, |size| if bytes { size.bytes } else { size.messages })

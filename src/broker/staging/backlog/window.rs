@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use super::Size;
 use super::holders::Slowest;
+use crate::broker::state::consumers::Consumer;
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
@@ -14,8 +15,10 @@ pub(super) struct Window {
     start: Offset,
     size: Size,
     chunks: VecDeque<Size>,
-    /// The groups that `Holders` has charged for it.
+    /// The groups that `Holders` has charged for all of it.
     pub(super) slowest: Option<Slowest>,
+    /// The groups that it has charged for a part, with their lag.
+    pub(super) ahead: Box<[(Consumer, u64)]>,
 }
 
 impl Window {
