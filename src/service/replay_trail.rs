@@ -14,7 +14,7 @@ use super::evidence::lookup::REPLAY_PREFIX;
 use super::messages::{BrowseQuery, Message, Position, SearchStage, Status};
 use super::{Error, Service, read};
 use crate::broker::query::browse::removed_letters::{RemovedLetter, RemovedLetters};
-use crate::types::{PartitionId, WallTime};
+use crate::types::{DeadLetterId, PartitionId, WallTime};
 
 /// Maximum replays in a trail, and candidates of one scan.
 const REPLAYS_MAX: usize = 256;
@@ -60,19 +60,24 @@ impl Identity {
     fn of(entry: &read::Message<'_>) -> Identity {
         let id = serde_json::from_slice::<String>(entry.original_id)
             .unwrap_or_else(|_| entry.transaction_id.to_string());
-        Identity { original: failure_time(&id).is_none().then_some(id), payload: xxh3_128(entry.payload) }
+        Identity { original: letter_of(&id).is_none().then_some(id), payload: xxh3_128(entry.payload) }
     }
 }
 
-/// When the dead letter failed that a replay with this transaction id was made from.
-fn failure_time(transaction_id: &str) -> Option<WallTime> {
-    let id = uuid::Uuid::try_parse(transaction_id.strip_prefix(REPLAY_PREFIX)?).ok()?.as_u64_pair().0;
+/// The dead letter that a replay with this transaction id was made from.
+fn letter_of(transaction_id: &str) -> Option<DeadLetterId> {
+    Some(DeadLetterId(uuid::Uuid::try_parse(transaction_id.strip_prefix(REPLAY_PREFIX)?).ok()?.as_u128()))
+}
+
+fn failure_time(letter: DeadLetterId) -> WallTime {
+    let id = (letter.0 >> 64) as u64;
     // The id starts with milliseconds, the UUID version and twelve bits of a millisecond.
-    Some(WallTime((id >> 16) * 1000 + (id & 0xfff) * 1000 / 4096))
+    WallTime((id >> 16) * 1000 + (id & 0xfff) * 1000 / 4096)
 }
 
 struct Candidate {
     at: Position,
+    letter: DeadLetterId,
     failed: WallTime,
     identity: Identity,
 }
@@ -207,7 +212,10 @@ impl Tracker<'_> {
             let names = it.identity.original.as_ref().zip(identity.original.as_ref());
             it.identity.payload == identity.payload
                 && names.is_none_or(|(found, wanted)| found == wanted)
-                && letter.failed.is_none_or(|failed| failed.0.abs_diff(it.failed.0) <= TOLERANCE_US)
+                && match letter.failed {
+                    Some(failed) => failed.0.abs_diff(it.failed.0) <= TOLERANCE_US,
+                    None => letter.may_have_id(it.letter),
+                }
         };
         let anywhere = (self.is_thorough || letter.failed.is_some()).then_some(anywhere);
         for query in [Some(at_home), anywhere].into_iter().flatten() {
@@ -280,8 +288,13 @@ impl Tracker<'_> {
         for (at, (piece, bytes)) in positions.into_iter().zip(read::load(pieces).await?) {
             self.is_complete &= bytes.is_ok_and(|bytes| {
                 read::entries(service.keys(), &piece, &bytes, |_, entry| {
-                    let candidate = |failed| Candidate { at, failed, identity: Identity::of(entry) };
-                    replays.extend(failure_time(&entry.transaction_id).map(candidate));
+                    let candidate = |letter| Candidate {
+                        at,
+                        letter,
+                        failed: failure_time(letter),
+                        identity: Identity::of(entry),
+                    };
+                    replays.extend(letter_of(&entry.transaction_id).map(candidate));
                 })
                 .is_ok()
             });

@@ -8,7 +8,7 @@ use crate::broker::state::journal::Journal;
 use crate::format::delta::{DeadLetterDef, Delta, PartitionDef};
 use crate::format::run::Packing;
 use crate::meters::Event;
-use crate::types::{DeadLetterId, Offset, PartitionId};
+use crate::types::{DeadLetterId, GroupId, Offset, PartitionId};
 
 /// Introduces the note that a failure's reason gets when its status word is unknown.
 pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
@@ -16,6 +16,14 @@ pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
 /// A failure's reason without that note.
 pub(in crate::broker) fn client_reason(reason: &str) -> &str {
     reason.split_once(UNKNOWN_STATUS_NOTE).map_or(reason, |(own, _)| own)
+}
+
+/// The part of a dead letter's id that holds the id of its group (ADR 88). Its time and 30 random bits keep it unique.
+const GROUP_BITS: u128 = 0xffff_ffff;
+
+/// The group in which a dead letter failed. Before 0.4.0 these bits were random, and almost never below `next_group`.
+pub(in crate::broker) fn group_of_letter(id: DeadLetterId, next_group: GroupId) -> Option<GroupId> {
+    Some(GroupId((id.0 & GROUP_BITS) as u64)).filter(|group| *group < next_group)
 }
 
 /// Stages a dead letter and the copy of its message. The caller moves the cursor.
@@ -31,7 +39,7 @@ pub(in crate::broker) fn stage_dead_letter(
     let copy_partition = dead_letter_partition(cx, key);
     let copy_offset = cx.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
     let failed = cx.stamp();
-    let id = DeadLetterId(cx.ids.message_id().0);
+    let id = DeadLetterId((cx.ids.message_id().0 & !GROUP_BITS) | (u128::from(group.0) & GROUP_BITS));
     cx.stage(&Delta::DeadLetter(DeadLetterDef {
         id,
         partition,

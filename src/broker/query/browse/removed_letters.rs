@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::rules::dead_letter::group_of_letter;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Partition, State};
 use crate::engine::machine::Machine;
 use crate::index::id_query::IdQuery;
-use crate::types::{IdHash, LogTime, MessageId, Offset, WallTime};
+use crate::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
 
 /// Copies with one transaction id that are examined in each group.
 const COPIES_MAX: usize = 256;
@@ -18,6 +19,15 @@ pub(crate) struct RemovedLetter {
     pub(crate) group: Arc<str>,
     /// `None` if the copies of that period are gone, so that the message may never have failed.
     pub(crate) failed: Option<WallTime>,
+    group_id: GroupId,
+    next_group: GroupId,
+}
+
+impl RemovedLetter {
+    /// False if the dead letter with this id failed in another group.
+    pub(crate) fn may_have_id(&self, id: DeadLetterId) -> bool {
+        group_of_letter(id, self.next_group).is_none_or(|group| group == self.group_id)
+    }
 }
 
 /// Lists the newest removed dead letter of a message in each group.
@@ -78,7 +88,12 @@ impl Task for RemovedLetters {
                 None if hits.len() < COPIES_MAX && is_complete_since(state, copies, self.logged) => continue,
                 _ => None,
             };
-            removed.push(RemovedLetter { group: Arc::clone(&group.name), failed });
+            removed.push(RemovedLetter {
+                group: Arc::clone(&group.name),
+                failed,
+                group_id: group.id,
+                next_group: state.next_group,
+            });
         }
         if !asked.is_empty() {
             return Err(Wait::Index(asked).into());
