@@ -137,7 +137,7 @@ impl Dispatcher {
             self.ready.promote_probe(cx.state, group, percent);
         }
         let mut asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
-        asked.retain(|it| !(cx.tier.is_remote(it.segment()) && cx.tier.fetcher.is_failing(it.segment())));
+        asked.retain(|it| !is_failing(cx, *it));
         if !matches!(pop.target, PopTarget::Partition { .. }) {
             self.prefetch_runs(cx, &groups, (partitions, size.batch), !asked.is_empty());
         }
@@ -395,7 +395,19 @@ impl Dispatcher {
             };
         let span = wanted.and_then(|(from, batch)| {
             let batch = batch.min(most);
-            Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)
+            let span = Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)?;
+            // `rows_missing` covers only the first partitions in the list, and the pop may have passed over those.
+            let rest = span.last().map_or(from, Offset::next);
+            if rest < known.next
+                && span.messages < batch
+                && taking.pop.looks < LOOKS_MAX
+                && remote::would_wait_again(cx, known, rest)
+                && let Some(Err(lookup)) = cx.state.runs(known, rest).next()
+                && !is_failing(cx, lookup)
+            {
+                return Err(lookup);
+            }
+            Ok(span)
         });
         let mut span = match span {
             Ok(span) => span,
@@ -512,6 +524,11 @@ fn missing_of(
             0
         }
     }
+}
+
+/// Whether a lookup needs a segment that cannot be fetched from the archive at present.
+fn is_failing(cx: &Staging<'_, impl Journal>, lookup: Lookup) -> bool {
+    cx.tier.is_remote(lookup.segment()) && cx.tier.fetcher.is_failing(lookup.segment())
 }
 
 /// Whether messages of a partition that were stored then are old enough to be delivered.

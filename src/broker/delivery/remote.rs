@@ -4,7 +4,7 @@
 //! - A message is claimed only when it is in the local cache, where it stays until it is read. An outage therefore costs
 //!   no delivery attempt, and loses nothing that is acknowledged on delivery.
 //! - A claim ends with a window of segments that fits in the cache. All partitions pass one window before the next, so a
-//!   group fetches each segment about once.
+//!   group fetches each segment about once. The exception is a claim whose remainder `windowBuffer` would hold back.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,23 @@ const WAITS_MAX: u32 = 16;
 
 /// The maximum number of partitions that a pop passes over to find a cached one, while the store works.
 const PASSED_MAX: usize = 64;
+
+/// Whether `windowBuffer` may hold back the message at `offset` if a claim ends before it. `windowBufferMax` releases a
+/// partition by the age of its oldest message, so newer ones that the claim leaves out have to wait again.
+pub(super) fn would_wait_again(
+    cx: &Staging<'_, impl Journal>,
+    partition: &Partition,
+    offset: Offset,
+) -> bool {
+    let window = cx.state.queues.get(&partition.queue).map_or(0, |queue| queue.options.window_buffer_seconds);
+    window > 0
+        && partition.last_logged.plus_seconds(window.into()) > cx.now
+        && partition.spans.holding(offset).is_some_and(|span| {
+            span.last_logged
+                .plus_seconds(cx.state.dispatch_options(partition.queue).window_max_seconds.into())
+                > cx.now
+        })
+}
 
 /// Reduces a batch to the messages in the window of the first one. Local messages form a window of their own.
 pub(super) fn within_window(
@@ -48,7 +65,8 @@ pub(super) fn within_window(
     };
     let beyond = spans
         .take_while(|span| span.base.0 < start + u64::from(batch))
-        .find(|span| window(span.segment()) != first);
+        .find(|span| window(span.segment()) != first)
+        .filter(|span| !would_wait_again(cx, partition, span.base));
     beyond.map_or(batch, |span| (span.base.0 - start) as u32)
 }
 
@@ -102,7 +120,7 @@ pub(super) fn hold(
     waits: u32,
 ) -> Result<Held, Missing> {
     let mut held = Held::default();
-    if !span.runs().next().is_some_and(|(run, _)| tier.is_remote(run.place.segment)) {
+    if tier.is_unused() || !span.runs().any(|(run, _)| tier.is_remote(run.place.segment)) {
         return Ok(held);
     }
     let missing =
