@@ -140,7 +140,14 @@ fn expire_backlog(
     for id in cx.backlogs.expiry_candidates(cx.state, queue, cutoff)? {
         retention.expire_before_read(cx, keeper, id, Offset(0))?;
     }
-    if cx.backlogs.is_stale(queue) { Err(Wait::Yield) } else { Ok(()) }
+    if cx.backlogs.is_stale(queue) {
+        return Err(Wait::Yield);
+    }
+    // There may be too many other candidates for a push to wait for, so a sweep checks them before its retry.
+    if cx.state.stored_older(queue, cutoff).next().is_some() {
+        retention.hurry_stored();
+    }
+    Ok(())
 }
 
 /// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.

@@ -14,6 +14,9 @@ use crate::types::{LogTime, PartitionId, QueueId};
 /// The pause before the next sweep for each partition that was loaded without effect, in microseconds.
 const PAUSE_PER_PARTITION_US: u64 = 20;
 
+/// The minimum pause between sweeps while a full backlog waits for them, in microseconds.
+const URGENT_PAUSE_US: u64 = 100_000;
+
 /// It runs beside the sweep over changed partitions, which it must not delay.
 #[derive(Debug, Default)]
 pub(super) struct StoredSweep {
@@ -21,6 +24,8 @@ pub(super) struct StoredSweep {
     zone: Option<(QueueId, PartitionId)>,
     members: PartitionWalk,
     is_waiting: bool,
+    /// The next sweep does not wait for its usual interval.
+    is_urgent: bool,
     /// When the sweep last advanced. The pause counts from its end, so that a slow one cannot run all the time.
     advanced: LogTime,
     unchanged: u64,
@@ -43,15 +48,18 @@ fn is_due(cx: View<'_>, queue: QueueId, ages: Ages) -> bool {
 }
 
 impl Retention {
+    /// Starts the next sweep soon, because expired messages of stored partitions may be filling a backlog.
+    pub(in crate::broker) fn hurry_stored(&mut self) {
+        self.stored.is_urgent = true;
+    }
+
     pub(super) fn stored_due(&self, cx: View<'_>) -> Option<LogTime> {
         let sweep = &self.stored;
+        let pause_us =
+            cx.settings.retention_sweep_us.min(if sweep.is_urgent { URGENT_PAUSE_US } else { u64::MAX });
         match sweep.zone {
             None if !cx.state.store.is_used() => None,
-            None => Some(
-                sweep
-                    .advanced
-                    .plus_us(cx.settings.retention_sweep_us.max(sweep.unchanged * PAUSE_PER_PARTITION_US)),
-            ),
+            None => Some(sweep.advanced.plus_us(pause_us.max(sweep.unchanged * PAUSE_PER_PARTITION_US))),
             Some(_) if sweep.is_waiting && cx.state.store.is_loading() => None,
             Some(_) => self.can_look_up().then_some(cx.now),
         }

@@ -237,3 +237,21 @@ fn expired_messages_on_disk_do_not_fill_the_backlog_until_the_next_sweep() {
     push(&mut broker, 40..80);
     assert_eq!(drain(&mut broker), 40);
 }
+
+#[test]
+fn a_full_backlog_finds_expired_messages_after_many_unexpired_partitions() {
+    let mut broker = paged(4, 64 << 10);
+    for (second, partitions) in [(100, 0..40), (200, 40..50), (300, 0..40)] {
+        push(&mut broker, partitions);
+        broker.settle(second);
+    }
+    configure(&mut broker, &json!({"maxWaitTimeSeconds": 250}));
+    (31..34).for_each(|round| broker.settle(round * 10));
+    configure(&mut broker, &json!({"maxWaitTimeSeconds": 180, "maxBacklog": {"messages": 50}}));
+    let attempt = broker.send("POST push", &json!({"items": [{"queue": "q", "payload": 1}]}));
+    let is_stored = broker.receive(&attempt).unwrap().0 != 429;
+    // The next regular sweep is not due yet.
+    broker.settle(330);
+    push(&mut broker, 50..59);
+    assert_eq!(drain(&mut broker), 49 + usize::from(is_stored));
+}
