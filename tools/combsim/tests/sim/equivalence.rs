@@ -19,6 +19,27 @@ fn random_histories() {
     assert!(paged >= 6 && offloaded >= 3, "{paged} histories loaded partitions, and {offloaded} offloaded");
 }
 
+fn assert_equivalent(seeds: &[u64]) {
+    for seed in seeds {
+        run(*seed).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+    }
+}
+
+#[test]
+fn a_full_backlog_names_the_same_group() {
+    assert_equivalent(&[6686, 8957, 10802, 14394, 17958]);
+}
+
+#[test]
+fn a_replay_counts_only_for_the_group_that_failed() {
+    assert_equivalent(&[10459, 12347, 12706]);
+}
+
+#[test]
+fn a_batch_that_the_maximum_window_releases_is_whole() {
+    assert_equivalent(&[13203]);
+}
+
 /// After a restart, only an index file tells where the group `h` begins.
 #[test]
 fn messages_that_expire_before_a_group_has_a_cursor_are_reported() {
