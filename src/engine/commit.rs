@@ -206,7 +206,7 @@ pub struct Engine<R: Ring> {
     pub meters: Arc<Meters>,
     pub(super) compression: super::compression::Link,
     pub(crate) frame_sizes: FrameSizes,
-    pub(crate) filter_requests: super::removal::FilterRequests,
+    pub(crate) id_maps: Arc<super::id_maps::Link>,
     pub(crate) extractions: super::extraction::Extractions,
     pub(crate) table_queues: super::tables::work::TableQueues,
     /// Bytes of runs that did not fit the active segment; the next `submit` rolls for them.
@@ -280,7 +280,7 @@ impl<R: Ring> Engine<R> {
             meters: Arc::default(),
             compression: Default::default(),
             frame_sizes: FrameSizes::default(),
-            filter_requests: Default::default(),
+            id_maps: Arc::default(),
             extractions: Default::default(),
             table_queues: Default::default(),
             wanted: std::cell::Cell::new(0),

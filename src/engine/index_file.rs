@@ -131,74 +131,43 @@ pub fn read_due<F: Fs>(
     tiers: &mut tiers::Builder,
 ) -> Result<Option<bool>, (FileNumber, IndexError)> {
     let Some(due) = tiers.due() else { return Ok(None) };
-    read_one(fs, layout, log, due, tiers).map(Some).inspect_err(|_| tiers.fail(due))
-}
-
-/// Loads the stored filters of these segments. Those that must be built from ids, or cannot be read, stay due.
-pub(crate) fn preload_filters(
-    fs: &impl Fs,
-    layout: &Layout,
-    log: LogId,
-    segments: &[FileNumber],
-    tiers: &mut tiers::Builder,
-) {
-    tiers.want(segments.iter().copied());
-    for segment in segments {
-        if let due @ Due::Filter(_) = tiers.due_for(*segment) {
-            // The maintenance thread tries again, and reports the error.
-            let _ = read_one(fs, layout, log, due, tiers);
-        }
-    }
-}
-
-fn read_one(
-    fs: &impl Fs,
-    layout: &Layout,
-    log: LogId,
-    due: Due,
-    tiers: &mut tiers::Builder,
-) -> Result<bool, (FileNumber, IndexError)> {
     let (Due::Filter(segment) | Due::Leaf(segment) | Due::Ids(segment)) = due;
-    fs.open(&layout.index(segment), OpenMode::Cached)
-        .map_err(IndexError::from)
-        .and_then(|file| Sealed::open(file, log, segment))
-        .and_then(|sealed| read_into(&sealed, due, tiers))
-        .map_err(|error| (segment, error))
+    let read = open(fs, layout, log, segment).and_then(|index| read_leaf(&index, due, tiers));
+    read.map(|()| Some(true)).map_err(|error| (segment, error)).inspect_err(|_| tiers.fail(due))
 }
 
-fn read_into<File: FsFile>(
-    sealed: &Sealed<File>,
+pub(super) fn open<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    log: LogId,
+    segment: FileNumber,
+) -> Result<Sealed<F::File>, IndexError> {
+    Sealed::open(fs.open(&layout.index(segment), OpenMode::Cached)?, log, segment)
+}
+
+pub(super) fn read_leaf(
+    index: &Sealed<impl FsFile>,
     due: Due,
     tiers: &mut tiers::Builder,
-) -> Result<bool, IndexError> {
-    let info = *sealed.info();
+) -> Result<(), IndexError> {
+    let info = *index.info();
     // A stub has the filter, but not the ids.
-    let due = match (due, sealed.content().offloaded()) {
-        (Due::Leaf(segment), Some(_)) => Due::Filter(segment),
-        (Due::Ids(_), Some(_)) => {
-            tiers.fail(due);
-            return Ok(false);
-        }
-        _ => due,
+    let leaf = if matches!(due, Due::Filter(_)) || index.content().offloaded().is_some() {
+        Leaf::new(index.filter()?, info.messages, info.last_logged)
+    } else {
+        let mut leaf = Leaf::empty(info.messages, info.last_logged);
+        index.keys(&mut |key| leaf.insert(Keys::from_leaf(key)))?;
+        leaf
     };
-    match due {
-        Due::Filter(segment) => {
-            tiers.insert(segment, Leaf::new(sealed.filter()?, info.messages, info.last_logged));
-            Ok(true)
-        }
-        Due::Leaf(segment) => {
-            let mut leaf = Leaf::empty(info.messages, info.last_logged);
-            sealed.keys(&mut |key| leaf.insert(Keys::from_leaf(key)))?;
-            tiers.insert(segment, leaf);
-            Ok(true)
-        }
-        Due::Ids(_) => {
-            if let Some(sharing) = tiers.sharing() {
-                sealed.keys(&mut |key| sharing.insert(Keys::from_leaf(key)))?;
-            }
-            Ok(tiers.read())
-        }
-    }
+    tiers.insert(info.segment, leaf);
+    Ok(())
+}
+
+pub(super) fn warn_unfiltered(segment: FileNumber, error: &IndexError) {
+    tracing::warn!(
+        "cannot build the Bloom filter of segment {segment}, so transaction id lookups are slower: {error}; run \
+         `combctl verify`"
+    );
 }
 
 /// Writes the index file of a segment from the segment. Only frames that chain up to its end count.

@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 use crate::engine::EngineSettings;
 use crate::engine::checkpoint::Writing;
 use crate::engine::history::EXPIRY_INTERVAL;
+use crate::engine::id_maps::{Disk, Keeper, Link, Needs};
 use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::lane::Prepared;
 use crate::engine::preparation::FrameSizes;
@@ -17,6 +18,7 @@ use crate::engine::space::Stretch;
 use crate::format::checkpoint::Ending;
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
+use crate::index::id_map::Member;
 use crate::index::rows::SegmentRows;
 use crate::index::tiers::{self, Tiers};
 use crate::io::{Fs, Waker, remove_if_there};
@@ -192,9 +194,20 @@ impl<F: Fs> Maintenance<F> {
         self.removal.frame_sizes.clone()
     }
 
-    /// Where the engine requests changes of the filters.
-    pub(crate) fn filter_requests(&self) -> super::removal::FilterRequests {
-        self.removal.filter_requests.clone()
+    /// From now on, the filters follow the needs of the storage thread.
+    pub(crate) fn open_id_maps(
+        &mut self,
+        setup: (Arc<Link>, Needs, usize),
+        segments: impl Iterator<Item = (Member, u64)>,
+    ) {
+        let (disk, keeper, filters) = self.id_maps();
+        *keeper = Some(Keeper::open(&disk, setup, segments, filters));
+    }
+
+    fn id_maps(&mut self) -> (Disk<'_, F>, &mut Option<Keeper<F::File>>, &mut tiers::Builder) {
+        let keep_free = self.settings.reserve_bytes + 2 * self.settings.segment_bytes;
+        let disk = Disk { fs: &self.fs, layout: &self.layout, log: self.log, keep_free };
+        (disk, &mut self.removal.id_maps, &mut self.filters)
     }
 
     /// Works until the other end is gone or `Close` was done.
@@ -273,6 +286,7 @@ impl<F: Fs> Maintenance<F> {
             Job::Index { segment, rows } => {
                 match index_file::write(&self.fs, &self.layout, self.log, segment, &rows) {
                     Ok(leaf) => {
+                        self.removal.id_maps.iter_mut().for_each(|keeper| keeper.sealed(segment, &leaf));
                         self.filters.insert_sealed(segment, leaf);
                         Outcome::Indexed { segment, filters: self.filters.tiers() }
                     }
@@ -286,6 +300,7 @@ impl<F: Fs> Maintenance<F> {
             }
             Job::List(segment) => Outcome::Listed { segment, stretches: self.list(segment) },
             Job::Remove(dropped) => {
+                self.removal.id_maps.iter_mut().for_each(|keeper| keeper.dropped(dropped.segment));
                 self.removal.dropped.push(dropped);
                 self.remove_dropped();
                 Outcome::Waiting(self.removal.dropped.len())
@@ -306,6 +321,9 @@ impl<F: Fs> Maintenance<F> {
                 }
             }
             Job::Close { seq } => {
+                if let (disk, Some(keeper), _) = self.id_maps() {
+                    keeper.abandon(&disk);
+                }
                 if let Some(unended) = self.writing.take() {
                     unended.abandon(&self.fs);
                 }
@@ -322,12 +340,11 @@ impl<F: Fs> Maintenance<F> {
     }
 
     fn tend_filters(&mut self) -> Outcome<F::File> {
-        let requests = std::mem::take(&mut *self.removal.filter_requests.segments.lock());
-        requests.doubled.into_iter().for_each(|segment| self.filters.double(segment));
-        let is_lean = self.removal.filter_requests.is_lean.load(std::sync::atomic::Ordering::Relaxed);
-        if self.filters.set_lean(is_lean) || !requests.released.is_empty() {
-            requests.released.into_iter().for_each(|segment| self.filters.remove(segment));
-            return Outcome::Filtered { filters: Some(self.filters.tiers()), more: true };
+        if let (disk, Some(keeper), filters) = self.id_maps()
+            && filters.due().is_none()
+        {
+            let (has_changed, more) = keeper.step(&disk, filters);
+            return Outcome::Filtered { filters: has_changed.then(|| filters.tiers()), more };
         }
         match index_file::read_due(&self.fs, &self.layout, self.log, &mut self.filters) {
             Ok(None) => Outcome::Filtered { filters: None, more: false },
@@ -335,10 +352,7 @@ impl<F: Fs> Maintenance<F> {
                 Outcome::Filtered { filters: changed.then(|| self.filters.tiers()), more: true }
             }
             Err((segment, error)) => {
-                tracing::warn!(
-                    "cannot build the Bloom filter of segment {segment}, so transaction id lookups are \
-                     slower: {error}; run `combctl verify`"
-                );
+                index_file::warn_unfiltered(segment, &error);
                 Outcome::Filtered { filters: None, more: true }
             }
         }

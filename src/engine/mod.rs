@@ -16,6 +16,7 @@ pub mod export;
 pub(crate) mod extraction;
 mod headroom;
 pub mod history;
+pub(crate) mod id_maps;
 pub mod index_file;
 pub(crate) mod integrity;
 pub mod lane;

@@ -31,7 +31,6 @@ use super::headroom::Headroom;
 use super::index_file::IndexFileError;
 use super::pins::{FileId, Pins};
 use super::tier::{Tier, Wait};
-use crate::sync::Mutex;
 
 /// Dead files that are kept to be written over.
 const RECYCLABLE_MAX: usize = 2;
@@ -78,20 +77,6 @@ impl<File> Obsolete<File> {
 /// Frames of a segment: where each one's body begins, and the body.
 pub type Frames = Vec<(u64, bytes::Bytes)>;
 
-/// Changes that the next `Job::Filters` makes. `Job` is a released type and cannot gain a variant.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FilterRequests {
-    pub(super) segments: Arc<Mutex<FilterSegments>>,
-    /// The second and shared filters of all segments are unwanted.
-    pub(super) is_lean: Arc<std::sync::atomic::AtomicBool>,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct FilterSegments {
-    pub(super) released: Vec<FileNumber>,
-    pub(super) doubled: Vec<FileNumber>,
-}
-
 /// What waits to be removed, and what may be written over.
 #[derive(Debug)]
 pub struct Removal<File> {
@@ -103,7 +88,7 @@ pub struct Removal<File> {
     pub(super) history: History,
     pub(crate) tier: Arc<Tier>,
     pub(super) frame_sizes: FrameSizes,
-    pub(super) filter_requests: FilterRequests,
+    pub(super) id_maps: Option<super::id_maps::Keeper<File>>,
     pub(super) headroom: Arc<Headroom>,
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,
@@ -139,7 +124,7 @@ impl<File> Removal<File> {
             owes: false,
             collecting: None,
             frame_sizes: FrameSizes::default(),
-            filter_requests: FilterRequests::default(),
+            id_maps: None,
             headroom: Arc::default(),
         }
     }
@@ -154,6 +139,7 @@ impl<F: Fs> Maintenance<F> {
         self.removal.dropped = wait;
         for dropped in gone {
             self.filters.remove(dropped.segment);
+            self.removal.id_maps.iter_mut().for_each(|keeper| keeper.dropped(dropped.segment));
             // A segment that cannot be removed returns to the list.
             let _ = self.retire(Obsolete::Segment(dropped));
         }

@@ -268,6 +268,18 @@ impl Entry<'_> {
     }
 }
 
+/// The time in an encoded entry's transaction id, in seconds, if that is the canonical text of a UUIDv7.
+#[inline]
+pub(crate) fn id_seconds(entry: &[u8]) -> Option<i64> {
+    let end = match entry.get(PREFIX_BYTES)? & ID_FORM {
+        ID_IS_MESSAGE_ID => ENTRY_MIN_BYTES,
+        ID_IS_UUID => ENTRY_MIN_BYTES + 16,
+        _ => return None,
+    };
+    let high = u64::from_le_bytes(*entry.get(..end)?.last_chunk()?);
+    (high >> 12 & 15 == 7).then_some(((high >> 16) / 1000).cast_signed())
+}
+
 /// Appends text behind a 16-bit length.
 fn put_short_text(out: &mut Vec<u8>, text: &str) {
     let len = u16::try_from(text.len()).expect("`check` bounds every part");

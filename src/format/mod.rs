@@ -22,6 +22,7 @@ mod field;
 pub mod file_header;
 pub mod frame;
 pub(crate) mod headers;
+pub(crate) mod id_map;
 pub mod index;
 pub mod ledger;
 pub(crate) mod note;

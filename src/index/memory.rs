@@ -22,21 +22,17 @@ pub(crate) fn unindexed_bytes(runs: u64, messages: u64) -> u64 {
 /// Bytes by purpose.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IndexMemory {
-    /// Bloom filters, including those that are still to be loaded.
+    /// Bloom filters.
     pub(crate) filters: u64,
-    /// Rows of segments that have no index file.
+    /// Rows of segments that have no index file, and the table of segments.
     pub(crate) unindexed: u64,
     /// Rows that can be read again from index files.
     pub(crate) cached: u64,
-    /// What building the largest of the missing index files and a shared filter, and loading released filters, will need.
+    /// What building the largest of the missing index files will need.
     pub(crate) build: u64,
 }
 
 impl Segment {
-    pub(super) fn filter_bytes(&self, is_lean: bool) -> u64 {
-        (self.messages + self.bare) * if is_lean { 3 } else { 9 } / 2
-    }
-
     /// [`unindexed_bytes`] of this segment.
     pub(crate) fn peak_bytes(&self) -> u64 {
         unindexed_bytes(self.runs, self.messages + self.bare)
@@ -73,17 +69,8 @@ impl Index {
                     memory.build.max(segment.runs * BUILD.0 + (segment.messages + segment.bare) * BUILD.1);
             }
         }
-        memory.filters = self.tiers.bytes() + self.segments.len() as u64 * SEGMENT_BYTES;
-        let mut released = 0;
-        for (number, segment) in
-            self.unknown.difference(&self.paged.segments).filter_map(|it| self.segments.get_key_value(it))
-        {
-            let sum =
-                if self.resting.released.contains(number) { &mut released } else { &mut memory.filters };
-            *sum += segment.filter_bytes(self.paged.is_lean);
-        }
-        // A filter that several segments share is built beside their own.
-        memory.build += released + if self.paged.is_lean { 0 } else { (memory.filters + released) / 3 };
+        memory.filters = self.tiers.bytes();
+        memory.unindexed += self.segments.len() as u64 * SEGMENT_BYTES;
         memory
     }
 }

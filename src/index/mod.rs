@@ -15,14 +15,14 @@
 //! Must not: do I/O, know queues or groups.
 
 pub mod cold;
-mod false_hits;
+pub(crate) mod demand;
+pub(crate) mod id_map;
 pub(crate) mod id_query;
 pub(crate) mod memory;
-pub(crate) mod paged;
-pub(crate) mod resting;
 mod row_lists;
 pub mod rows;
 pub mod runs;
+mod search;
 pub(crate) mod sizes;
 pub mod spans;
 mod stored;
@@ -40,7 +40,7 @@ use cold::{ColdReader, ColdRows};
 use rows::SegmentRows;
 use runs::{Place, Run};
 use spans::{Span, Spans};
-use tiers::{Candidates, Keys, Tiers};
+use tiers::Tiers;
 
 /// Maximum runs that one `Lookup::Runs` returns.
 pub(crate) const RUNS_PER_LOOKUP: u32 = 256;
@@ -268,6 +268,8 @@ pub struct Index {
     tiers: Arc<Tiers>,
     /// Segments whose rows are not in memory and that have no filter, as after a start: they may hold anything.
     unknown: BTreeSet<FileNumber>,
+    /// None of them was written to after this.
+    unknown_logged: LogTime,
     /// Rows that were looked up lately.
     pub cold: ColdRows,
     /// Ids in the last segment that was begun: how many the next one is prepared for.
@@ -281,9 +283,7 @@ pub struct Index {
     evicting: Option<(FileNumber, usize)>,
     /// `changes` when the last search for resident rows of finished segments found none.
     searched: u64,
-    resting: resting::Resting,
-    paged: paged::Paged,
-    false_hits: false_hits::FalseHits,
+    pub(crate) demand: demand::Demand,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.
@@ -362,6 +362,7 @@ impl Index {
     /// Adds a segment that only its index file knows.
     pub fn attach_segment(&mut self, info: &IndexInfo) {
         self.changes += 1;
+        self.unknown_logged = self.unknown_logged.max(info.last_logged);
         let segment = self.known(info.segment);
         segment.indexed = true;
         segment.last_logged = segment.last_logged.max(info.last_logged);
@@ -376,8 +377,6 @@ impl Index {
         let numbers: Vec<FileNumber> = self.segments.range(first..=last).map(|(number, _)| *number).collect();
         for number in numbers {
             self.unknown.remove(&number);
-            self.resting.released.remove(&number);
-            self.paged.segments.remove(&number);
             self.with_rows.remove(&number);
             let known = self.segments.remove(&number);
             let rows = known.and_then(|known| known.rows);
@@ -448,6 +447,7 @@ impl Index {
     /// Takes new filters in; the ones before, which whoever has the time should drop.
     pub fn set_tiers(&mut self, tiers: Arc<Tiers>) -> Arc<Tiers> {
         let unknown = self.segments.iter().filter(|(number, it)| it.rows.is_none() && !tiers.knows(**number));
+        self.unknown_logged = unknown.clone().map(|(_, it)| it.last_logged).max().unwrap_or_default();
         self.unknown = unknown.map(|(number, _)| *number).collect();
         std::mem::replace(&mut self.tiers, tiers)
     }
@@ -532,6 +532,7 @@ impl Index {
             self.with_rows.remove(&number);
             if !self.tiers.knows(number) {
                 self.unknown.insert(number);
+                self.unknown_logged = self.unknown_logged.max(segment.last_logged);
             }
         }
         true
@@ -623,97 +624,6 @@ impl Index {
         let run = |row: &u32| rows.run(*row, span.segment());
         let at = numbers.partition_point(|row| run(row).is_none_or(|run| run.created < time));
         Ok(numbers.get(at).and_then(run).map_or(span.end(), |run| run.base))
-    }
-
-    /// Which of these ids messages of a partition may have that were appended at or after `not_before`, in memory or not: `false`
-    /// is certain. Each look waits for memory; nothing hangs on the one before, so that the processor waits for many at once.
-    /// Found one by one they take several times as long (`cargo bench -p combsim`).
-    #[must_use]
-    pub fn may_know(
-        &self,
-        partition: PartitionId,
-        hashes: impl Iterator<Item = IdHash> + Clone,
-        not_before: LogTime,
-    ) -> Vec<bool> {
-        self.may_know_each(hashes.map(|hash| (partition, hash)), not_before)
-    }
-
-    /// Loads what `add` needs for these ids into the processor's cache. In a loop this short, the cache misses overlap.
-    pub(crate) fn prefetch_ids(&self, partition: PartitionId, ids: &[(IdHash, MessageId)]) {
-        if let Some(rows) = self.with_rows.last().and_then(|newest| self.resident(*newest)) {
-            std::hint::black_box(ids.iter().filter(|(hash, _)| rows.may_have(partition, *hash)).count());
-        }
-    }
-
-    /// As `may_know`, for ids of several partitions.
-    pub(crate) fn may_know_each(
-        &self,
-        hashes: impl Iterator<Item = (PartitionId, IdHash)> + Clone,
-        not_before: LogTime,
-    ) -> Vec<bool> {
-        self.resting.count(hashes.size_hint().0.max(1));
-        if self.paged.is_lean || self.unfiltered_since(not_before).next().is_some() {
-            return hashes.map(|_| true).collect();
-        }
-        let keys: SmallVec<[Keys; 4]> =
-            hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
-        self.or_resident(self.tiers.may_hold_each(&keys, not_before), &hashes, not_before)
-    }
-
-    /// Adds the ids that are in the resident rows of segments without a filter.
-    #[inline]
-    fn or_resident(
-        &self,
-        mut may: Vec<bool>,
-        hashes: &(impl Iterator<Item = (PartitionId, IdHash)> + Clone),
-        not_before: LogTime,
-    ) -> Vec<bool> {
-        // Of a sealed segment the filter has told already.
-        for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
-            let like: SmallVec<[bool; 16]> =
-                hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
-            for ((may, (partition, hash)), _) in
-                may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like)
-            {
-                *may |= rows.has(partition, hash);
-            }
-        }
-        may
-    }
-
-    /// Resident rows of segments that were written to at or after this, newest first.
-    fn resident_since(&self, not_before: LogTime) -> impl Iterator<Item = (&FileNumber, &SegmentRows)> {
-        let segments =
-            self.with_rows.iter().rev().filter_map(|number| Some((number, self.segments.get(number)?)));
-        segments
-            .filter(move |(_, segment)| segment.last_logged >= not_before)
-            .filter_map(|(number, segment)| Some((number, segment.rows.as_deref()?)))
-    }
-
-    /// The messages of a partition with this id that are in resident rows of segments that were written to at or after
-    /// `not_before`, segment by segment.
-    pub fn find_resident(
-        &self,
-        partition: PartitionId,
-        hash: IdHash,
-        not_before: LogTime,
-    ) -> impl Iterator<Item = IdHit> {
-        self.resident_since(not_before).flat_map(move |(_, rows)| rows.find(partition, hash))
-    }
-
-    /// The other segments that may hold such messages, newest first. Those without a filter may.
-    #[must_use]
-    pub fn elsewhere(&self, partition: PartitionId, hash: IdHash, not_before: LogTime) -> Candidates {
-        self.resting.count(1);
-        self.paged.count(1, not_before);
-        let mut candidates = self.tiers.candidates(Keys::of(partition, hash), not_before);
-        candidates.extend(self.unfiltered_since(not_before));
-        candidates.retain(|number| {
-            let segment = self.segments.get(number);
-            segment.is_some_and(|segment| segment.rows.is_none() && segment.last_logged >= not_before)
-        });
-        candidates.sort_unstable_by(|one, other| other.cmp(one));
-        candidates
     }
 
     /// Whether the rows of all messages from `from` to `to` are in memory.

@@ -83,6 +83,15 @@ impl Layout {
         self.dir(FileKind::Segment).join(format!("{:016}.idx", segment.0))
     }
 
+    /// The id maps. The directory is created with the first one.
+    pub(crate) fn id_maps_dir(&self) -> PathBuf {
+        self.root.join("ids")
+    }
+
+    pub(crate) fn id_map(&self, number: u64) -> PathBuf {
+        self.id_maps_dir().join(format!("{number:016}.map"))
+    }
+
     /// Path of a checkpoint.
     #[must_use]
     pub fn checkpoint(&self, seq: Seq) -> PathBuf {

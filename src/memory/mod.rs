@@ -65,7 +65,7 @@ parts! {
     Queues "queues" State,
     DeadLetters "dead_letters" State,
     Evidence "evidence" State,
-    /// Bloom filters, and the rows of segments that have no index file yet.
+    /// The rows of segments that have no index file yet.
     Index "index" State,
     /// Options, subscriptions and retry state.
     Attributes "attributes" State,
@@ -81,6 +81,8 @@ parts! {
     Requests "requests" Transient,
     Commits "commits" Transient,
     Caches "caches" Cache,
+    /// Bloom filters of transaction ids.
+    Filters "filters" Cache,
 }
 
 impl Part {
@@ -101,7 +103,9 @@ impl Part {
             Part::Ephemeral => "consume or delete ephemeral queues",
             Part::Connections => "close connections",
             Part::Metrics => "lower metrics.history_bytes",
-            Part::Base | Part::Requests | Part::Commits | Part::Caches => "send fewer or smaller requests",
+            Part::Base | Part::Requests | Part::Commits | Part::Caches | Part::Filters => {
+                "send fewer or smaller requests"
+            }
         }
     }
 }
@@ -211,7 +215,9 @@ impl Budget {
     /// Publishes the parts that the storage thread owns.
     pub(crate) fn set_storage(&self, sizes: &Sizes, reserve: Reserve) {
         let state = Part::ALL.iter().copied().filter(|part| part.kind() == Kind::State);
-        state.chain([Part::Commits, Part::Caches]).for_each(|part| self.set(part, sizes.get(part)));
+        state
+            .chain([Part::Commits, Part::Caches, Part::Filters])
+            .for_each(|part| self.set(part, sizes.get(part)));
         let Reserve { cursors, scans, next_group, rebuild, resize } = reserve;
         self.reserve
             .iter()

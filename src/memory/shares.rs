@@ -14,6 +14,9 @@ const REQUESTS_WANTED: u64 = 4;
 /// The request memory that is always available.
 const REQUESTS_MIN: u64 = 1;
 
+/// The most that the filters of transaction ids take.
+const FILTERS_MAX: u64 = 8;
+
 /// The memory of an idle daemon.
 const BASE_BYTES: u64 = 8 << 20;
 
@@ -124,10 +127,24 @@ impl Shares {
         self.unused().saturating_sub(self.sizes.of_kind(Kind::Cache)).max(self.level(REQUESTS_MIN))
     }
 
-    /// The memory for all caches together.
+    /// The memory for the filters of transaction ids. They precede the other caches, because every push needs them.
+    pub(crate) fn for_filters(&self) -> u64 {
+        let free = self.unused().saturating_sub(self.reserve.cursors + self.level(REQUESTS_WANTED - 1));
+        free.clamp(self.level(1) / 2, self.level(FILTERS_MAX))
+    }
+
+    /// The limit under which `for_filters` would be `wanted` instead of `current`.
+    pub(crate) fn limit_for_filters(&self, wanted: u64, current: u64) -> u64 {
+        let added = wanted.saturating_sub(current) * 16 / FILTERS_MAX;
+        (self.limit.bytes + added).next_multiple_of(64 << 20)
+    }
+
+    /// The memory for all other caches together.
     pub(crate) fn for_caches(&self) -> u64 {
         let requests = self.level(REQUESTS_WANTED).max(self.sizes.of_kind(Kind::Transient));
-        self.unused().saturating_sub(self.reserve.cursors + requests).max(self.limit.bytes / 64)
+        self.unused()
+            .saturating_sub(self.reserve.cursors + requests + self.sizes.get(Part::Filters))
+            .max(self.limit.bytes / 64)
     }
 
     /// What fills the memory, and what to do.

@@ -60,6 +60,9 @@ codes! {
     MemoryLow "memory_low" Warning "memory-is-full"
         "memory is nearly full"
         "drain or delete queues, or raise memory.limit";
+    DedupSlow "dedup_slow" Warning "deduplication-is-slow"
+        "pushes read from disk to find duplicates"
+        "raise memory.limit, lower dedupWindowSeconds, or send UUIDv7 ids";
     TableFull "table_full" Critical "a-table-is-full"
         "a table is full, so writes that add to it are rejected"
         "delete entries, or raise the table's memory limit";

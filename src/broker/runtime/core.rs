@@ -169,10 +169,8 @@ impl<J: Journal> Core<J> {
     pub fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
         let partition = lookup.partition();
         match (lookup, found) {
-            (Lookup::Find { segment, .. }, Found::Ids(ids)) => {
-                if ids.is_empty() {
-                    self.state.index.note_useless_search(segment);
-                }
+            (Lookup::Find { .. }, Found::Ids(ids)) => {
+                self.state.index.demand.useless_reads += u64::from(ids.is_empty());
                 self.finds.insert(lookup, Found::Ids(ids));
             }
             (Lookup::Runs { segment, .. }, Found::Runs(runs)) => {

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
+use super::filters::FilterBudget;
 use super::storage::Storage;
 use crate::broker::delivery::ready::Pending;
-use crate::broker::state::Queue;
 use crate::broker::state::State;
 use crate::broker::state::cursors::Cursors;
 use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
 use crate::engine::commit::Engine;
 use crate::index::cold;
-use crate::index::paged::FilterBound;
-use crate::index::resting::FilterChange;
 use crate::io::{Ring, release_thread_memory};
 use crate::memory::{Budget, Part, Priority, Shares};
 use crate::types::{LogTime, Seq};
@@ -26,9 +24,6 @@ const AMPLE_BYTES: u64 = 2 << 30;
 /// The daemon counts as rejecting for this long after a rejection, in microseconds.
 const REJECTING_US: u64 = 10_000_000;
 
-/// Filters are never released while they take at most this fraction of the limit.
-const KEPT_FILTERS_DIVISOR: u64 = 64;
-
 /// Measures at intervals while anything happens.
 #[derive(Debug, Default)]
 pub(super) struct Accountant {
@@ -42,10 +37,7 @@ pub(super) struct Accountant {
     /// The capacity of the partition table at the last measurement.
     capacity: usize,
     rejecting_until: Option<LogTime>,
-    /// When unused filters may be released.
-    filters_due: Option<LogTime>,
-    /// When the bound of the filters is next checked.
-    next_bound: LogTime,
+    filters: FilterBudget,
 }
 
 impl Accountant {
@@ -55,10 +47,7 @@ impl Accountant {
 
     /// When an idle thread has to wake up.
     pub(super) fn due(&self) -> Option<LogTime> {
-        self.is_behind
-            .then_some(self.due)
-            .or(self.rejecting_until)
-            .or(self.filters_due.map(|due| due.max(self.due)))
+        self.is_behind.then_some(self.due).or(self.rejecting_until)
     }
 
     /// Whether this step measures. If it does not, a later one will.
@@ -74,7 +63,9 @@ impl Accountant {
 
     /// One step of a follower, which has no ready lists. It reserves their memory, because it may have to lead.
     pub(super) fn follow(&mut self, state: &mut State, engine: &mut Engine<impl Ring>) {
-        if self.is_due(engine.log_time()) {
+        let now = engine.log_time();
+        self.filters.tend(now, &self.budget, state, engine);
+        if self.is_due(now) {
             let mut footprint = self.measure(state, engine);
             footprint.reserve.cursors += state.partitions.len() as u64 * READY_BYTES;
             let is_full = self
@@ -119,6 +110,7 @@ impl Accountant {
         let mut sizes = footprint.sizes;
         sizes.add(Part::Commits, engine.commit_bytes());
         sizes.add(Part::Caches, engine.tail_bytes());
+        sizes.add(Part::Filters, engine.id_maps.pass_bytes.get());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
         state.store.limits.follow(&shares, footprint.partition_bytes, state.partitions.len());
@@ -132,22 +124,7 @@ impl Accountant {
         let share = |bytes: u64| (u128::from(bytes) * u128::from(allowed) / u128::from(wanted)) as u64;
         engine.limit_caches(share);
         state.index.cold.limit(share(cold::BYTES_MAX));
-        let kept_bytes = shares.limit.bytes / KEPT_FILTERS_DIVISOR;
-        let now = engine.log_time();
-        let bounded = (self.next_bound <= now).then(|| {
-            self.next_bound = now.plus_seconds(1);
-            let bound = filter_bound(state, &shares, now);
-            state.index.page_filters(now, bound)
-        });
-        engine.set_lean_filters(state.index.has_lean_filters());
-        for change in bounded.into_iter().flatten().chain(state.index.tend_filters(now, kept_bytes)) {
-            match change {
-                FilterChange::Release(segments) => engine.release_filters(segments),
-                FilterChange::Load(segments) => engine.load_filters(segments),
-                FilterChange::Double(segments) => engine.double_filters(segments),
-            }
-        }
-        self.filters_due = state.index.filters_due(kept_bytes);
+        self.filters.limit(&shares);
         Some((shares, share(inflated_max)))
     }
 
@@ -168,32 +145,11 @@ impl Accountant {
     }
 }
 
-/// Filters can grow until the memory is 70 % full, and shrink when it is 80 % full.
-fn filter_bound(state: &State, shares: &Shares, now: LogTime) -> FilterBound {
-    let (limit, kept, fullness) = (shares.limit.bytes, state.index.kept_filter_bytes(), shares.fullness());
-    let least_bytes = limit / KEPT_FILTERS_DIVISOR;
-    // The cold ledger is searched for as long as it keeps evidence.
-    let window = |queue: &Queue| {
-        queue.options.id_horizon_seconds().max(if queue.name.is_empty() {
-            queue.options.retention_seconds.into()
-        } else {
-            0
-        })
-    };
-    let seconds = if 2 * kept < least_bytes { None } else { state.queues.values().map(window).max() };
-    let change = (fullness.clamp(0.7, 0.8) - fullness) * limit as f64 / 2.0;
-    FilterBound {
-        since: seconds.map_or(LogTime(0), |seconds| now.minus_seconds(seconds)),
-        least_bytes,
-        most_bytes: ((kept as f64 + change) as u64)
-            .max(limit / if state.index.has_lean_filters() { 12 } else { 16 }),
-    }
-}
-
 impl<R: Ring> Storage<R> {
     /// Measures the memory if that is due, and updates what may be admitted.
     pub(super) fn account(&mut self) {
         let (core, accountant) = (&mut self.core, &mut self.accountant);
+        accountant.filters.tend(core.now, &accountant.budget, &mut core.state, &mut core.journal);
         if !accountant.is_due(core.now) && !core.shared.memory.is_outdated() {
             return;
         }

@@ -5,6 +5,7 @@ pub(crate) mod compat;
 mod completions;
 pub(crate) mod core;
 mod features;
+mod filters;
 pub(crate) mod handle;
 mod hold;
 pub(crate) mod member;

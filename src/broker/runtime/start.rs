@@ -363,7 +363,6 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         Channels { jobs, outcomes: outcomes_receiver, lookups: Lookups::new(asks, looked_up_receiver) };
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
     engine.frame_sizes = maintenance.frame_sizes();
-    engine.filter_requests = maintenance.filter_requests();
     engine.extractions = maintenance.removal.extractions.clone();
     // A former leader compacts no more.
     status.meters().rewrites.waiting_segments.set(0);
@@ -385,12 +384,11 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     if let Some(partitions) = super::sim::RESIDENT.get() {
         state.store.limits.fix(partitions);
         state.store.limits.keeps_histories = false;
-        state.index.set_lean_filters(partitions == 1);
     }
     options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
-    super::upkeep::preload_filters(&mut state, &mut maintenance, engine.log_time());
+    super::filters::open(&status.memory, &mut state, &engine, &mut maintenance);
     let workers = Workers {
         maintenance,
         compressor,

@@ -15,11 +15,9 @@ use crate::engine::tables::{self, Directory};
 use crate::engine::{EngineSettings, Layout};
 use crate::format::table::manifest::Manifest;
 use crate::format::table::row::StoredSpan;
-use crate::index::paged::FilterBound;
 use crate::index::rows::SegmentRows;
 use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
-use crate::types::LogTime;
 use crate::types::{FileNumber, LogId, PartitionId};
 
 /// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
@@ -206,11 +204,6 @@ impl MemoryGuard<State> for Guard<'_> {
         let Some(limit) = self.budget.limit() else { return true };
         if is_complete {
             self.meter = Meter::default(); // counts every entry again
-        }
-        if state.index.memory().filters > limit.bytes / 8 {
-            // None is loaded yet. The running daemon decides again.
-            let bound = FilterBound { since: LogTime(0), least_bytes: 0, most_bytes: limit.bytes / 16 };
-            drop(state.index.page_filters(LogTime(0), bound));
         }
         if state.can_page() && state.letter_bytes() > limit.bytes / 4 {
             self.spill_letters(state);

@@ -3,35 +3,21 @@
 use crate::broker::reclaim::outlook::outlooks;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
-use crate::engine::index_file;
 use crate::engine::machine::Machine;
-use crate::engine::maintenance::Maintenance;
-use crate::io::{Fs, Ring};
-use crate::types::LogTime;
+use crate::io::Ring;
 
 /// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
 pub(super) const FREED_PER_STEP: usize = 1024;
 
-/// Loads Bloom filters before the first request. Without them a push reads an index file for each segment of its
-/// deduplication window, and those reads delay the loading in turn.
-pub(super) fn preload_filters(state: &mut State, maintenance: &mut Maintenance<impl Fs>, now: LogTime) {
-    let window = state.queues.values().map(|queue| queue.options.dedup_window_seconds).max().unwrap_or(0);
-    let segments = state.index.filters_for_start(now.minus_seconds(window.into()));
-    if !segments.is_empty() {
-        let Maintenance { fs, layout, log, filters, .. } = maintenance;
-        filters.set_lean(state.index.has_lean_filters());
-        index_file::preload_filters(fs, layout, *log, &segments, filters);
-        state.index.set_tiers(filters.tiers());
-    }
-}
-
-/// Resumes the removal of dropped segments and the loading of filters after recovery.
+/// Resumes the removal of dropped segments after recovery.
 pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
     for segment in engine.take_dropped() {
         engine.drop_segment(segment);
     }
-    engine.set_lean_filters(state.index.has_lean_filters());
-    engine.load_filters(state.index.unknown().filter(|segment| !state.index.is_paged(*segment)).collect());
+    // A program that assembles the engine itself has no id maps, and gets a filter for each segment.
+    if std::sync::Arc::strong_count(&engine.id_maps) == 1 {
+        engine.load_filters(state.index.unknown().collect());
+    }
 }
 
 /// Frees the long reasons of dead letters that are now on disk, and follows them into a new checkpoint.

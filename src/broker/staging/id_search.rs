@@ -51,24 +51,20 @@ impl<J: Journal> Staging<'_, J> {
         if enough(&hits) {
             return hits;
         }
-        let IdQuery { partition, hash, since, .. } = *query;
-        let index = &self.state.index;
-        // Unless retention has removed messages, only the segments of the spans can have the ids.
-        let segments = match index.lacks_filters(since).then(|| self.state.resident(partition)) {
-            Some(Some(known)) if known.start <= query.offsets.start => {
-                index.elsewhere_in(&known.spans, query)
-            }
-            _ => index.elsewhere(partition, hash, since),
-        };
-        for segment in segments {
-            let lookup = Lookup::Find { segment, partition, hash };
+        let IdQuery { partition, hash, .. } = *query;
+        let mut read = |lookup| {
             let found = match self.finds.get(&lookup) {
                 Some(Found::Ids(ids)) => Some(ids),
                 _ => self.repeated_ids.0.iter().find(|(cached, _)| *cached == lookup).map(|(_, ids)| ids),
             };
-            match found {
-                Some(found) => query.merge_found(&mut hits, found),
-                None => asked.push(lookup),
+            asked.extend(found.is_none().then_some(lookup));
+            found
+        };
+        // Unless retention has removed messages, only the segments of the spans can have the ids.
+        let whole = self.state.resident(partition).filter(|known| known.start <= query.offsets.start);
+        for segment in self.state.index.segments_for(query, whole.map(|known| &known.spans), &mut read) {
+            if let Some(found) = read(Lookup::Find { segment, partition, hash }) {
+                query.merge_found(&mut hits, found);
             }
         }
         hits

@@ -133,22 +133,8 @@ impl<R: Ring> Engine<R> {
         }
     }
 
-    /// Passes on `Index::has_lean_filters`.
-    pub(crate) fn set_lean_filters(&mut self, is_lean: bool) {
-        if self.filter_requests.is_lean.swap(is_lean, std::sync::atomic::Ordering::Relaxed) != is_lean {
-            self.wake_background_work();
-        }
-    }
-
-    /// Has the filters of these segments freed.
-    pub(crate) fn release_filters(&mut self, segments: Vec<FileNumber>) {
-        self.filter_requests.segments.lock().released.extend(segments);
-        self.wake_background_work();
-    }
-
-    /// Has second filters built for these segments.
-    pub(crate) fn double_filters(&mut self, segments: Vec<FileNumber>) {
-        self.filter_requests.segments.lock().doubled.extend(segments);
+    pub(crate) fn set_filter_needs(&mut self, needs: crate::engine::id_maps::Needs) {
+        *self.id_maps.needs.lock() = Some(needs);
         self.wake_background_work();
     }
 

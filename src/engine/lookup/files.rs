@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use crate::engine::id_maps::file::MapFile;
 use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::tier::{Tier, Wait};
+use crate::index::tiers::Candidates;
 use crate::io::mapped::{MapBudget, MappedFile};
 use crate::io::{Fs, OpenMode};
 use crate::log::files::Layout;
@@ -29,6 +31,8 @@ pub(super) struct IndexFiles<F: Fs> {
     /// Each file with the value of `uses` at its last use.
     open: HashMap<FileNumber, (u64, IndexFile<F>)>,
     uses: u64,
+    /// The id maps that the current batch has opened.
+    maps: HashMap<u64, MapFile<F::File>>,
     /// The value of `uses` at the start of the batch, and the segments used since.
     batch: (u64, Vec<FileNumber>),
     /// These outlive open files, so that a log with more segments than `open_max` costs no additional page reads.
@@ -47,6 +51,7 @@ impl<F: Fs> IndexFiles<F> {
             open_max,
             open,
             uses: 0,
+            maps: HashMap::new(),
             tier: Arc::default(),
             batch: (0, Vec::new()),
             searches,
@@ -77,8 +82,18 @@ impl<F: Fs> IndexFiles<F> {
         Ok((file, self.searches.entry(segment).or_default()))
     }
 
+    /// The segments that an id map names for a key. A merge may just have removed the map.
+    pub(super) fn search_map(&mut self, number: u64, key: u64) -> io::Result<Candidates> {
+        if let Some(map) = self.maps.get(&number) {
+            return map.find(key);
+        }
+        let map = MapFile::open(&self.fs, (&self.layout, self.log), number, OpenMode::Cached)?;
+        self.maps.entry(number).or_insert(map).find(key)
+    }
+
     /// Frees the pages that a batch of lookups has shared.
     pub(super) fn finish_batch(&mut self) {
+        self.maps.clear();
         self.batch.0 = self.uses;
         for segment in self.batch.1.drain(..) {
             self.searches.entry(segment).and_modify(RunSearch::release_page);

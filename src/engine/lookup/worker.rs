@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use super::files::{IndexFile, IndexFiles};
 use super::{Answer, Ask, LookedUp, OPEN_MAX, REMOTE};
 use crate::engine::tier::Tier;
-use crate::format::index::RunRow;
+use crate::format::index::{RunRow, id_key};
 use crate::index::runs::{Place, Run};
 use crate::index::{Found, IdHit, Lookup, RUNS_PER_LOOKUP};
 use crate::io::{Fs, Unavailable, Waker};
@@ -162,6 +162,11 @@ impl<F: Fs> LookupWorker<F> {
                     let first = file.first_created(&file.span(partition, base)?.ok_or(missing)?, time)?;
                     Ok(Found::Created(first.map_or(end, |row| row.base.clamp(base, end))))
                 }),
+                Lookup::Find { partition, hash, .. } if lookup.map().is_some() => {
+                    self.meters.steps.index_pages.add(1);
+                    let key = id_key(partition, hash);
+                    Ok(Found::in_map(lookup.map().and_then(|map| self.files.search_map(map, key).ok())))
+                }
                 Lookup::Find { segment, partition, hash } => self.read(segment, |file, _| {
                     if file.content().offloaded().is_some() && !file.has_partition(partition)? {
                         return Ok(Found::Ids(Default::default()));

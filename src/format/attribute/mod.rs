@@ -12,6 +12,7 @@ pub(crate) mod encryption;
 pub(crate) mod ephemeral;
 pub(crate) mod excuse;
 pub(crate) mod former_name;
+pub(crate) mod id_times;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
@@ -69,6 +70,7 @@ const KINDS: &[Kind] = &[
     Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::FirstOffset>(partitions::FirstOffset::SINCE_FORMAT),
+    Kind::of::<id_times::IdTimes>(id_times::IdTimes::SINCE_FORMAT),
     Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
     Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
     Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),

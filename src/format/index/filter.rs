@@ -18,24 +18,6 @@ pub struct Filter {
     blocks: u32,
 }
 
-/// A key with its bits computed, for checking it against many filters.
-pub(crate) struct Probe {
-    key: u64,
-    mask: [u64; FILTER_BLOCK_BYTES / 8],
-}
-
-impl Probe {
-    pub(crate) fn new(key: u64) -> Probe {
-        let mut mask = [0; FILTER_BLOCK_BYTES / 8];
-        for bit in bits(key) {
-            if let Some(word) = mask.get_mut(bit / 64) {
-                *word |= 1 << (bit % 64);
-            }
-        }
-        Probe { key, mask }
-    }
-}
-
 impl Clone for Filter {
     fn clone(&self) -> Filter {
         Filter::aligned(self.blocks, self.bytes())
@@ -73,26 +55,9 @@ impl Filter {
         self.bits.get(self.padding..).unwrap_or_default()
     }
 
-    /// Loads the blocks of these probes into the processor's cache.
-    pub(crate) fn prefetch(&self, probes: &[Probe]) {
-        let bytes = probes.iter().filter_map(|probe| self.line(probe.key));
-        std::hint::black_box(bytes.fold(0, |sum, byte| sum | byte));
-    }
-
     /// A byte in the cache line of a key.
     pub(crate) fn line(&self, key: u64) -> Option<&u8> {
         self.bits.get(self.block(key))
-    }
-
-    /// Like `may_hold`, for a prepared key.
-    #[inline]
-    pub(crate) fn matches(&self, probe: &Probe) -> bool {
-        let block =
-            self.bits.get(self.block(probe.key)..).and_then(<[u8]>::first_chunk::<FILTER_BLOCK_BYTES>);
-        block.is_some_and(|block| {
-            let words = block.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
-            words.zip(&probe.mask).fold(0, |missing, (word, mask)| missing | mask & !word) == 0
-        })
     }
 
     /// The byte at which a key's block begins.

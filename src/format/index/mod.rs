@@ -12,7 +12,6 @@ mod filter;
 
 pub use build::Builder;
 pub use filter::Filter;
-pub(crate) use filter::Probe;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

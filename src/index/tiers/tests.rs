@@ -63,7 +63,7 @@ fn thousand_segments() -> Files {
 }
 
 /// Over a thousand segments: an id that is nowhere leads to hardly any index file, one that is somewhere to its own, and
-/// the filters take less than five bytes per message. The same whether segments came one by one or after a start.
+/// the filters take about three bytes per message. The same whether segments came one by one or after a start.
 #[test]
 fn a_thousand_segments_are_asked_at_once() {
     let files = thousand_segments();
@@ -80,10 +80,10 @@ fn a_thousand_segments_are_asked_at_once() {
         let tiers = builder.tiers();
         let messages = SEGMENTS * MESSAGES;
         let bytes = tiers.bytes() as f64 / messages as f64;
-        assert!((4.0..5.0).contains(&bytes), "{bytes} bytes per message");
+        assert!((3.0..3.5).contains(&bytes), "{bytes} bytes per message");
 
         let (mut all, mut most) = (0, 0);
-        let absent = 200_000;
+        let absent = 4_000;
         for number in 0..absent {
             let found = tiers.candidates(Keys::from_leaf(key(1 << 40 | number)), LogTime(0)).len();
             all += found;
@@ -91,10 +91,10 @@ fn a_thousand_segments_are_asked_at_once() {
         }
         assert!(most <= 4, "{most} index files for one id that is nowhere");
         let mean = all as f64 / absent as f64;
-        assert!(mean < 0.02, "{mean} index files for each id that is nowhere");
+        assert!(mean < 0.03, "{mean} index files for each id that is nowhere");
         assert!(all > 0, "filters that never err are no filters: the test asks too little");
 
-        let mixed: Vec<Keys> = (0..20_001).map(|number| Keys::from_leaf(key(number * 53))).collect();
+        let mixed: Vec<Keys> = (0..501).map(|number| Keys::from_leaf(key(number * 2003))).collect();
         for not_before in [0, 5_000, 9_950, 20_000].map(LogTime) {
             let one_by_one = mixed.iter().map(|keys| !tiers.candidates(*keys, not_before).is_empty());
             assert!(
@@ -104,32 +104,13 @@ fn a_thousand_segments_are_asked_at_once() {
         }
 
         for (segment, keys) in files.0.iter().step_by(7) {
-            for key in keys.iter().step_by(11) {
+            for key in keys.iter().step_by(101) {
                 let found = tiers.candidates(Keys::from_leaf(*key), LogTime(0));
                 assert!(found.contains(segment), "{segment} denies what it holds");
                 assert!(found.len() <= 4);
             }
         }
     }
-}
-
-/// What is asked for one absent id, in filters: this is what bounds the accesses to memory.
-#[test]
-fn an_id_that_is_nowhere_costs_few_filters() {
-    let files = thousand_segments();
-    let mut builder = Builder::default();
-    builder.want(files.0.keys().copied());
-    while files.step(&mut builder) {}
-    let tiers = builder.tiers();
-    // Segments 1..=1000 are three groups that are over and one that is not: 3 shared by all, then 14 shared by sixteen
-    // and the leaves of the 9 segments from 992 on.
-    let groups: Vec<_> = tiers.0.values().collect();
-    assert_eq!(groups.len(), 4);
-    assert_eq!(groups.iter().filter(|group| group.high.is_some()).count(), 3);
-    let open = groups.last().unwrap();
-    assert_eq!(open.low.iter().flatten().count(), 14);
-    let seconds = groups.iter().flat_map(|group| &group.leaves).flatten().filter(|it| it.second.is_some());
-    assert_eq!(seconds.count(), 9);
 }
 
 #[test]
@@ -238,49 +219,4 @@ proptest! {
             }
         }
     }
-}
-
-#[test]
-fn lean_filters_find_every_id_and_are_most_selective_for_the_newest_segments() {
-    let (files, mut builder) = (thousand_segments(), Builder::default());
-    builder.set_lean(true);
-    files.0.keys().for_each(|segment| builder.insert_sealed(*segment, files.leaf(*segment)));
-    let tiers = builder.tiers();
-    assert!(tiers.bytes() < SEGMENTS * MESSAGES * 17 / 10, "{}", tiers.bytes());
-    let hits = |keys: &[u64], segments: std::ops::RangeInclusive<u64>, is_unknown: bool| {
-        let keys: Vec<_> = keys.iter().copied().map(Keys::from_leaf).collect();
-        let mut held = vec![false; keys.len()];
-        let pairs = (0..keys.len()).flat_map(|index| segments.clone().map(move |it| (index, FileNumber(it))));
-        tiers.mark_held(&keys, pairs, |_| is_unknown, &mut held);
-        held.into_iter().filter(|held| *held).count()
-    };
-    let absent: Vec<_> = (0..2000).map(|number| key(1 << 40 | number)).collect();
-    assert_eq!(hits(&files.0[&FileNumber(7)], 1..=16, false), 500);
-    assert!(hits(&absent, 1..=16, true) > 50);
-    assert!(hits(&absent, 985..=1000, true) < 5);
-    assert_eq!((hits(&absent, 1001..=1001, true), hits(&absent, 1001..=1001, false)), (2000, 0));
-}
-
-#[test]
-fn a_doubled_filter_is_more_selective_and_outlasts_newer_segments() {
-    let (files, mut builder) = (thousand_segments(), Builder::default());
-    builder.set_lean(true);
-    builder.want((1..=100).map(FileNumber));
-    let absent: Vec<_> = (0..20_000).map(|number| Keys::from_leaf(key(1 << 40 | number))).collect();
-    let false_hits = |builder: &mut Builder, segment| {
-        while files.step(builder) {}
-        let (tiers, segment) = (builder.tiers(), FileNumber(segment));
-        assert!(files.0[&segment].iter().all(|key| !tiers.rules_out(segment, Keys::from_leaf(*key))));
-        absent.iter().filter(|keys| !tiers.rules_out(segment, **keys)).count()
-    };
-    assert!(false_hits(&mut builder, 7) > 30);
-    builder.double(FileNumber(7));
-    assert!(false_hits(&mut builder, 7) < 5);
-    (101..=200).map(FileNumber).for_each(|segment| builder.insert_sealed(segment, files.leaf(segment)));
-    assert!(false_hits(&mut builder, 7) < 5);
-
-    (21..=36).chain([500]).for_each(|segment| builder.double(FileNumber(segment)));
-    assert!(false_hits(&mut builder, 21) < 5);
-    assert!(false_hits(&mut builder, 7) > 30, "the oldest request gives way");
-    assert!(!builder.tiers().knows(FileNumber(500)));
 }

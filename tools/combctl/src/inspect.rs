@@ -124,6 +124,7 @@ fn files(layout: &Layout) -> Result<Value, Failure> {
     listed("checkpoints", &layout.dir(FileKind::Checkpoint), ".ckpt")?;
     listed("partition tables", &layout.dir(FileKind::Checkpoint), ".tab")?;
     listed("partition table copies", &layout.dir(FileKind::Checkpoint), ".copy")?;
+    listed("id maps", &layout.root().join("ids"), ".map")?;
     listed("being prepared", &layout.spare_dir(), "")?;
     listed("quarantine", &layout.quarantine_dir(), "")?;
     listed("history", &history::directory(layout), "")?;

@@ -9,7 +9,7 @@ use comb::broker::command::{
 use comb::broker::dead_letters::DeadLetterQuery;
 use comb::format::entry::Entry;
 use comb::format::id_hash;
-use comb::types::LeaseId;
+use comb::types::{LeaseId, MessageId};
 
 use crate::failure::Failure;
 use crate::oracle::model::CommandId;
@@ -40,6 +40,19 @@ fn reference(named: Named) -> Reference<LeaseId> {
         Named::Known(lease) => Reference::Id(lease),
         Named::Foreign => Reference::Id(FOREIGN),
     }
+}
+
+/// A transaction id with a unique number: text, a UUIDv4, or a UUIDv7 from a clock that is right, slow or fast.
+fn new_id(number: usize, wall_us: u64, kind: u64) -> String {
+    let (now_ms, skew_ms) = (wall_us / 1000, 1000 << (number % 30));
+    let (version, ms) = match kind {
+        11 => (4, now_ms),
+        12 => (7, now_ms.saturating_sub(skew_ms)),
+        13 | 14 => (7, now_ms + skew_ms),
+        15.. => (7, now_ms),
+        _ => return format!("t{number}"),
+    };
+    MessageId(u128::from(ms) << 80 | version << 76 | 1 << 63 | number as u128).text()
 }
 
 impl World {
@@ -129,21 +142,17 @@ impl World {
             let kind = self.chance.below(20);
             let text = match kind {
                 0..=2 => message.text(),
-                3..=5 if self.next_transaction > 1 => {
-                    format!(
-                        "t{}",
-                        self.next_transaction - 1 - self.chance.below(self.next_transaction.min(12) - 1)
-                    )
+                3..=5 if !self.sent_ids.is_empty() => {
+                    let back = self.chance.index(self.sent_ids.len().min(if kind == 5 { 400 } else { 11 }));
+                    self.sent_ids.iter().nth_back(back).cloned().unwrap_or_default()
                 }
                 6 if index > 0 => {
                     let at = self.chance.index(texts.len());
                     texts.get(at).cloned().unwrap_or_default()
                 }
-                _ => {
-                    self.next_transaction += 1;
-                    format!("t{}", self.next_transaction - 1)
-                }
+                _ => new_id(self.sent_ids.len(), self.clock.wall_us(), kind),
             };
+            self.sent_ids.push(text.clone());
             let repeat_of = texts.iter().position(|known| *known == text);
             let minted = kind <= 2 && repeat_of.is_none();
             let bytes = if self.chance.one_in(self.profile.large_one_in) {

@@ -163,7 +163,7 @@ pub struct World {
     pub(crate) profile: Profile,
     pub(crate) chance: Chance,
     pub(crate) disk: SimDisk,
-    clock: Clock,
+    pub(crate) clock: Clock,
     hands: ManualClock,
     /// Boot time that earlier boots of the machine added up to.
     earlier_us: u64,
@@ -180,7 +180,7 @@ pub struct World {
     /// Dead letters that clients saw in lists, and where their messages were.
     pub(crate) known_letters: Vec<(DeadLetterId, LetterPlace)>,
     pub(crate) next_command: CommandId,
-    pub(crate) next_transaction: u64,
+    pub(crate) sent_ids: Vec<String>,
     /// A change that begins once nobody is busy.
     pub(crate) wished: Option<(usize, Change)>,
     /// Pushes and transactions of this process whose clients left: they may still be carried out.
@@ -232,7 +232,7 @@ impl World {
             old_holdings: Vec::new(),
             known_letters: Vec::new(),
             next_command: 1,
-            next_transaction: 1,
+            sent_ids: Vec::new(),
             wished: None,
             left_writes: 0,
             transactions: BTreeSet::new(),
@@ -567,9 +567,23 @@ impl World {
         }
     }
 
+    /// Deletes or corrupts some id maps, which must change no response.
+    fn lose_an_id_map(&mut self) {
+        for path in self.disk.files().iter().filter(|path| path.extension().is_some_and(|it| it == "map")) {
+            match self.chance.below(8) {
+                0 => drop(self.disk.fs().remove(path)),
+                1 => drop(self.disk.damage(path, comb::io::sim::Damage::FlipBit)),
+                _ => {}
+            }
+        }
+    }
+
     fn start(&mut self, again: bool) -> Result<(), Failure> {
         if again && self.profile.tight && self.chance.one_in(3) {
             self.lose_an_index()?;
+        }
+        if again {
+            self.lose_an_id_map();
         }
         if again && self.profile.resettled && self.chance.one_in(3) {
             let engine = profile::engine(&mut self.chance);

@@ -84,3 +84,27 @@ fn copies_from_before_a_time_do_not_use_up_the_limit_of_a_search() {
         );
     }
 }
+
+#[test]
+fn a_new_time_ordered_id_reads_no_old_index_and_skewed_ones_are_still_duplicates() {
+    let mut bench = Bench::new();
+    let id = |bench: &mut Bench, skew_seconds: i64| {
+        let ms =
+            bench.core.with(|cx, _| cx.wall_of(cx.now).0 / 1000).saturating_add_signed(skew_seconds * 1000);
+        crate::types::MessageId(u128::from(ms) << 80 | 7 << 76 | 1 << 63).text()
+    };
+    let is_duplicate = |bench: &mut Bench, id: &str| {
+        let push = bench.group_named("q", "p", &[1], &[id]);
+        bench.run_task(PushWork::new(vec![push]))[0][0].duplicate
+    };
+    let sent = [0, 4, 5, 30, -30, -86_400, 86_400, 1 << 33].map(|skew| id(&mut bench, skew));
+    assert!(sent.iter().all(|id| !is_duplicate(&mut bench, id)));
+    bench.push("q", "p", 1);
+    bench.pass_ms(600_000);
+    bench.core.finds.clear();
+    let (new, before) = (id(&mut bench, 0), bench.looked_up());
+    assert!(!is_duplicate(&mut bench, &new));
+    assert_eq!(bench.looked_up(), before);
+    assert!(sent.iter().all(|id| is_duplicate(&mut bench, id)));
+    assert!(bench.looked_up() > before);
+}

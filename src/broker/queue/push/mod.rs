@@ -12,6 +12,7 @@
 
 pub(crate) mod check;
 pub(crate) mod combined;
+mod id_times;
 mod probe;
 pub(in crate::broker) mod routing;
 pub(crate) mod spare;
@@ -354,9 +355,11 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
     let hashes = group.items.iter().map(|item| item.hash);
     let is_looked_for = window > 0 && group.items.iter().any(|item| !item.minted);
     let known = match partition.filter(|_| is_looked_for) {
-        Some(partition) => {
-            cx.state.index.may_know_in(hashes.map(|hash| probe::id_in(partition, hash)), since)
-        }
+        Some(partition) => cx.state.index.may_know(
+            partition.id,
+            hashes,
+            id_times::earliest(cx.state, id_times::searched(group), since),
+        ),
         None => Vec::new(),
     };
     for (index, (item, entry)) in messages(group).enumerate() {
@@ -366,6 +369,7 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         let original = match first {
             Some(first) => Some((first.contracted.or(plan.partition), first.id, first.offset)),
             None if !item.minted && (current.is_some() || predecessors.is_some() || siblings.is_some()) => {
+                let since = id_times::earliest(cx.state, [entry], since);
                 let removed = predecessors.iter().flat_map(|removed| removed.since(since));
                 let hit =
                     cx.find_in_any(current.into_iter().chain(removed), item.hash, since, &mut plan.asked);
@@ -419,6 +423,7 @@ pub(super) fn stage_push(
     if let Some(predecessors) = plan.predecessors {
         cx.set_attribute(Owner::Partition(partition), *predecessors);
     }
+    id_times::record(cx, &entries);
     let base = match packed {
         Some(packed) => cx.stage_run(partition, packed.packing(), &packed.parts(), &ids),
         None => cx.stage_run(partition, Packing::NONE, &entries, &ids),

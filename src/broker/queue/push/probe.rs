@@ -3,16 +3,15 @@
 //! With many partitions nearly every table access misses the processor's cache. Each loop here does one kind of access
 //! for all partitions, so that the misses overlap instead of following each other.
 
+use super::id_times;
 use crate::broker::protocol::PushGroup;
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::staging::Staging;
-use crate::broker::state::Partition;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::names::NAMES_TOGETHER;
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
-use crate::index::spans::Spans;
-use crate::types::{IdHash, Offset, PartitionId};
+use crate::types::{Offset, PartitionId};
 
 /// An existing partition that holds none of a batch's ids. It is valid until the partition is appended to.
 #[derive(Clone, Copy, Debug)]
@@ -55,19 +54,16 @@ pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Ve
     for (index, ((probe, partition), batch)) in probes.iter().zip(&partitions).zip(batches).enumerate() {
         if let Some(partition) = partition.filter(|_| probe.is_some() && window > 0) {
             let sent = batch.items.iter().filter(|item| !item.minted);
-            ids.extend(sent.map(|item| (index, id_in(partition, item.hash))));
+            ids.extend(sent.map(|item| (index, (partition.id, item.hash))));
         }
     }
-    let known = state.index.may_know_in(ids.iter().map(|(_, id)| *id), now.minus_seconds(window));
+    let since =
+        id_times::earliest(state, batches.iter().flat_map(id_times::searched), now.minus_seconds(window));
+    let known = state.index.may_know_each(ids.iter().map(|(_, id)| *id), since);
     for ((index, _), is_known) in ids.iter().zip(known) {
         if is_known && let Some(probe) = probes.get_mut(*index) {
             *probe = None;
         }
     }
     probes
-}
-
-/// An id as `Index::may_know_in` takes it.
-pub(super) fn id_in(partition: &Partition, hash: IdHash) -> (PartitionId, IdHash, Option<&Spans>) {
-    (partition.id, hash, (partition.start == Offset(0)).then_some(&partition.spans))
 }

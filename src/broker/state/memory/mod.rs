@@ -45,9 +45,6 @@ pub(in crate::broker) const CONTRACT_BYTES: u64 = 2048;
 /// A dead letter, as far as admission is concerned.
 pub(in crate::broker) const LETTER_BYTES: u64 = 1000;
 
-/// A message's share of the Bloom filters, rounded up.
-const FILTER_BYTES: u64 = 5;
-
 /// The longest name that needs no allocation.
 const INLINE_NAME_BYTES: usize = 23;
 
@@ -75,9 +72,9 @@ pub(in crate::broker) fn group_bytes(name: &str) -> u64 {
     GROUP_BYTES + 2 * name.len() as u64
 }
 
-/// A run of so many messages: its span, its filter bits, and its index rows until its segment has an index file.
+/// A run of so many messages: its span, and its index rows until its segment has an index file.
 pub(in crate::broker) fn run_bytes(messages: u64) -> u64 {
-    size_of::<Span>() as u64 + FILTER_BYTES * messages + crate::index::memory::unindexed_bytes(1, messages)
+    size_of::<Span>() as u64 + crate::index::memory::unindexed_bytes(1, messages)
 }
 
 /// What the census of the queues finds.
@@ -179,7 +176,8 @@ impl Meter {
             (Part::Evidence, count(ledger.operations.len(), OPERATION_BYTES)),
             (Part::Evidence, count(ledger.contracts.len(), CONTRACT_BYTES)),
             (Part::Evidence, count(ledger.uses.len() + ledger.floors.len() + ledger.lanes.len(), 80)),
-            (Part::Index, index.filters + index.unindexed),
+            (Part::Index, index.unindexed),
+            (Part::Filters, index.filters),
             (
                 Part::Attributes,
                 count(state.attributes.total(), ATTRIBUTE_BYTES) + state.attributes.text_bytes,

@@ -6,8 +6,8 @@ use hashbrown::{HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    ATTRIBUTE_BYTES, FILTER_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES,
-    PARTITION_ENTRY_BYTES, group_bytes, partition_bytes, queue_bytes,
+    ATTRIBUTE_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES, PARTITION_ENTRY_BYTES,
+    group_bytes, partition_bytes, queue_bytes,
 };
 use crate::broker::state::store::QUEUE_PARTITIONS_MIN;
 use crate::broker::state::{reasons, rows};
@@ -50,10 +50,9 @@ impl MemoryGuard<Sizer> for CountTables {
 pub(in crate::broker) struct Sizer {
     bytes: u64,
     peak: u64,
-    /// The same for partitions and Bloom filters, which can stay on disk.
+    /// The same for partitions, which can stay on disk.
     pageable: u64,
     pageable_peak: u64,
-    filters: u64,
     /// The partitions in tables.
     stored: u64,
     /// Records that can keep a partition in memory.
@@ -82,14 +81,13 @@ impl Sizer {
             return fixed + listed;
         }
         let all = self.partitions + self.stored;
-        let each = (self.pageable_peak.saturating_sub(self.filters) / self.partitions.max(1))
-            .max(PARTITION_BYTES + PAIR_BYTES)
+        let each = (self.pageable_peak / self.partitions.max(1)).max(PARTITION_BYTES + PAIR_BYTES)
             + PARTITION_ENTRY_BYTES;
         let sizes = self.queues.values().map(|(partitions, _)| *partitions);
         let in_small_queues: u64 = sizes.map(|partitions| partitions.min(QUEUE_PARTITIONS_MIN as u64)).sum();
         let least =
             fixed + all * STORED_BYTES + (self.runs_max + self.holders + in_small_queues).min(all) * each;
-        // Recovery lets partitions and filters take a share of the limit before it moves them out.
+        // Recovery lets partitions take a share of the limit before it moves them out.
         least + listed.min(least / 4)
     }
 
@@ -101,11 +99,6 @@ impl Sizer {
     fn add_pageable(&mut self, bytes: u64) {
         self.pageable += bytes;
         self.pageable_peak = self.pageable_peak.max(self.pageable);
-    }
-
-    fn add_filters(&mut self, messages: u64) {
-        self.filters += FILTER_BYTES * messages;
-        self.add_pageable(FILTER_BYTES * messages);
     }
 
     fn remove(&mut self, bytes: u64) {
@@ -212,13 +205,10 @@ impl Machine for Sizer {
         self.rows_max = self.rows_max.max(unindexed_bytes(self.segment.1, self.segment.2));
         self.spans += u64::from(runs < self.partitions);
         self.runs_max = self.runs_max.max(runs + 1);
-        self.add_filters(ids.len() as u64);
         Ok(())
     }
 
-    fn attach_segment(&mut self, info: &IndexInfo) {
-        self.add_filters(info.messages.into());
-    }
+    fn attach_segment(&mut self, _: &IndexInfo) {}
 
     fn attach_span(&mut self, _: FileNumber, _: &SpanRow) {
         self.spans += 1;

@@ -11,8 +11,8 @@ use crate::http::routing::{ApiError, Request};
 use crate::io::inventory::{FileInfo, disk_space, list_files};
 use crate::service::json::wire_time;
 
-const DIRECTORIES: [&str; 7] =
-    ["segments", "cursors", "checkpoints", "spare", "quarantine", "history", "raft"];
+const DIRECTORIES: [&str; 8] =
+    ["segments", "cursors", "checkpoints", "spare", "quarantine", "history", "raft", "ids"];
 const NEWEST_FILES: usize = 100;
 
 #[derive(Serialize, JsonSchema)]

@@ -1,0 +1,55 @@
+//! Shortens the search for time-ordered transaction ids, and records the ids for which that would be wrong.
+//!
+//! Every message that a later push can duplicate is stored by `stage_push`, which calls [`record`] for the same commit.
+
+use super::routing::messages;
+use crate::broker::protocol::PushGroup;
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::Owner;
+use crate::format::attribute::id_times::{IdTimes, seconds};
+use crate::format::entry::id_seconds;
+use crate::types::LogTime;
+
+/// The entries of a batch whose ids can be stored already.
+pub(super) fn searched(batch: &PushGroup) -> impl Iterator<Item = &[u8]> {
+    messages(batch).filter(|(item, _)| !item.minted && item.repeat_of.is_none()).map(|(_, entry)| entry)
+}
+
+/// The first log time, from `since` on, at which the id of one of these entries can have been stored.
+#[inline]
+pub(super) fn earliest<'a>(
+    state: &State,
+    entries: impl IntoIterator<Item = &'a [u8]>,
+    since: LogTime,
+) -> LogTime {
+    let mut times = entries.into_iter().map(id_seconds);
+    let range = times.next().flatten().and_then(|first| {
+        times.try_fold((first, first), |(oldest, newest), time| Some((oldest.min(time?), newest.max(time?))))
+    });
+    let bound = range.and_then(|(oldest, newest)| {
+        Some(state.attributes.get::<IdTimes>(Owner::Log)?.earliest(oldest..=newest, since))
+    });
+    bound.unwrap_or(since)
+}
+
+/// Call before these entries are staged. The record is small enough for the space that a push reserves.
+#[inline]
+pub(super) fn record(cx: &mut Staging<'_, impl Journal>, entries: &[&[u8]]) {
+    let (ids, now) = (entries.iter().filter_map(|entry| id_seconds(entry)), seconds(cx.now.0));
+    let stored = cx.state.attributes.get::<IdTimes>(Owner::Log);
+    if stored.is_some_and(|stored| ids.clone().max().is_none_or(|newest| stored.is_usual(newest, now)))
+        || !cx.allows_format(IdTimes::SINCE_FORMAT)
+    {
+        return;
+    }
+    let origin = seconds(cx.wall_of(cx.now).0) - now;
+    let known_from = if cx.state.index.segment_count() == 0 { 0 } else { now + 1 };
+    let mut times = stored.cloned().unwrap_or(IdTimes::new(origin, known_from));
+    times.move_origin(origin, now);
+    ids.for_each(|time| times.record(time, now));
+    if stored != Some(&times) {
+        cx.set_attribute(Owner::Log, times);
+    }
+}

@@ -1,0 +1,113 @@
+//! Tells the maintenance thread which id filters this node needs and can afford, and reports when they are not enough.
+
+use std::sync::Arc;
+
+use crate::broker::state::State;
+use crate::engine::commit::Engine;
+use crate::engine::id_maps::{Needs, Slow};
+use crate::engine::maintenance::Maintenance;
+use crate::io::{Fs, Ring};
+use crate::memory::{Budget, Shares, mib};
+use crate::problems::Code;
+use crate::types::LogTime;
+
+/// The budget of a broker without a memory limit.
+const UNLIMITED: u64 = 1 << 50;
+
+/// The budget of the filters. It falls at once, but rises slowly, because the rows of the active segment come and go.
+#[derive(Debug, Default)]
+pub(super) struct FilterBudget {
+    bytes: Option<u64>,
+    /// What the maintenance thread was last told.
+    sent_bytes: u64,
+    due: LogTime,
+}
+
+impl FilterBudget {
+    pub(super) fn limit(&mut self, shares: &Shares) {
+        let bytes = *self.bytes.insert(shares.for_filters().min(self.bytes.unwrap_or(UNLIMITED)));
+        if bytes + shares.limit.bytes / 32 < self.sent_bytes {
+            self.due = LogTime(0);
+        }
+    }
+
+    /// Publishes the needs about once a second, while the storage thread is awake.
+    #[inline]
+    pub(super) fn tend(
+        &mut self,
+        now: LogTime,
+        budget: &Budget,
+        state: &mut State,
+        engine: &mut Engine<impl Ring>,
+    ) {
+        if now < self.due {
+            return;
+        }
+        let shares = budget.shares();
+        if let Some(shares) = &shares {
+            let seconds = now.0.saturating_sub(state.index.demand.measured.0) / 1_000_000;
+            self.bytes = self.bytes.map(|bytes| bytes + shares.limit.bytes / 1024 * seconds.min(1024));
+            self.limit(shares);
+        }
+        (self.due, self.sent_bytes) = (now.plus_seconds(1), self.bytes.unwrap_or(UNLIMITED));
+        if state.index.segments().all(|(_, segment)| !segment.is_indexed()) && !state.index.has_filters() {
+            state.index.demand.measure(now);
+        } else {
+            engine.set_filter_needs(needs(state, now, self.sent_bytes));
+        }
+        let problems = &engine.meters.problems;
+        match (engine.id_maps.slow.lock().clone(), shares) {
+            (Some(Slow::Memory { ids, bytes }), Some(shares)) => {
+                let cause = format!(
+                    "pushes read from disk to find duplicates: the filters of {ids} transaction ids need {}, and {} are \
+                     available",
+                    mib(bytes),
+                    mib(self.sent_bytes)
+                );
+                let limit = mib(shares.limit_for_filters(bytes, self.sent_bytes));
+                let origin = shares.limit.origin();
+                let remedy =
+                    format!("raise {origin} to {limit}, lower dedupWindowSeconds, or send UUIDv7 ids");
+                problems.raise(Code::DedupSlow.because(cause).remedy(remedy));
+            }
+            (Some(Slow::Rebuilding { ids }), _) => {
+                let cause = format!("pushes are slow until {ids} more transaction ids are in id maps");
+                problems.raise(Code::DedupSlow.because(cause).remedy("wait until the maps are built"));
+            }
+            (Some(Slow::Failed(error)), _) => {
+                let cause = format!("pushes are slow because an id map cannot be written: {error}");
+                problems.raise(Code::DedupSlow.because(cause).remedy("check the disk and its free space"));
+            }
+            _ => problems.clear(Code::DedupSlow),
+        }
+    }
+}
+
+fn needs(state: &mut State, now: LogTime, bytes: u64) -> Needs {
+    // The queues without a name are the cold ledger, which is searched for as long as it keeps evidence.
+    let (window, ledger) =
+        state.queues.values().fold((0, 0), |(window, ledger), queue| match queue.name.is_empty() {
+            true => (window, queue.options.retention_seconds.max(ledger)),
+            false => (queue.options.dedup_window_seconds.max(window), ledger),
+        });
+    #[cfg(feature = "sim")]
+    let bytes = if super::sim::RESIDENT.get() == Some(1) { 0 } else { bytes };
+    let [window, ledger] = [window, ledger].map(|seconds| now.minus_seconds(seconds.into()));
+    Needs { window, ledger, reach: state.index.demand.measure(now), bytes }
+}
+
+/// Opens the id maps before the first request. Their filters follow in the background.
+pub(super) fn open(
+    budget: &Budget,
+    state: &mut State,
+    engine: &Engine<impl Ring>,
+    maintenance: &mut Maintenance<impl Fs>,
+) {
+    let needs =
+        needs(state, engine.log_time(), budget.shares().map_or(UNLIMITED, |shares| shares.for_filters()));
+    let batch = 16;
+    #[cfg(feature = "sim")]
+    let batch = super::sim::RESIDENT.get().map_or(batch, |resident| 1 + resident % 2);
+    maintenance.open_id_maps((Arc::clone(&engine.id_maps), needs, batch), state.index.members());
+    state.index.set_tiers(maintenance.filters.tiers());
+}

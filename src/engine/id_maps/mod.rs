@@ -1,0 +1,354 @@
+//! Keeps the id maps and filters of a node, on its maintenance thread (`docs/adr/0094`).
+//!
+//! The storage thread publishes its [`Needs`]. After each change, `plan` reviews what is in memory and on disk and
+//! chooses the next work, which `pass` does in short steps. Followers do the same, so they are ready to lead.
+//!
+//! Maps are derived from index files. One that is missing, corrupt, or written for other segments is deleted and built
+//! again. Until then its segments are searched one by one, so no result depends on a map.
+
+pub(super) mod file;
+mod pass;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use self::file::{MapFile, Writer};
+use self::pass::Pass;
+use self::plan::{BATCH_IDS, BYTES_MAX, FILL, Plan, Work, ids_since};
+use super::index_file;
+use crate::index::demand::Reach;
+use crate::index::id_map::{IdMap, Member};
+use crate::index::tiers::{Builder, Due, Leaf};
+use crate::io::{Fs, FsFile, OpenMode, remove_if_there};
+use crate::log::files::{Layout, numbered};
+use crate::log::sealed::{IndexError, Sealed};
+use crate::memory::Gauge;
+use crate::sync::Mutex;
+use crate::types::{FileNumber, LogId, LogTime};
+
+/// A start loads at most this many leaves before it serves, and at most this many bytes of them.
+const START_LEAVES_MAX: usize = 512;
+const START_BYTES_MAX: u64 = 64 << 20;
+
+/// What the storage thread searches, and the memory that it can spare.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Needs {
+    /// The start of the longest deduplication window.
+    pub(crate) window: LogTime,
+    /// The start of the time for which the cold ledger keeps evidence.
+    pub(crate) ledger: LogTime,
+    pub(crate) reach: Reach,
+    pub(crate) bytes: u64,
+}
+
+/// Why many new ids cause file reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Slow {
+    /// The filters of this many ids need this budget.
+    Memory {
+        ids: u64,
+        bytes: u64,
+    },
+    Rebuilding {
+        ids: u64,
+    },
+    Failed(String),
+}
+
+/// What the threads share. `Job` and `Outcome` are released types and cannot gain a variant.
+#[derive(Debug, Default)]
+pub(crate) struct Link {
+    /// Until the maintenance thread has taken them.
+    pub(crate) needs: Mutex<Option<Needs>>,
+    pub(crate) slow: Mutex<Option<Slow>>,
+    /// The memory of the pass in progress.
+    pub(crate) pass_bytes: Gauge,
+}
+
+/// What a segment's index file can provide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Local,
+    /// The index is in the archive. Its stub has the filter, but not the ids.
+    Stub,
+    /// It could not be read. A lookup may rebuild it, so it is tried again after the next seal.
+    Failed,
+}
+
+type Catalog = BTreeMap<FileNumber, (Member, Source)>;
+
+/// The data directory.
+pub(crate) struct Disk<'a, F> {
+    pub(crate) fs: &'a F,
+    pub(crate) layout: &'a Layout,
+    pub(crate) log: LogId,
+    /// A new map must leave this many bytes free.
+    pub(crate) keep_free: u64,
+}
+
+impl<F: Fs> Disk<'_, F> {
+    fn temporary(&self) -> PathBuf {
+        self.layout.spare_dir().join("ids.tmp")
+    }
+
+    fn open_map(&self, number: u64) -> io::Result<MapFile<F::File>> {
+        MapFile::open(self.fs, (self.layout, self.log), number, OpenMode::Read)
+    }
+
+    fn remove(&self, path: &std::path::Path) {
+        if let Err(error) = remove_if_there(self.fs, path) {
+            tracing::warn!("cannot remove an id map: {error}; check the directory's permissions");
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Keeper<File> {
+    link: Arc<Link>,
+    needs: Needs,
+    /// This many segments get a map, however few ids they have.
+    batch: usize,
+    catalog: Catalog,
+    next_number: u64,
+    /// With the numbers of the maps that its result replaces.
+    pass: Option<(Pass<File>, Vec<u64>)>,
+    /// Why no map is written before the next seal.
+    failure: Option<String>,
+    is_review_due: bool,
+}
+
+impl<File: FsFile> Keeper<File> {
+    /// Opens the maps of these segments, which come with their stamps.
+    pub(crate) fn open(
+        disk: &Disk<'_, impl Fs<File = File>>,
+        (link, needs, batch): (Arc<Link>, Needs, usize),
+        segments: impl Iterator<Item = (Member, u64)>,
+        filters: &mut Builder,
+    ) -> Keeper<File> {
+        let mut unclaimed: BTreeMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
+        let catalog = unclaimed.values().map(|member| (member.segment, (*member, Source::Local))).collect();
+        let entries = disk.fs.list(&disk.layout.id_maps_dir()).unwrap_or_default();
+        let mut numbers: Vec<_> =
+            entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
+        numbers.sort_unstable();
+        // A crash can leave the inputs of a merge. Its result is newer, and takes their members.
+        for number in numbers.iter().rev() {
+            let file = disk
+                .open_map(*number)
+                .inspect_err(|error| tracing::warn!("rebuilding id map {number}: {error}"));
+            let (stored_ids, listed) = file.map(|file| (file.ids, file.members)).unwrap_or_default();
+            let members = listed.iter().filter_map(|member| unclaimed.remove(member)).collect();
+            filters.tiers.maps.push(IdMap { stored_ids, ..IdMap::new(*number, members) });
+        }
+        let next_number = numbers.last().map_or(1, |last| last + 1);
+        let mut keeper = Keeper {
+            link,
+            needs,
+            batch,
+            catalog,
+            next_number,
+            pass: None,
+            failure: None,
+            is_review_due: true,
+        };
+        // Without a leaf, a push reads an index file for each segment, and those reads would delay the loading in turn.
+        for _ in 0..START_LEAVES_MAX {
+            match keeper.review(disk, filters).work {
+                Some(Work::Leaf(due @ Due::Filter(_))) if filters.tiers.bytes() < START_BYTES_MAX => {
+                    keeper.load_leaf(disk, due, filters);
+                }
+                _ => break,
+            }
+        }
+        keeper
+    }
+
+    pub(super) fn sealed(&mut self, segment: FileNumber, leaf: &Leaf) {
+        let member = Member { segment, ids: leaf.messages.into(), last_logged: leaf.last_logged };
+        self.catalog.insert(segment, (member, Source::Local));
+        self.catalog.values_mut().filter(|it| it.1 == Source::Failed).for_each(|it| it.1 = Source::Local);
+        (self.failure, self.is_review_due) = (None, true);
+    }
+
+    pub(super) fn dropped(&mut self, segment: FileNumber) {
+        self.is_review_due |= self.catalog.remove(&segment).is_some();
+    }
+
+    /// Does one step. Returns whether the tiers have changed, and whether there is more to do.
+    pub(super) fn step(
+        &mut self,
+        disk: &Disk<'_, impl Fs<File = File>>,
+        filters: &mut Builder,
+    ) -> (bool, bool) {
+        if let Some(needs) = self.link.needs.lock().take() {
+            (self.needs, self.is_review_due) = (needs, true);
+        }
+        let mut has_changed = false;
+        let result = if std::mem::take(&mut self.is_review_due) {
+            let size =
+                |it: &Builder| (it.tiers.bytes(), it.tiers.maps.iter().map(|map| map.ids + 1).sum::<u64>());
+            let (before, mut plan) = (size(filters), self.review(disk, filters));
+            let work = plan.work.take().filter(|_| self.pass.is_none());
+            let begun = work.map_or(Ok(()), |work| self.begin(disk, work, &plan, filters));
+            has_changed = size(filters) != before;
+            begun
+        } else {
+            Ok(())
+        };
+        match result.and_then(|()| self.advance(disk, filters)) {
+            Ok(is_complete) => has_changed |= is_complete,
+            Err(error) => {
+                if !filters.tiers.maps.iter().any(|map| map.is_broken.load(Relaxed)) {
+                    tracing::warn!("cannot write an id map: {error}; check the disk and its free space");
+                    self.failure = Some(error.to_string());
+                }
+                self.abandon(disk);
+            }
+        }
+        self.link.pass_bytes.set(self.pass.as_ref().map_or(0, |(pass, _)| pass.memory_bytes()));
+        (has_changed, self.is_review_due || self.pass.is_some())
+    }
+
+    pub(super) fn abandon(&mut self, disk: &Disk<'_, impl Fs<File = File>>) {
+        if self.pass.take().is_some() {
+            disk.remove(&disk.temporary());
+        }
+        self.is_review_due = true;
+    }
+
+    /// Plans, deletes the maps that are broken or have no member left, and reports why searches are slow.
+    fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> Plan {
+        let tiers = &mut filters.tiers;
+        tiers.maps.sort_by_key(|map| map.members.first().map(|member| member.segment));
+        let plan = loop {
+            for map in tiers.maps.extract_if(.., |map| map.ids == 0 || map.is_broken.load(Relaxed)) {
+                if map.ids > 0 {
+                    tracing::warn!("rebuilding id map {}, which cannot be read; check the disk", map.number);
+                }
+                disk.remove(&disk.layout.id_map(map.number));
+            }
+            let plan =
+                Plan::review(&self.catalog, &self.needs, self.failure.is_none().then_some(self.batch), tiers);
+            if tiers.maps.iter().all(|map| map.ids > 0) {
+                break plan;
+            }
+        };
+        let Needs { window, ledger, reach, bytes: budget } = self.needs;
+        *self.link.slow.lock() = reach.frequent.filter(|_| reach.is_slow).and_then(|searched| {
+            let ids = ids_since(&self.catalog, searched.max(window.min(ledger)));
+            let bytes = (ids as f64 * BYTES_MAX / FILL) as u64;
+            let rebuilding =
+                (plan.unmapped_ids > 4 * BATCH_IDS).then_some(Slow::Rebuilding { ids: plan.unmapped_ids });
+            let memory = (bytes - bytes / 4 > budget).then_some(Slow::Memory { ids, bytes });
+            self.failure.clone().map(Slow::Failed).or(memory).or(rebuilding)
+        });
+        plan
+    }
+
+    /// Reads from the index of a segment, unless that is a stub and the ids are needed. Returns whether it did.
+    fn read_index(
+        &mut self,
+        disk: &Disk<'_, impl Fs<File = File>>,
+        due: Due,
+        read: impl FnOnce(&Sealed<File>) -> Result<(), IndexError>,
+    ) -> bool {
+        let (Due::Filter(segment) | Due::Leaf(segment) | Due::Ids(segment)) = due;
+        let Some((_, source)) = self.catalog.get_mut(&segment) else { return false };
+        let result = index_file::open(disk.fs, disk.layout, disk.log, segment).and_then(|index| {
+            *source = if index.content().offloaded().is_some() { Source::Stub } else { Source::Local };
+            let is_readable = *source == Source::Local || due == Due::Filter(segment);
+            if is_readable { read(&index).map(|()| true) } else { Ok(false) }
+        });
+        result.unwrap_or_else(|error| {
+            index_file::warn_unfiltered(segment, &error);
+            *source = Source::Failed;
+            false
+        })
+    }
+
+    fn load_leaf(&mut self, disk: &Disk<'_, impl Fs<File = File>>, due: Due, filters: &mut Builder) {
+        self.read_index(disk, due, |index| index_file::read_leaf(index, due, filters));
+        self.is_review_due = true;
+    }
+
+    fn begin(
+        &mut self,
+        disk: &Disk<'_, impl Fs<File = File>>,
+        work: Work,
+        plan: &Plan,
+        filters: &mut Builder,
+    ) -> io::Result<()> {
+        let (inputs, mut members, loaded_bytes) = match work {
+            Work::Leaf(due) => {
+                self.load_leaf(disk, due, filters);
+                return Ok(());
+            }
+            Work::Load(position, bytes) => (position..position + 1, Vec::new(), Some(bytes)),
+            Work::Build(members) => (0..0, members, None),
+            Work::Merge(positions) => (positions, Vec::new(), None),
+        };
+        let inputs = filters.tiers.maps.get(inputs).unwrap_or_default();
+        let mut pass = if let Some((map, bytes)) = inputs.first().zip(loaded_bytes) {
+            Pass::new(map.clone(), bytes)
+        } else {
+            members.extend(inputs.iter().flat_map(|map| map.members.iter()));
+            let map = IdMap::new(self.next_number, members);
+            self.next_number += 1;
+            let (needed, free) = (9 * map.ids + disk.keep_free, disk.fs.free_bytes(disk.layout.root())?);
+            if free < needed {
+                return Err(io::Error::other(format!("{needed} bytes are needed, and {free} are free")));
+            }
+            // A map without a first claim keeps the memory of its inputs, if they all have a filter.
+            let kept = inputs.iter().map(|map| map.filter.as_ref().map(|it| it.bytes().min(3 * map.ids)));
+            let bytes = Some(plan.filter_bytes(&map)).filter(|bytes| *bytes > 0).or(kept.sum());
+            Pass::new(map, bytes.unwrap_or(0).min(self.needs.bytes / 4))
+        };
+        for map in inputs {
+            pass.add_map(map, disk.open_map(map.number).inspect_err(|_| map.is_broken.store(true, Relaxed))?);
+        }
+        self.pass = Some((pass, inputs.iter().map(|map| map.number).collect()));
+        Ok(())
+    }
+
+    /// Continues the pass. Returns whether it is complete and its map is in place.
+    fn advance(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> io::Result<bool> {
+        let unread =
+            self.pass.as_ref().and_then(|(pass, _)| pass.map.members.get(pass.members.len()).copied());
+        if let Some(Member { segment, .. }) = unread
+            && let Some((mut pass, replaced)) = self.pass.take()
+        {
+            match self.read_index(disk, Due::Ids(segment), |index| pass.add_segment(index)) {
+                true => self.pass = Some((pass, replaced)),
+                false => self.is_review_due = true,
+            }
+            return Ok(false);
+        }
+        let Some((pass, replaced)) = &mut self.pass else { return Ok(false) };
+        if pass.writer.is_none() && !replaced.contains(&pass.map.number) {
+            remove_if_there(disk.fs, &disk.temporary())?;
+            let file = disk.fs.open(&disk.temporary(), OpenMode::Create)?;
+            pass.writer = Some(Writer::new(file, disk.log, pass.map.ids, &pass.members));
+        }
+        if pass.step()? {
+            return Ok(false);
+        }
+        if let Some(writer) = pass.writer.take() {
+            writer.finish()?;
+            disk.fs.create_dir(&disk.layout.id_maps_dir())?;
+            disk.fs.rename(&disk.temporary(), &disk.layout.id_map(pass.map.number))?;
+            disk.fs.sync_dir(&disk.layout.id_maps_dir())?;
+            replaced.iter().for_each(|number| disk.remove(&disk.layout.id_map(*number)));
+        }
+        filters.tiers.maps.retain(|map| !replaced.contains(&map.number));
+        filters.tiers.leaves.retain(|segment, _| !pass.map.covers(*segment));
+        filters.tiers.maps.extend(self.pass.take().map(|(pass, _)| pass.into_map()));
+        self.is_review_due = true;
+        Ok(true)
+    }
+}

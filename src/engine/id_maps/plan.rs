@@ -1,0 +1,189 @@
+//! Decides which filters are in memory, how large they are, and which maps are built or merged next.
+//!
+//! There is one rule for memory. The ids that most searches reach share the budget equally, up to three bytes each.
+//! Other ids that may be searched get what is left, newest first. A filter is built smaller than its share, and replaced
+//! only when it is far from it, so that a growing window seldom reads a map again.
+
+use std::ops::Range;
+
+use super::{Catalog, Needs, Source};
+use crate::format::id_map::MEMBERS_MAX;
+use crate::index::id_map::{IdMap, Member};
+use crate::index::tiers::{Due, Tiers};
+use crate::types::LogTime;
+
+/// Bytes of filter per id. With less than the minimum, a filter rules out too little to be worth reading the map.
+pub(super) const BYTES_MAX: f64 = 3.0;
+const BYTES_MIN: f64 = 0.5;
+
+/// The part of its share that a new filter takes.
+pub(super) const FILL: f64 = 0.9;
+
+/// The newest ids count as part of the window whatever their age, so that a small log is always searched quickly.
+const NEWEST_IDS: u64 = 16 << 20;
+
+/// Segments get a map when they have this many ids together. A small budget lowers it.
+pub(super) const BATCH_IDS: u64 = 1 << 20;
+
+/// Maximum inputs of a merge.
+const MERGED_MAX: usize = 8;
+
+#[derive(Debug)]
+pub(super) enum Work {
+    Leaf(Due),
+    /// Build the filter of the map at this position, with this many bytes.
+    Load(usize, u64),
+    Build(Vec<Member>),
+    Merge(Range<usize>),
+}
+
+/// The result of a review.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) work: Option<Work>,
+    /// The ids that wait for a map.
+    pub(super) unmapped_ids: u64,
+    /// Maps from this time on have the first claim on memory, with `share` bytes per id.
+    first: LogTime,
+    share: f64,
+    budget: u64,
+}
+
+pub(super) fn ids_since(catalog: &Catalog, since: LogTime) -> u64 {
+    catalog.values().filter(|(member, _)| member.last_logged >= since).map(|(member, _)| member.ids).sum()
+}
+
+impl Plan {
+    /// Releases the filters and members that are not needed or do not fit, and chooses the next work. `batch` is the
+    /// number of segments that get a map however few ids they have, or `None` while no file can be written.
+    pub(super) fn review(catalog: &Catalog, needs: &Needs, batch: Option<usize>, tiers: &mut Tiers) -> Plan {
+        let (budget, mut ids) = (needs.bytes, 0);
+        let first_old = catalog.values().rfind(|(member, _)| {
+            ids += member.ids;
+            ids > NEWEST_IDS.min(budget / 128)
+        });
+        let window =
+            first_old.map_or(LogTime(0), |(member, _)| needs.window.min(member.last_logged.plus_us(1)));
+        let horizon = window.min(needs.ledger);
+        let searched = needs.reach.frequent.unwrap_or(LogTime(u64::MAX));
+        for map in &mut tiers.maps {
+            map.retain(|member| member.last_logged >= horizon && catalog.contains_key(&member.segment));
+        }
+
+        // Leaves within the window exist only until their map does. Older ones are served last.
+        let unmapped = catalog.values().filter(|(member, _)| tiers.map_of(member.segment).is_none());
+        let (recent, old): (Vec<_>, Vec<_>) = unmapped.partition(|(member, _)| member.last_logged >= window);
+        let (mut left, mut leaves) = (budget, std::mem::take(&mut tiers.leaves));
+        let mut serve = |segments: &[&(Member, Source)], left: &mut u64, spared: u64| {
+            let mut missing = None;
+            for (member, source) in
+                segments.iter().rev().filter(|it| it.0.last_logged >= window.min(searched))
+            {
+                let leaf = leaves.remove(&member.segment);
+                // A new one needs a margin, or a varying budget would load and release it in turn.
+                let (bytes, margin) =
+                    leaf.as_ref().map_or((member.ids * 3 / 2, 64 + budget / 16), |it| (it.bytes(), 0));
+                if *left < bytes + margin + spared {
+                    continue;
+                }
+                *left -= bytes;
+                let is_due = leaf.is_none() && *source != Source::Failed;
+                missing = missing.or(is_due.then_some(Work::Leaf(Due::Filter(member.segment))));
+                tiers.leaves.extend(leaf.map(|leaf| (member.segment, leaf)));
+            }
+            missing
+        };
+        let recent_leaf = serve(&recent, &mut left, budget / 4);
+
+        // Leaves come and go, so some memory is always kept for them, and the share does not vary with them.
+        let first = needs.reach.usual.map_or(window, |usual| usual.max(window));
+        let first_ids: u64 =
+            tiers.maps.iter().filter(|map| map.last_logged >= first).map(|map| map.ids).sum();
+        let share = left.min(budget - budget / 16) as f64 / first_ids.max(1) as f64;
+        let mut plan = Plan { first, share, budget, ..Plan::default() };
+        let mut excess =
+            tiers.maps.iter().map(IdMap::filter_bytes).sum::<u64>().saturating_sub(left + budget / 8);
+        let (mut load, mut resize, mut spare) = (None, None, None);
+        left = left.saturating_sub((first_ids as f64 * share.min(BYTES_MAX)) as u64);
+        for (position, map) in tiers.maps.iter_mut().enumerate().rev().filter(|(_, map)| map.ids > 0) {
+            let (bytes, wanted) = (map.filter_bytes(), plan.filter_bytes(map));
+            if map.last_logged >= first {
+                let is_too_large = bytes as f64 > map.ids as f64 * share + 64.0;
+                if is_too_large && (excess > 0 || wanted == 0) {
+                    (map.filter, excess) = (None, excess.saturating_sub(bytes));
+                }
+                let next = if map.filter.is_none() { &mut load } else { &mut resize };
+                if wanted > 0 && (is_too_large || bytes < wanted - wanted / 6) {
+                    next.get_or_insert(Work::Load(position, wanted));
+                }
+                continue;
+            }
+            // Filters that are seldom used leave half of the budget to the other caches.
+            let available = left.saturating_sub(if map.last_logged >= searched { 0 } else { budget / 2 });
+            if bytes > available || map.last_logged < window.min(searched) {
+                map.filter = None;
+            }
+            let wanted = map.ids * if available > 16 * map.ids { 3 } else { 2 };
+            if bytes == 0 && map.last_logged >= window.min(searched) && wanted + budget / 4 < available {
+                spare.get_or_insert(Work::Load(position, wanted));
+                left -= wanted;
+            }
+            left -= map.filter_bytes();
+        }
+        let old_leaf = serve(&old, &mut left, 0);
+
+        let waiting =
+            old.iter().chain(&recent).filter(|it| it.0.last_logged >= horizon && it.1 == Source::Local);
+        let waiting: Vec<Member> = waiting.map(|(member, _)| *member).collect();
+        plan.unmapped_ids = waiting.iter().map(|member| member.ids).sum();
+        let batch_ids = (budget / 32).clamp(BATCH_IDS / 16, BATCH_IDS);
+        let write = batch.and_then(|batch| {
+            let ids_max = (ids_since(catalog, horizon) / 4).max(4 * batch_ids);
+            merge(&tiers.maps, ids_max).or_else(|| build(&waiting, batch, batch_ids))
+        });
+        let lacks_second =
+            |it: &&Member| tiers.leaves.get(&it.segment).is_some_and(|leaf| leaf.second.is_none());
+        let second = waiting.iter().rfind(lacks_second).filter(|_| plan.unmapped_ids * 8 + 4096 < budget);
+        let second = second.map(|member| Work::Leaf(Due::Leaf(member.segment)));
+        plan.work = [recent_leaf, load, write, second, resize, spare, old_leaf].into_iter().flatten().next();
+        plan
+    }
+
+    /// The size of a new filter for a map, or 0 if it has no first claim. A filter is built beside the ones that it
+    /// replaces, which limits its size.
+    pub(super) fn filter_bytes(&self, map: &IdMap) -> u64 {
+        let each = (self.share * FILL).min(BYTES_MAX).min(self.budget as f64 / 4.0 / map.ids as f64);
+        if map.last_logged >= self.first && each >= BYTES_MIN { (each * map.ids as f64) as u64 } else { 0 }
+    }
+}
+
+/// The oldest waiting segments, if they are enough for a map.
+fn build(waiting: &[Member], segments: usize, batch_ids: u64) -> Option<Work> {
+    let mut ids = 0;
+    let (_, count) = waiting.iter().zip(1..).find(|(member, count)| {
+        ids += member.ids;
+        ids >= batch_ids || *count == segments
+    })?;
+    Some(Work::Build(waiting.get(..count)?.to_vec()))
+}
+
+/// Adjacent maps that are worth writing again.
+///
+/// A merge must triple the size of its largest input, so an id is written only a few times. No map exceeds `ids_max`,
+/// a quarter of the window, so that old ids leave with their whole file. Close to that size, a smaller gain is enough,
+/// which keeps the number of maps near ten. A map is also rewritten when half of its ids are obsolete.
+fn merge(maps: &[IdMap], ids_max: u64) -> Option<Work> {
+    let counts = (1..=MERGED_MAX).rev();
+    let mut runs = counts.flat_map(|count| maps.windows(count).enumerate());
+    let (start, run) = runs.find(|(_, run)| {
+        let (ids, largest) =
+            run.iter().fold((0, 0), |(ids, largest), map| (ids + map.ids, map.ids.max(largest)));
+        let members: usize = run.iter().map(|map| map.members.len()).sum();
+        let gains = ids >= 3 * largest || (2 * ids >= ids_max && 2 * ids >= 3 * largest);
+        match run {
+            [map] => 2 * map.ids < map.stored_ids,
+            _ => gains && ids <= ids_max && members as u64 <= MEMBERS_MAX,
+        }
+    })?;
+    Some(Work::Merge(start..start + run.len()))
+}

@@ -1,0 +1,83 @@
+//! Measures how far back ids are searched, so that memory goes to the filters that are in use.
+//!
+//! Searches are counted by the logarithm of the age that they reach. The counts decay, so each is about 32 times a rate
+//! per second. Only the storage thread writes them; they are atomic because `Index` has to stay `Sync`.
+
+use crate::memory::Gauge;
+use crate::types::LogTime;
+
+/// Fewer searches than this, about 100 a second, can read files without harm.
+const FREQUENT: u64 = 3_000;
+
+/// How far back searches go.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Reach {
+    /// At most one search in 16 goes back further. `None` while there are few searches.
+    pub(crate) usual: Option<LogTime>,
+    /// Searches that go back further are too rare to matter.
+    pub(crate) frequent: Option<LogTime>,
+    /// More than one search in 100 reads a file in vain.
+    pub(crate) is_slow: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Demand {
+    /// The searches, and the highest age in microseconds that one of them reached.
+    by_age: [(Gauge, Gauge); 32],
+    /// Searches in a file that found nothing.
+    pub(crate) useless_reads: u64,
+    /// The last call of `measure`.
+    pub(crate) measured: LogTime,
+}
+
+impl Demand {
+    #[inline]
+    pub(super) fn count(&self, ids: usize, since: LogTime) {
+        let age = self.measured.0.saturating_sub(since.0);
+        if let Some((count, highest)) = self.by_age.get((age >> 20 | 1).ilog2() as usize) {
+            highest.set(if count.get() == 0 { age } else { age.max(highest.get()) });
+            count.set(count.get() + ids as u64);
+        }
+    }
+
+    pub(crate) fn measure(&mut self, now: LogTime) -> Reach {
+        let seconds = now.0.saturating_sub(std::mem::replace(&mut self.measured, now).0) as f64 / 1e6;
+        let decayed = |count: u64| (count as f64 / (1.0 + seconds / 32.0)) as u64;
+        self.useless_reads = decayed(self.useless_reads);
+        self.by_age.iter().for_each(|(count, _)| count.set(decayed(count.get())));
+        let total: u64 = self.by_age.iter().map(|(count, _)| count.get()).sum();
+        let reached_by = |searches: u64| {
+            let mut sum = 0;
+            let (_, age) = self.by_age.iter().rfind(|(count, _)| {
+                sum += count.get();
+                sum >= searches
+            })?;
+            Some(LogTime(now.0.saturating_sub(age.get())))
+        };
+        Reach {
+            usual: reached_by(FREQUENT.max(total / 16)),
+            frequent: reached_by(FREQUENT),
+            is_slow: self.useless_reads > FREQUENT.max(total / 100),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reach_ignores_rare_searches_and_fades() {
+        let (mut demand, at) = (Demand::default(), |seconds| LogTime(0).plus_seconds(seconds));
+        demand.measure(at(10_000));
+        for (ids, since) in [(1_000_000, 9_995), (10_000, 6_400), (10, 0)] {
+            demand.count(ids, at(since));
+        }
+        let reach = demand.measure(at(10_001));
+        assert_eq!((reach.usual, reach.frequent, reach.is_slow), (Some(at(9_996)), Some(at(6_401)), false));
+        demand.useless_reads = 20_000;
+        assert!(demand.measure(at(10_002)).is_slow);
+        let reach = (10_003..10_300).fold(reach, |_, second| demand.measure(at(second)));
+        assert_eq!((reach.usual, reach.frequent, reach.is_slow), (None, None, false));
+    }
+}

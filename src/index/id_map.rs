@@ -1,0 +1,176 @@
+//! The part of an id map that is in memory (`docs/adr/0094`).
+//!
+//! The map's file says which of many sealed segments, its members, may hold an id. One Bloom filter over that file
+//! rules out nearly all new ids. The filter can have any size, or be absent: an id that it does not rule out costs one
+//! page read on the lookup thread, however many members there are.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use super::tiers::{Candidates, mix};
+use super::{Found, IdHit, Lookup};
+use crate::format::id_map::key_of;
+use crate::format::index::place_of;
+use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
+
+/// `Lookup` and `Found` are released types and cannot gain a variant. So a search in a map is a `Lookup::Find` in the
+/// map's number with this bit set, which no segment has, and the offsets of its hits are segment numbers.
+const MAP_BIT: u64 = 1 << 63;
+
+/// The only hit if the map cannot be read.
+const UNREADABLE: FileNumber = FileNumber(u64::MAX);
+
+impl Lookup {
+    /// The id map that this lookup reads instead of an index file.
+    pub(crate) fn map(&self) -> Option<u64> {
+        self.segment().0.checked_sub(MAP_BIT)
+    }
+}
+
+impl Found {
+    /// The result of a search in an id map, or `None` if it failed.
+    pub(crate) fn in_map(segments: Option<Candidates>) -> Found {
+        let hit = |it: &FileNumber| IdHit { offset: Offset(it.0), id: MessageId(0), logged: LogTime(0) };
+        Found::Ids(segments.as_deref().unwrap_or(&[UNREADABLE]).iter().map(hit).collect())
+    }
+}
+
+/// A sealed segment with an index file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Member {
+    pub(crate) segment: FileNumber,
+    pub(crate) ids: u64,
+    pub(crate) last_logged: LogTime,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct IdMap {
+    pub(crate) number: u64,
+    /// In ascending order. The file can list more, which have since been dropped or have expired.
+    pub(crate) members: Arc<[Member]>,
+    /// The sum and the maximum over the members.
+    pub(crate) ids: u64,
+    pub(crate) last_logged: LogTime,
+    /// The ids that the file was written for.
+    pub(crate) stored_ids: u64,
+    pub(crate) filter: Option<Arc<MapFilter>>,
+    /// Set by the thread that fails to read the file. The maintenance thread then replaces the map.
+    pub(crate) is_broken: Arc<AtomicBool>,
+}
+
+impl IdMap {
+    pub(crate) fn new(number: u64, mut members: Vec<Member>) -> IdMap {
+        members.sort_by_key(|member| member.segment);
+        let ids = members.iter().map(|member| member.ids).sum();
+        let last_logged = members.iter().map(|member| member.last_logged).max().unwrap_or_default();
+        IdMap { number, members: members.into(), ids, last_logged, stored_ids: ids, ..IdMap::default() }
+    }
+
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Member) -> bool) {
+        if !self.members.iter().all(&keeps) {
+            let kept = IdMap::new(self.number, self.members.iter().copied().filter(keeps).collect());
+            (self.members, self.ids, self.last_logged) = (kept.members, kept.ids, kept.last_logged);
+        }
+    }
+
+    pub(crate) fn covers(&self, segment: FileNumber) -> bool {
+        self.members.first().is_some_and(|first| first.segment <= segment)
+            && self.members.binary_search_by_key(&segment, |member| member.segment).is_ok()
+    }
+
+    pub(super) fn members_since(&self, since: LogTime) -> impl Iterator<Item = FileNumber> {
+        self.members.iter().filter(move |member| member.last_logged >= since).map(|member| member.segment)
+    }
+
+    pub(crate) fn filter_bytes(&self) -> u64 {
+        self.filter.as_ref().map_or(0, |filter| filter.bytes())
+    }
+
+    #[inline]
+    pub(super) fn may_hold(&self, probe: &Probe) -> bool {
+        self.filter.as_ref().is_none_or(|filter| {
+            filter.block(probe).is_some_and(|block| {
+                block.0.iter().zip(probe.bits).fold(0, |missing, (word, bit)| missing | bit & !word) == 0
+            })
+        })
+    }
+
+    /// Loads the blocks of these probes into the processor's cache.
+    pub(super) fn prefetch(&self, probes: &[Probe]) {
+        if let Some(filter) = &self.filter {
+            let blocks = probes.iter().filter_map(|probe| filter.block(probe));
+            std::hint::black_box(blocks.fold(0, |sum, Block([word, ..])| sum | word));
+        }
+    }
+
+    pub(super) fn lookup(&self, partition: PartitionId, hash: IdHash) -> Lookup {
+        Lookup::Find { segment: FileNumber(self.number | MAP_BIT), partition, hash }
+    }
+
+    /// The members that may hold the id, given the result of `lookup`.
+    pub(super) fn named_by(&self, hits: &[IdHit]) -> Candidates {
+        let named = hits.iter().map(|hit| FileNumber(hit.offset.0));
+        if named.clone().eq([UNREADABLE]) {
+            self.is_broken.store(true, Relaxed);
+            return self.members_since(LogTime(0)).collect();
+        }
+        named.filter(|segment| self.covers(*segment)).collect()
+    }
+}
+
+/// One cache line. A key sets one bit in each word.
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(align(64))]
+struct Block([u64; 8]);
+
+/// A key with its bits computed, for checking it against many filters.
+pub(super) struct Probe {
+    key: u64,
+    bits: [u64; 8],
+}
+
+impl Probe {
+    #[inline]
+    pub(super) fn new(key: u64) -> Probe {
+        let mixed = mix(key_of(key));
+        Probe { key, bits: std::array::from_fn(|word| 1 << (mixed >> (16 + 6 * word) & 63)) }
+    }
+}
+
+/// A Bloom filter that admits one absent id in 10,000 with 24 bits per id, one in 1,000 with 16, and one in 30 with 8.
+///
+/// Blocks are in the order of the keys, so a sorted file fills them one after the other, without cache misses.
+#[derive(Debug)]
+pub(crate) struct MapFilter {
+    /// Blocks after the highest key are missing, and count as empty.
+    blocks: Vec<Block>,
+    capacity: u32,
+}
+
+impl MapFilter {
+    pub(crate) fn new(bytes: u64) -> MapFilter {
+        let capacity = u32::try_from(bytes.div_ceil(size_of::<Block>() as u64)).unwrap_or(u32::MAX).max(1);
+        MapFilter { blocks: Vec::with_capacity(capacity as usize), capacity }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        u64::from(self.capacity) * size_of::<Block>() as u64
+    }
+
+    pub(crate) fn extend(&mut self, keys: &[u64]) {
+        for key in keys {
+            let place = place_of(*key, self.capacity) as usize;
+            if self.blocks.len() <= place {
+                self.blocks.resize(place + 1, Block::default());
+            }
+            if let Some(block) = self.blocks.get_mut(place) {
+                block.0.iter_mut().zip(Probe::new(*key).bits).for_each(|(word, bit)| *word |= bit);
+            }
+        }
+    }
+
+    #[inline]
+    fn block(&self, probe: &Probe) -> Option<&Block> {
+        self.blocks.get(place_of(probe.key, self.capacity) as usize)
+    }
+}

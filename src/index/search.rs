@@ -1,0 +1,179 @@
+//! Decides where an id has to be searched: in resident rows, in id maps or in index files.
+
+use smallvec::SmallVec;
+
+use super::id_map::{IdMap, Member, Probe};
+use super::id_query::IdQuery;
+use super::rows::SegmentRows;
+use super::spans::{Span, Spans};
+use super::tiers::{Candidates, Keys};
+use super::{IdHit, Ids, Index, Lookup};
+use crate::format::id_map::stamp;
+use crate::types::{FileNumber, IdHash, LogTime, MessageId, PartitionId};
+
+/// Following this many spans is cheaper than asking every filter.
+const FEW_SPANS: usize = 16;
+
+impl Index {
+    /// Which of these ids messages of a partition may have that were appended at or after `not_before`, in memory or not: `false`
+    /// is certain. Each look waits for memory; nothing hangs on the one before, so that the processor waits for many at once.
+    /// Found one by one they take several times as long (`cargo bench -p combsim`).
+    #[must_use]
+    pub fn may_know(
+        &self,
+        partition: PartitionId,
+        hashes: impl Iterator<Item = IdHash> + Clone,
+        not_before: LogTime,
+    ) -> Vec<bool> {
+        self.may_know_each(hashes.map(|hash| (partition, hash)), not_before)
+    }
+
+    /// Loads what `add` needs for these ids into the processor's cache. In a loop this short, the cache misses overlap.
+    pub(crate) fn prefetch_ids(&self, partition: PartitionId, ids: &[(IdHash, MessageId)]) {
+        if let Some(rows) = self.with_rows.last().and_then(|newest| self.resident(*newest)) {
+            std::hint::black_box(ids.iter().filter(|(hash, _)| rows.may_have(partition, *hash)).count());
+        }
+    }
+
+    /// As `may_know`, for ids of several partitions.
+    pub(crate) fn may_know_each(
+        &self,
+        hashes: impl Iterator<Item = (PartitionId, IdHash)> + Clone,
+        not_before: LogTime,
+    ) -> Vec<bool> {
+        self.demand.count(hashes.size_hint().0, not_before);
+        if self.lacks_filters(not_before) {
+            return hashes.map(|_| true).collect();
+        }
+        let keys: SmallVec<[Keys; 4]> =
+            hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
+        let mut may = self.tiers.may_hold_each(&keys, not_before);
+        // Of a sealed segment the filter has told already.
+        for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
+            let like: SmallVec<[bool; 16]> =
+                hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
+            for ((may, (partition, hash)), _) in
+                may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like)
+            {
+                *may |= rows.has(partition, hash);
+            }
+        }
+        may
+    }
+
+    /// Resident rows of segments that were written to at or after this, newest first.
+    pub(super) fn resident_since(
+        &self,
+        not_before: LogTime,
+    ) -> impl Iterator<Item = (&FileNumber, &SegmentRows)> {
+        let segments =
+            self.with_rows.iter().rev().filter_map(|number| Some((number, self.segments.get(number)?)));
+        segments
+            .filter(move |(_, segment)| segment.last_logged >= not_before)
+            .filter_map(|(number, segment)| Some((number, segment.rows.as_deref()?)))
+    }
+
+    /// The messages of a partition with this id that are in resident rows of segments that were written to at or after
+    /// `not_before`, segment by segment.
+    pub fn find_resident(
+        &self,
+        partition: PartitionId,
+        hash: IdHash,
+        not_before: LogTime,
+    ) -> impl Iterator<Item = IdHit> {
+        self.resident_since(not_before).flat_map(move |(_, rows)| rows.find(partition, hash))
+    }
+
+    /// The other segments that may hold such messages, newest first. Those without a filter may.
+    #[must_use]
+    pub fn elsewhere(&self, partition: PartitionId, hash: IdHash, not_before: LogTime) -> Candidates {
+        let mut candidates = self.tiers.candidates(Keys::of(partition, hash), not_before);
+        candidates.extend(self.unfiltered_since(not_before));
+        self.on_disk(candidates, not_before)
+    }
+
+    /// Like `elsewhere`, but reads id maps instead of naming all their members. `read` returns the result of such a
+    /// lookup, if it has one; otherwise the list is incomplete. `spans` are those of the partition, if they name every
+    /// message of the query.
+    pub(crate) fn segments_for<'a>(
+        &self,
+        query: &IdQuery,
+        spans: Option<&Spans>,
+        mut read: impl FnMut(Lookup) -> Option<&'a Ids>,
+    ) -> Candidates {
+        let IdQuery { partition, hash, since, .. } = *query;
+        self.demand.count(1, since);
+        let (keys, mut candidates) = (Keys::of(partition, hash), Candidates::new());
+        let mut named = |map: &IdMap| {
+            read(map.lookup(partition, hash)).map(|hits| map.named_by(hits)).unwrap_or_default()
+        };
+        let spans = spans.map(|spans| spans.from(query.offsets.start).as_slice()).map(|spans| {
+            let spans = spans.split_at(spans.partition_point(|span| span.base < query.offsets.end)).0;
+            spans.split_at(spans.partition_point(|span| span.last_logged < since)).1
+        });
+        if let Some(spans) = spans.filter(|spans| spans.len() <= FEW_SPANS || self.lacks_filters(since)) {
+            let (probe, mut seen) = (Probe::new(keys.0), SmallVec::<[(&IdMap, FileNumber, bool); 4]>::new());
+            for segment in spans.iter().map(Span::segment) {
+                if let Some((_, first, has_more)) = seen.iter_mut().rfind(|(map, ..)| map.covers(segment)) {
+                    *has_more |= *first != segment;
+                } else if self.is_on_disk(segment, since) {
+                    let may_hold = self.tiers.leaves.get(&segment).is_none_or(|leaf| leaf.may_hold(keys));
+                    match self.tiers.map_of(segment) {
+                        Some(map) => seen.push((map, segment, false)),
+                        None => candidates.extend(may_hold.then_some(segment)),
+                    }
+                }
+            }
+            for (map, first, has_more) in seen.into_iter().filter(|(map, ..)| map.may_hold(&probe)) {
+                // One local index file answers as quickly as the map would.
+                match has_more || self.is_unreadable(first) {
+                    true => candidates.extend(named(map)),
+                    false => candidates.push(first),
+                }
+            }
+        } else {
+            let is_needed = |map: &&IdMap| map.members_since(since).any(|it| self.is_on_disk(it, since));
+            candidates.extend(self.tiers.maps_holding(keys, since).filter(is_needed).flat_map(named));
+            candidates.extend(self.tiers.leaves_holding(keys, since).chain(self.unfiltered_since(since)));
+        }
+        self.on_disk(candidates, since)
+    }
+
+    /// Whether a segment was written to at or after a time, and its rows are not in memory.
+    fn is_on_disk(&self, segment: FileNumber, since: LogTime) -> bool {
+        self.segments.get(&segment).is_some_and(|it| it.rows.is_none() && it.last_logged >= since)
+    }
+
+    fn on_disk(&self, mut candidates: Candidates, since: LogTime) -> Candidates {
+        candidates.retain(|segment| self.is_on_disk(*segment, since));
+        candidates.sort_unstable_by(|one, other| other.cmp(one));
+        candidates.dedup();
+        candidates
+    }
+
+    /// The segments without rows or a filter in memory that were written to at or after a time.
+    #[inline]
+    fn unfiltered_since(&self, since: LogTime) -> impl Iterator<Item = FileNumber> {
+        // There can be thousands of old ones.
+        let unknown = (since <= self.unknown_logged).then_some(&self.unknown).into_iter().flatten();
+        unknown.rev().copied().filter(move |segment| self.is_on_disk(*segment, since))
+    }
+
+    #[inline]
+    fn lacks_filters(&self, since: LogTime) -> bool {
+        self.unfiltered_since(since).next().is_some()
+            || self.tiers.maps_since(since).any(|map| map.filter.is_none())
+    }
+
+    pub(crate) fn has_filters(&self) -> bool {
+        !self.tiers.leaves.is_empty() || !self.tiers.maps.is_empty()
+    }
+
+    /// The segments that have an index file, each with its stamp.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (Member, u64)> {
+        self.segments().filter(|(_, it)| it.indexed).map(|(segment, it)| {
+            let (ids, last_logged) = (it.messages + it.bare, it.last_logged);
+            (Member { segment, ids, last_logged }, stamp(ids, it.runs, it.entry_bytes, last_logged))
+        })
+    }
+}
