@@ -178,7 +178,9 @@ fn raw_lookups(text: &str) -> Vec<String> {
     let calls = ["partitions", "cursors"]
         .map(|map| [".get(", ".contains_key(", "["].map(|call| format!("state.{map}{call}")));
     let by_name = ["state", "cx.state", "self.state"].map(|state| format!(".get(&{state}.partitions"));
-    calls.into_iter().flatten().chain(by_name).filter(|lookup| text.contains(lookup)).collect()
+    // In a large daemon, the public table is empty.
+    let whole = ["len", "values", "keys", "iter"].map(|call| format!("state.partitions.{call}()"));
+    calls.into_iter().flatten().chain(by_name).chain(whole).filter(|lookup| text.contains(lookup)).collect()
 }
 
 #[test]

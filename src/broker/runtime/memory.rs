@@ -67,7 +67,7 @@ impl Accountant {
         self.filters.tend(now, &self.budget, state, engine);
         if self.is_due(now) {
             let mut footprint = self.measure(state, engine);
-            footprint.reserve.cursors += state.partitions.len() as u64 * READY_BYTES;
+            footprint.reserve.cursors += state.resident_count() as u64 * READY_BYTES;
             let is_full = self
                 .publish(&footprint, state, engine, 0)
                 .is_some_and(|(shares, _)| shares.headroom(Priority::Finish) == 0);
@@ -113,9 +113,9 @@ impl Accountant {
         sizes.add(Part::Filters, engine.id_maps.pass_bytes.get());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
-        state.store.limits.follow(&shares, footprint.partition_bytes, state.partitions.len());
+        state.store.limits.follow(&shares, footprint.partition_bytes, state.resident_count());
         // A census of many blocks needs one measurement for each.
-        if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.partitions.len() < 100_000 {
+        if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.resident_count() < 100_000 {
             self.due = engine.log_time().plus_us(AMPLE_INTERVAL_US);
         }
         // All caches shrink in proportion to their configured sizes.

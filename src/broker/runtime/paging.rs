@@ -257,11 +257,11 @@ impl<R: Ring> Storage<R> {
 
     pub(super) fn checkpoint_and_page(&mut self) {
         let (now, Features { dispatcher, retention, .. }) = (self.core.now, &mut self.core.features);
-        let before = self.core.state.partitions.len();
+        let before = self.core.state.resident_count();
         self.pager.end_step(&mut self.core.state, &mut self.core.journal, now, |state, partition| {
             !retention.is_examining(partition.id) && dispatcher.release_partition(state, partition, now)
         });
-        if self.core.state.partitions.len() < before {
+        if self.core.state.resident_count() < before {
             self.looks.note(now);
         }
     }

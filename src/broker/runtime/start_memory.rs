@@ -72,8 +72,11 @@ pub fn recover_paged<F: Fs>(
     version: u16,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let budget = Budget::default();
-    let mut guard =
-        Guard { reasons: LongReasons::InMemory, ..Guard::new(fs, layout, &budget, new_log, version)? };
+    let mut guard = Guard {
+        reasons: LongReasons::InMemory,
+        is_offline: true,
+        ..Guard::new(fs, layout, &budget, new_log, version)?
+    };
     recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
 }
 
@@ -105,6 +108,8 @@ struct Guard<'a> {
     /// Removes the tables of interrupted starts, which would otherwise fill the disk in a crash loop.
     cleanup: Option<Box<dyn FnOnce() + 'a>>,
     reasons: LongReasons,
+    /// The caller reads the public fields of the state.
+    is_offline: bool,
 }
 
 impl<'a> Guard<'a> {
@@ -128,6 +133,7 @@ impl<'a> Guard<'a> {
             // After an error, the running daemon removes them.
             cleanup: Some(Box::new(|| drop(tables::remove_unlisted(fs, layout)))),
             reasons: LongReasons::OnDisk,
+            is_offline: false,
         })
     }
 
@@ -141,7 +147,7 @@ impl<'a> Guard<'a> {
     /// Moves partitions to tables if the state takes much of the memory, and returns whether it did.
     fn spill(&mut self, state: &mut State, partition_bytes: u64, total: u64, limit: Limit) -> bool {
         let bytes = |partitions: usize| partitions as u64 * partition_bytes;
-        let resident = state.partitions.len();
+        let resident = state.resident_count();
         if !state.can_page()
             || bytes(resident).max(total) < limit.bytes / 2
             || bytes(resident.saturating_sub(self.spilled_at)) < limit.bytes / 16
@@ -152,7 +158,7 @@ impl<'a> Guard<'a> {
         self.spill_letters(state);
         state.spill_partitions();
         state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
-        (self.spilled_at, self.meter) = (state.partitions.len(), Meter::default());
+        (self.spilled_at, self.meter) = (state.resident_count(), Meter::default());
         true
     }
 
@@ -174,6 +180,7 @@ impl MemoryGuard<State> for Guard<'_> {
         self.salt = self.salt.wrapping_add(1 << 32);
         state.store.attach(&self.directory, self.salt);
         state.set_format_version(self.version);
+        state.allow_sharding(!self.is_offline);
         true
     }
 
@@ -222,7 +229,7 @@ impl MemoryGuard<State> for Guard<'_> {
         if is_complete {
             // Ready lists are built next. A group that has finished a partition needs no entry for it.
             let unread = footprint.pairs.saturating_sub(state.cursors.len() as u64);
-            extra += unread.min(state.partitions.len() as u64) * READY_BYTES;
+            extra += unread.min(state.resident_count() as u64) * READY_BYTES;
         }
         let base = self.budget.shares().map_or(0, |shares| shares.sizes.get(Part::Base));
         let needed = self.in_use(footprint.sizes.total() + base, extra, limit) + extra;

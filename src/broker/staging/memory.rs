@@ -171,7 +171,7 @@ impl<J: Journal> Staging<'_, J> {
 
     /// How many of so many partitions are in memory at once.
     pub(in crate::broker) fn in_memory(&self, partitions: u64) -> u64 {
-        let resident = self.state.partitions.len().max(4 * self.state.store.batch());
+        let resident = self.state.resident_count().max(4 * self.state.store.batch());
         if self.state.can_page() { partitions.min(resident as u64) } else { partitions }
     }
 

@@ -156,9 +156,9 @@ impl State {
             Owner::Log => true,
             Owner::Queue(queue) => self.queues.contains_key(&queue),
             Owner::Group(group) => self.groups.contains_key(&group),
-            Owner::Partition(partition) => self.partitions.contains_key(&partition),
+            Owner::Partition(partition) => self.resident(partition).is_some(),
             Owner::Cursor(partition, group) => {
-                self.partitions.contains_key(&partition) && self.groups.contains_key(&group)
+                self.resident(partition).is_some() && self.groups.contains_key(&group)
             }
         }
     }

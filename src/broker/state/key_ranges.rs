@@ -47,7 +47,7 @@ impl State {
         for (queue, key, messages) in self.stored_keys() {
             counts.extend(self.queues.get(&queue).map(|queue| ((key, &*queue.name), messages)));
         }
-        for partition in self.partitions.values().filter(|partition| !partition.is_stored) {
+        for partition in self.residents().filter(|partition| !partition.is_stored) {
             let Some(queue) = self.queues.get(&partition.queue) else { continue };
             let id = partition.id;
             for (Range { start, end }, key) in self.key_ranges(id, partition.start..partition.next) {

@@ -68,8 +68,7 @@ impl State {
     pub(super) fn apply_dead_letter(&mut self, def: &DeadLetterDef<'_>) -> Result<(), Impossible> {
         self.note_stamp(def.failed);
         let queue = self
-            .partitions
-            .get(&def.partition)
+            .resident(def.partition)
             .filter(|_| self.group_of_letters(def.group).is_some())
             .and_then(|partition| self.queues.get_mut(&partition.queue));
         let Some(queue) = queue else {
@@ -111,7 +110,7 @@ impl State {
             None => self.take_stored_letter(id)?,
         };
         let Some(letter) = letter else { return Ok(()) };
-        if let Some(copies) = self.partitions.get_mut(&letter.copy_partition)
+        if let Some(copies) = self.sharded.get_mut(&mut self.partitions, letter.copy_partition)
             && let Some(span) = copies.spans.holding(letter.copy_offset)
         {
             self.index.died(span.segment(), 1);
@@ -120,7 +119,7 @@ impl State {
         if let Some(group) = self.group_mut(letter.group) {
             group.letters -= 1;
         }
-        let partition = self.partitions.get(&letter.partition);
+        let partition = self.resident(letter.partition);
         if let Some(queue) = partition.and_then(|partition| self.queues.get_mut(&partition.queue)) {
             queue.letters.remove(&letter.key());
         }

@@ -115,8 +115,10 @@ impl Machine for State {
         if has_spans {
             self.index.reopen(place.segment);
         }
-        let Some(partition) = self.partitions.get_mut(&run.partition).filter(|known| !known.is_stored) else {
-            let is_resident = self.partitions.contains_key(&run.partition);
+        let Some(partition) =
+            self.sharded.get_mut(&mut self.partitions, run.partition).filter(|known| !known.is_stored)
+        else {
+            let is_resident = self.resident(run.partition).is_some();
             // Ids without messages change no partition.
             if run.form != RunForm::Bare && (is_resident || self.is_cold(run.partition)) {
                 self.will_change(run.partition)?;
@@ -214,14 +216,14 @@ impl Machine for State {
         self.verify_stored()?;
         // Of internal partitions only the copies of dead letters count.
         for (partition, offset) in self.copies.keys() {
-            let known = self.partitions.get(partition);
+            let known = self.resident(*partition);
             if known.is_some_and(|known| known.spans.holding(*offset).is_none()) {
                 return Err(impossible(format!(
                     "the copy of a dead letter at offset {offset} of partition {partition} is missing"
                 )));
             }
         }
-        for partition in self.partitions.values().filter(|known| known.dead_letters_of().is_none()) {
+        for partition in self.residents().filter(|known| known.dead_letters_of().is_none()) {
             if partition.start > partition.next {
                 return Err(impossible(format!(
                     "partition {} starts at offset {}, after its end at {}",
@@ -278,7 +280,8 @@ impl State {
     ) {
         // After a failure, `verify` reports the partition.
         let is_loaded = self.will_change(id).is_ok();
-        let Some(partition) = self.partitions.get_mut(&id).filter(|it| is_loaded && span.end > it.start)
+        let Some(partition) =
+            self.sharded.get_mut(&mut self.partitions, id).filter(|it| is_loaded && span.end > it.start)
         else {
             return;
         };

@@ -27,6 +27,7 @@ pub(super) mod memory;
 pub(crate) mod names;
 pub(super) mod policies;
 mod reasons;
+mod residents;
 pub mod rows;
 mod seeds;
 pub(super) mod slack;
@@ -285,6 +286,8 @@ pub struct State {
     pub queue_names: HashMap<Arc<str>, QueueId>,
     /// Partitions; for a while also those of deleted queues, which `queues` does not know any more.
     pub partitions: Table<PartitionId, Partition>,
+    /// Replaces `partitions` in a daemon that has many; see `residents`.
+    sharded: residents::Sharded,
     /// Groups.
     pub groups: Table<GroupId, Group>,
     /// Groups that were deleted and still have dead letters. They have no cursors, and their names may be others'.
@@ -355,6 +358,7 @@ impl Default for State {
             queues: Table::default(),
             queue_names: HashMap::new(),
             partitions: Table::default(),
+            sharded: residents::Sharded::default(),
             groups: Table::default(),
             retired: Table::default(),
             cursors: Cursors::default(),
@@ -438,9 +442,8 @@ impl State {
 
     /// Drops some index rows that index files also hold, if the rows take more than `most` bytes. Whether there is more to do.
     pub(super) fn evict_rows(&mut self, most: u64) -> bool {
-        let partitions = &mut self.partitions;
         self.index.evict(most, |partition, see| {
-            if let Some(partition) = partitions.get_mut(&partition) {
+            if let Some(partition) = self.sharded.get_mut(&mut self.partitions, partition) {
                 see(&mut partition.spans);
             }
         })
@@ -534,7 +537,7 @@ impl State {
         self.note_stamp(def.created);
         self.note_stamp(def.last_created);
         self.next_partition = self.next_partition.max(PartitionId(def.partition.0 + 1));
-        if self.partitions.contains_key(&def.partition) && !self.catching_up {
+        if self.resident(def.partition).is_some() && !self.catching_up {
             return Err(impossible(format!("partition {} is created twice", def.partition)));
         }
         let Some(queue) = self.queues.get_mut(&def.queue) else {
@@ -560,7 +563,7 @@ impl State {
             }
             self.ledger.lanes.insert((group, def.name.into(), def.partition));
         } else {
-            match queue.partitions.get(&self.partitions, def.name) {
+            match queue.partitions.find(def.name, |id| self.sharded.get(&self.partitions, id)) {
                 None => queue.partitions.insert(def.name, def.partition),
                 Some(other) if self.catching_up => {
                     // Itself, or one that was deleted since the checkpoint's record was taken.
@@ -580,15 +583,10 @@ impl State {
         Ok(())
     }
 
-    fn add_partition(&mut self, partition: Partition) {
-        self.partitions_peak = self.partitions_peak.max(self.partitions.len() + 1);
-        self.partitions.insert(partition.id, partition);
-    }
-
     /// Messages below `start` are gone. It may be ahead of `next` for a moment in recovery, which applies the records of
     /// a group before its runs.
     fn apply_partition_start(&mut self, id: PartitionId, start: Offset) -> Result<(), Impossible> {
-        let Some(partition) = self.partitions.get_mut(&id) else {
+        let Some(partition) = self.sharded.get_mut(&mut self.partitions, id) else {
             if self.catching_up {
                 return Ok(());
             }
@@ -605,7 +603,7 @@ impl State {
     }
 
     fn apply_partition_deleted(&mut self, id: PartitionId) -> Result<(), Impossible> {
-        let Some(partition) = self.partitions.get(&id) else { return Ok(()) };
+        let Some(partition) = self.resident(id) else { return Ok(()) };
         if partition.start < partition.next
             || self.letters_in_partition(id) > 0
             || partition.dead_letters_of().is_some()
@@ -632,7 +630,7 @@ impl State {
 
     /// Each group of a partition's queue may see less of it, or nothing: more than `Touched::Partition` says.
     fn touch_cursors(&mut self, partition: PartitionId) {
-        let queue = self.partitions.get(&partition).and_then(|partition| self.queues.get(&partition.queue));
+        let queue = self.resident(partition).and_then(|partition| self.queues.get(&partition.queue));
         let groups = queue.into_iter().flat_map(|queue| queue.groups.values());
         let mut groups: SmallVec<[GroupId; 8]> = groups.copied().collect();
         groups.sort_unstable(); // what follows from this is staged in this order
@@ -678,7 +676,7 @@ impl State {
     }
 
     fn apply_cursor(&mut self, delta: &CursorDelta) -> Result<(), Impossible> {
-        if !self.partitions.contains_key(&delta.partition) || !self.groups.contains_key(&delta.group) {
+        if self.resident(delta.partition).is_none() || !self.groups.contains_key(&delta.group) {
             if self.catching_up {
                 return Ok(());
             }

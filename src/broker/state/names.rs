@@ -5,7 +5,7 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::cursors::sharded::ShardedTable;
-use super::{Partition, Table};
+use super::{Partition, State, Table};
 use crate::format::table::ids::IdSet;
 use crate::types::PartitionId;
 
@@ -51,24 +51,31 @@ impl Names {
     /// The partition of that name. Inside the daemon, use `State::partition_named`.
     #[must_use]
     pub fn get(&self, partitions: &Table<PartitionId, Partition>, name: &str) -> Option<PartitionId> {
+        self.find(name, |id| partitions.get(&id))
+    }
+
+    pub(super) fn find<'p>(
+        &self,
+        name: &str,
+        resident: impl Fn(PartitionId) -> Option<&'p Partition>,
+    ) -> Option<PartitionId> {
         let hash = self.hash(name);
-        let is_same = |entry: &Entry| {
-            entry[0] == hash && partitions.get(&id_of(entry)).is_some_and(|it| it.name == name)
-        };
+        let is_same =
+            |entry: &Entry| entry[0] == hash && resident(id_of(entry)).is_some_and(|it| it.name == name);
         self.resident.find(spread(hash), is_same).map(id_of)
     }
 
     /// For each name, a partition whose name has the same hash. The caller compares the names.
     pub(in crate::broker) fn candidates<'a, 'p>(
         &self,
-        partitions: &'p Table<PartitionId, Partition>,
+        state: &'p State,
         names: impl Iterator<Item = &'a str>,
     ) -> Vec<Option<&'p Partition>> {
         // In separate loops, the cache misses overlap.
         let hashes: Vec<u32> = names.map(|name| self.hash(name)).collect();
         let find = |hash| self.resident.find(spread(hash), |entry| entry[0] == hash).map(id_of);
         let ids: Vec<_> = hashes.into_iter().map(find).collect();
-        ids.into_iter().map(|id| partitions.get(&id?)).collect()
+        ids.into_iter().map(|id| state.resident(id?)).collect()
     }
 
     /// Adds a partition under a name that no other one has.

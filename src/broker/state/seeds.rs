@@ -36,7 +36,7 @@ impl State {
 
     /// Takes in where groups of a partition that begin at this time begin.
     pub fn seed(&mut self, partition: PartitionId, time: WallTime, offset: Offset) {
-        let queue = self.partitions.get(&partition).and_then(|partition| self.queues.get(&partition.queue));
+        let queue = self.resident(partition).and_then(|partition| self.queues.get(&partition.queue));
         for group in queue.into_iter().flat_map(|queue| queue.groups.values()) {
             let begins = self.groups.get(group).is_some_and(|group| group.start == StartPolicy::From(time));
             if begins && !self.cursors.contains_key(&(partition, *group)) {
@@ -48,7 +48,7 @@ impl State {
     /// Remembers the groups for which a pushed run is the partition's first message. Afterwards only an index file
     /// could tell that the earlier messages precede their start. `previous` is the partition's last timestamp before it.
     pub(super) fn seed_at_push(&mut self, run: &RunHeader, previous: WallTime) {
-        let partition = self.partitions.get(&run.partition).filter(|it| it.audience == Audience::default());
+        let partition = self.resident(run.partition).filter(|it| it.audience == Audience::default());
         let Some((partition, queue)) = partition.and_then(|it| Some((it, self.queues.get(&it.queue)?)))
         else {
             return;

@@ -70,7 +70,7 @@ impl State {
 
     /// The entries of the tables that timed work shrinks without any request.
     pub(in crate::broker) fn swept_entries(&self) -> usize {
-        self.partitions.len() + self.cursors.full_len()
+        self.resident_count() + self.cursors.full_len()
     }
 }
 

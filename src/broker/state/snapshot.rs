@@ -121,7 +121,7 @@ pub(super) fn slice(state: &State, cursor: &mut SnapshotCursor, budget: usize, e
             PARTITIONS if state.store.frozen.is_some() => frozen_partitions(state, cursor, &mut left, each),
             IDLE_CURSORS | FULL_CURSORS if state.store.frozen.is_some() => true,
             PARTITIONS => {
-                down(&mut cursor.below, state.partitions.len(), &mut left, |at| partition(state, at, each))
+                down(&mut cursor.below, state.resident_count(), &mut left, |at| partition(state, at, each))
             }
             IDLE_CURSORS => down(&mut cursor.below, state.cursors.idle_len(), &mut left, |at| {
                 cursor_at(state.cursors.idle_at(at), each);
@@ -238,7 +238,7 @@ fn group(at: Option<(&GroupId, &Group)>, retired: bool, each: Each<'_>) {
 }
 
 fn partition(state: &State, at: usize, each: Each<'_>) {
-    let Some((_, partition)) = state.partitions.get_index(at) else { return };
+    let Some(partition) = state.resident_at(at) else { return };
     each(&Delta::Partition(partition.def()));
 }
 
@@ -250,7 +250,7 @@ fn frozen_partitions(state: &State, cursor: &mut SnapshotCursor, left: &mut usiz
             return false;
         }
         (cursor.below, *left) = (Some(id.0 as usize), *left - 1);
-        let Some(partition) = state.partitions.get(&id) else { continue };
+        let Some(partition) = state.resident(id) else { continue };
         each(&Delta::Partition(partition.def()));
         let groups = state.queues.get(&partition.queue).into_iter().flat_map(|queue| queue.groups.values());
         let mut keys: smallvec::SmallVec<[CursorKey; 4]> = groups.map(|group| (id, *group)).collect();

@@ -20,7 +20,7 @@ impl State {
     pub(super) fn encrypted_stream_rows(&self) -> impl Iterator<Item = (KeyId, &str)> {
         self.rows(Space::Streams).scan(STATE, None).filter_map(|row| {
             let (key, (_, partition, _)) = (KeyId::of_payload(row.value())?, StateId::split(row.key())?);
-            Some((key, &*self.queues.get(&self.partitions.get(&partition)?.queue)?.name))
+            Some((key, &*self.queues.get(&self.resident(partition)?.queue)?.name))
         })
     }
 }

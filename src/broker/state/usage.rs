@@ -68,7 +68,7 @@ impl Tally {
     }
 
     fn visit(&mut self, state: &mut State, rows: &mut usize) -> Result<bool, Lookup> {
-        while let Some(partition) = state.partitions.get(&self.partition) {
+        while let Some(partition) = state.resident(self.partition) {
             let mut spans = partition.spans.from(self.next);
             let unknown = loop {
                 let Some(span) = spans.next() else { return Ok(true) };
@@ -90,8 +90,8 @@ impl Tally {
             if let Some(bytes) = self.measure(state, partition, unknown, rows)? {
                 state.mark_changed(self.partition);
                 state
-                    .partitions
-                    .get_mut(&self.partition)
+                    .sharded
+                    .get_mut(&mut state.partitions, self.partition)
                     .into_iter()
                     .for_each(|it| it.spans.set_bytes(base, Some(bytes)));
             }
@@ -156,7 +156,7 @@ impl State {
 
     /// The lookup with which a tally of this partition would begin, if its first span needs one.
     pub(in crate::broker) fn tally_lookup(&self, id: PartitionId) -> Option<Lookup> {
-        let partition = self.partitions.get(&id)?;
+        let partition = self.resident(id)?;
         let span = partition.spans.iter().next().filter(|span| span.stored_bytes().is_none())?;
         let first = self.first_live(partition, span.base, span.end())?;
         self.runs(partition, first).next()?.err().filter(|_| !self.index.is_unreadable(span.segment()))
@@ -180,7 +180,7 @@ impl State {
     /// # Errors
     /// Describes a span whose size is wrong.
     pub(crate) fn verify_sizes(&self) -> Result<(), String> {
-        for partition in self.partitions.values().filter(|known| self.queues.contains_key(&known.queue)) {
+        for partition in self.residents().filter(|known| self.queues.contains_key(&known.queue)) {
             for span in partition.spans.iter() {
                 let Some(cached) = span.stored_bytes() else { continue };
                 let mut tally = Tally::new(partition.id, Offset(0));

@@ -31,8 +31,7 @@ pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Ve
         return Vec::new();
     };
     let Some(queue) = state.queue_named(&first.queue) else { return Vec::new() };
-    let partitions =
-        queue.partitions.candidates(&state.partitions, batches.iter().map(|batch| batch.partition.as_str()));
+    let partitions = queue.partitions.candidates(state, batches.iter().map(|batch| batch.partition.as_str()));
     // The ids of a predecessor are under another partition id.
     let has_successors = state.attributes.count::<Predecessors>() > 0;
     let is_successor =

@@ -171,7 +171,7 @@ impl Retention {
 
         let limited = state.queues.values().filter(|queue| is_limited(&queue.options));
         let limited: HashSet<QueueId> = limited.map(|queue| queue.id).collect();
-        let is_due = !limited.is_empty() || state.partitions.values().any(is_empty);
+        let is_due = !limited.is_empty() || state.residents().any(is_empty);
         Retention { due: is_due.then_some(first), limited, ..Retention::default() }
     }
 

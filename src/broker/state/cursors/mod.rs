@@ -31,7 +31,7 @@ pub struct Cursors {
     full: Rows<(CursorKey, CursorState)>,
 }
 
-trait Row {
+pub(super) trait Row {
     fn key(&self) -> CursorKey;
 }
 
@@ -48,10 +48,16 @@ impl Row for (CursorKey, CursorState) {
 }
 
 /// Rows by position and by key. The index is sharded, so growth never rehashes all of it at once.
-#[derive(Debug, Default)]
-struct Rows<R> {
+#[derive(Debug)]
+pub(super) struct Rows<R> {
     rows: Chunked<R>,
     index: ShardedTable<u32>,
+}
+
+impl<R> Default for Rows<R> {
+    fn default() -> Self {
+        Rows { rows: Chunked::default(), index: ShardedTable::default() }
+    }
 }
 
 fn key_at<R: Row>(rows: &Chunked<R>, position: u32) -> Option<CursorKey> {
@@ -63,11 +69,23 @@ impl<R: Row> Rows<R> {
         self.index.find(hash_of(key), |at| key_at(&self.rows, *at) == Some(key)).map(|at| *at as usize)
     }
 
-    fn get(&self, key: CursorKey) -> Option<&R> {
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(super) fn at(&self, position: usize) -> Option<&R> {
+        self.rows.get(position)
+    }
+
+    pub(super) fn get_mut(&mut self, key: CursorKey) -> Option<&mut R> {
+        self.rows.get_mut(self.position(key)?)
+    }
+
+    pub(super) fn get(&self, key: CursorKey) -> Option<&R> {
         self.rows.get(self.position(key)?)
     }
 
-    fn insert(&mut self, row: R) -> Option<R> {
+    pub(super) fn insert(&mut self, row: R) -> Option<R> {
         if let Some(position) = self.position(row.key()) {
             return self.rows.get_mut(position).map(|old| std::mem::replace(old, row));
         }
@@ -77,7 +95,7 @@ impl<R: Row> Rows<R> {
         None
     }
 
-    fn swap_remove(&mut self, key: CursorKey) -> Option<R> {
+    pub(super) fn swap_remove(&mut self, key: CursorKey) -> Option<R> {
         let stored = |at: &u32| key_at(&self.rows, *at);
         let at = self.index.remove(
             hash_of(key),

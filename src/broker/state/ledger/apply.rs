@@ -51,7 +51,7 @@ impl State {
             LedgerDelta::Floor { partition, group, offset } => {
                 let key = (*partition, *group);
                 // A checkpoint may have missed the cursor, which is in the log then.
-                let is_due = self.catching_up && self.partitions.contains_key(partition);
+                let is_due = self.catching_up && self.resident(*partition).is_some();
                 if self.cursors.contains_key(&key) || (is_due && self.groups.contains_key(group)) {
                     self.ledger.floors.insert(key, *offset);
                 }

@@ -142,8 +142,8 @@ pub(in crate::broker) struct Meter {
 impl Meter {
     /// `has_changed`: records were applied since the last call.
     pub(in crate::broker) fn measure(&mut self, state: &State, has_changed: bool) -> Footprint {
-        let partitions = self.partitions.update(state.partitions.len(), has_changed, |position| {
-            let Some((_, partition)) = state.partitions.get_index(position) else { return 0 };
+        let partitions = self.partitions.update(state.resident_count(), has_changed, |position| {
+            let Some(partition) = state.resident_at(position) else { return 0 };
             partition_bytes(&partition.name) + block(partition.spans.heap_bytes())
         });
         let queues = self.queues.update(state.queues.len(), has_changed, |position| {
@@ -165,7 +165,7 @@ impl Meter {
             (
                 Part::Partitions,
                 count(
-                    state.partitions_peak.saturating_sub(state.partitions.len()),
+                    state.partitions_peak.saturating_sub(state.resident_count()),
                     PARTITION_ENTRY_BYTES + 16,
                 ),
             ),
@@ -196,16 +196,16 @@ impl Meter {
         let reserve = Reserve {
             cursors: queues.unread * PAIR_BYTES + u64::from(needs_archive) * (QUEUE_BYTES + PARTITION_BYTES),
             scans: 0,
-            next_group: if state.can_page() { 0 } else { count(state.partitions.len(), PAIR_BYTES) },
+            next_group: if state.can_page() { 0 } else { count(state.resident_count(), PAIR_BYTES) },
             rebuild: index.build,
             resize: state.resize_bytes(0),
         };
         let pairs_max = if self.queues.is_current() { queues.pairs } else { u64::MAX };
         let resident_bytes =
             partitions + state.store.letters.origin_bytes + (queues.pairs + queues.unread) * PAIR_BYTES;
-        let attributes = sizes.get(Part::Attributes).min(count(state.partitions.len(), 2 * ATTRIBUTE_BYTES));
+        let attributes = sizes.get(Part::Attributes).min(count(state.resident_count(), 2 * ATTRIBUTE_BYTES));
         let partition_bytes =
-            ((resident_bytes + attributes) / state.partitions.len().max(1) as u64).max(PLAIN_BYTES);
+            ((resident_bytes + attributes) / state.resident_count().max(1) as u64).max(PLAIN_BYTES);
         Footprint {
             sizes,
             reserve,
@@ -229,7 +229,7 @@ impl State {
             // The new index has twice as many slots.
             if len + len / 16 >= capacity { capacity as u64 * (entry_bytes + 21) } else { 0 }
         };
-        copy(self.partitions.len() + partitions, self.partitions.capacity(), PARTITION_ENTRY_BYTES)
+        copy(self.resident_count() + partitions, self.partitions.capacity(), PARTITION_ENTRY_BYTES)
             + copy(self.queues.len(), self.queues.capacity(), 16 + size_of::<Queue>() as u64)
     }
 }

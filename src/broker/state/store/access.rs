@@ -51,12 +51,12 @@ impl State {
 
     #[inline]
     pub(in crate::broker) fn resident(&self, id: PartitionId) -> Option<&Partition> {
-        self.partitions.get(&id)
+        self.sharded.get(&self.partitions, id)
     }
 
     #[inline]
     pub(in crate::broker) fn resident_named(&self, queue: &Queue, name: &str) -> Option<PartitionId> {
-        queue.partitions.get(&self.partitions, name)
+        queue.partitions.find(name, |id| self.resident(id))
     }
 
     #[inline]

@@ -99,10 +99,7 @@ impl State {
             let spans = PartitionRow::decode(id, &bytes).map(|row| row.spans).unwrap_or_default();
             spans.into_iter().map(move |span| (id, span))
         });
-        self.partitions
-            .values()
-            .flat_map(|it| it.spans.iter().map(|span| (it.id, span.stored())))
-            .chain(stored)
+        self.residents().flat_map(|it| it.spans.iter().map(|span| (it.id, span.stored()))).chain(stored)
     }
 
     /// Checks what recovery can know of the stored partitions without reading them.
@@ -157,9 +154,7 @@ impl State {
         let ((frozen, active), mut list, mut units) = (self.store.frozen.as_ref()?, SpanList::default(), 0);
         'list: for next in frozen.after(PartitionId(id.0 - 1)).take(LIST_UNITS) {
             (id, units) = (next, units + 1);
-            for span in
-                self.partitions.get(&id).map(|partition| partition.spans.from(offset)).unwrap_or_default()
-            {
+            for span in self.resident(id).map(|partition| partition.spans.from(offset)).unwrap_or_default() {
                 if list.0.len() == LIST_UNITS {
                     offset = span.base;
                     break 'list;

@@ -189,7 +189,7 @@ impl State {
     /// If a partition is cold and counted, a time after which it was not pushed to.
     pub(in crate::broker) fn cold_since(&self, queue: QueueId, id: PartitionId) -> Option<WallTime> {
         let zones = &self.store.queues.get(&queue)?.summary.zones;
-        let is_known = !self.partitions.contains_key(&id) && self.is_counted(queue, id);
+        let is_known = self.resident(id).is_none() && self.is_counted(queue, id);
         is_known.then(|| Some(zones.range(..=id).next_back()?.1.newest))?
     }
 
@@ -254,8 +254,7 @@ impl State {
     pub(in crate::broker) fn note_swept(&mut self, queue: QueueId, id: PartitionId) -> bool {
         self.update_summary(queue);
         let ages = self
-            .partitions
-            .get(&id)
+            .resident(id)
             .filter(|partition| partition.is_stored)
             .map(|partition| self.share(partition).ages);
         let Some(stored) = self.store.queues.get_mut(&queue).filter(|it| it.summary.stored.contains(id))

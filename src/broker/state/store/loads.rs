@@ -119,7 +119,7 @@ impl State {
     /// Whether the partition or dead letter of a row is in memory.
     #[inline]
     fn is_resident(&self, id: PartitionId) -> bool {
-        if is_letter(id) { self.store.letters.is_cached(id) } else { self.partitions.contains_key(&id) }
+        if is_letter(id) { self.store.letters.is_cached(id) } else { self.resident(id).is_some() }
     }
 
     /// Whether a partition exists but is not in memory.
@@ -178,7 +178,7 @@ impl State {
 
     /// Whether memory alone tells which partition has a name.
     pub(in crate::broker) fn knows_name(&self, queue: &Queue, name: &str) -> bool {
-        self.undecided(queue, name).is_none() || queue.partitions.get(&self.partitions, name).is_some()
+        self.undecided(queue, name).is_none() || self.resident_named(queue, name).is_some()
     }
 
     /// Like `need`, by the names of queues and partitions. Afterwards, a name that is not in memory does not exist.
@@ -196,12 +196,9 @@ impl State {
             names.chunk_by(|one, other| one.0 == other.0).flat_map(|names| names.chunks(NAMES_TOGETHER))
         {
             let Some(queue) = names.first().and_then(|(queue, _)| self.queue_named(queue)) else { continue };
-            let candidates =
-                queue.partitions.candidates(&self.partitions, names.iter().map(|(_, name)| *name));
+            let candidates = queue.partitions.candidates(self, names.iter().map(|(_, name)| *name));
             for ((_, name), candidate) in names.iter().zip(candidates) {
-                if candidate.is_none_or(|it| {
-                    it.name != *name && queue.partitions.get(&self.partitions, name).is_none()
-                }) {
+                if candidate.is_none_or(|it| it.name != *name && self.resident_named(queue, name).is_none()) {
                     wanted.names.extend(self.undecided(queue, name));
                     has_new = true;
                 }

@@ -84,7 +84,7 @@ impl State {
     /// Must precede every change of a partition, its spans, cursors or attributes.
     #[inline]
     pub(in crate::broker::state) fn will_change(&mut self, id: PartitionId) -> Result<(), Impossible> {
-        if !self.store.is_used() || self.partitions.get(&id).is_some_and(|partition| !partition.is_stored) {
+        if !self.store.is_used() || self.resident(id).is_some_and(|partition| !partition.is_stored) {
             return Ok(());
         }
         if self.is_cold(id) {
@@ -96,12 +96,14 @@ impl State {
 
     /// Takes a resident partition out of its table and its summary.
     pub(in crate::broker::state) fn mark_changed(&mut self, id: PartitionId) {
-        let Some(queue) = self.partitions.get(&id).filter(|it| it.is_stored).map(|it| it.queue) else {
+        let Some(queue) = self.resident(id).filter(|it| it.is_stored).map(|it| it.queue) else {
             return;
         };
         self.update_summary(queue);
-        let share = self.partitions.get(&id).map(|partition| self.share(partition));
-        let (Some(partition), Some(share)) = (self.partitions.get_mut(&id), share) else { return };
+        let share = self.resident(id).map(|partition| self.share(partition));
+        let (Some(partition), Some(share)) = (self.sharded.get_mut(&mut self.partitions, id), share) else {
+            return;
+        };
         partition.is_stored = false;
         self.store.changed.insert(id);
         self.store.incomplete.remove(id);
@@ -119,7 +121,7 @@ impl State {
     pub(in crate::broker::state) fn take_partition(&mut self, id: PartitionId) -> Option<Partition> {
         self.store.changed.remove(id);
         self.store.letters.take_origin(id);
-        self.partitions.swap_remove(&id)
+        self.sharded.swap_remove(&mut self.partitions, id)
     }
 
     /// Forgets the stored partitions of a deleted queue, without reading them.
@@ -171,7 +173,7 @@ impl State {
 
     /// Whether memory is short and holds more partitions than it should.
     pub(in crate::broker) fn is_crowded(&self) -> bool {
-        self.store.limits.is_tight && self.partitions.len() > self.store.limits.resident
+        self.store.limits.is_tight && self.resident_count() > self.store.limits.resident
     }
 
     /// Evicts a bounded number of stored partitions, and returns whether it made progress. `release` can keep one in
@@ -182,7 +184,7 @@ impl State {
     ) -> bool {
         let mut has_progressed = false;
         // Eviction has to keep up with the loads and pushes of a step.
-        let growth = self.partitions.len().saturating_sub(self.store.left_resident);
+        let growth = self.resident_count().saturating_sub(self.store.left_resident);
         for _ in 0..(self.store.per_step() + growth)
             .min(BATCH)
             .min(self.store.walked.len() + self.store.cached.len())
@@ -193,7 +195,7 @@ impl State {
                 false => None,
             };
             let Some(id) = next else { break };
-            match self.partitions.get(&id).filter(|it| it.is_stored && self.queues.contains_key(&it.queue)) {
+            match self.resident(id).filter(|it| it.is_stored && self.queues.contains_key(&it.queue)) {
                 // Its table is not written yet. Waiting for it keeps the order of evictions.
                 Some(_) if self.store.flush.live.contains(id) => {
                     self.store.cached.push_front(id);
@@ -204,16 +206,18 @@ impl State {
                     continue;
                 }
                 Some(partition) => self.evict(partition.queue, id),
-                None => {
-                    self.partitions.get_mut(&id).into_iter().for_each(|partition| partition.is_queued = false)
-                }
+                None => self
+                    .sharded
+                    .get_mut(&mut self.partitions, id)
+                    .into_iter()
+                    .for_each(|partition| partition.is_queued = false),
             }
             has_progressed = true;
         }
-        self.store.left_resident = self.partitions.len();
+        self.store.left_resident = self.resident_count();
         // Deleted partitions leave their entries behind.
-        if self.store.cached.len() > 2 * self.partitions.len() + BATCH {
-            self.store.cached.retain(|id| self.partitions.contains_key(id));
+        if self.store.cached.len() > 2 * self.resident_count() + BATCH {
+            self.store.cached.retain(|id| self.sharded.get(&self.partitions, *id).is_some());
             self.store.cached.shrink_to_fit();
         }
         has_progressed
@@ -221,7 +225,7 @@ impl State {
 
     fn evict(&mut self, queue: QueueId, id: PartitionId) {
         self.update_summary(queue);
-        let Some(partition) = self.partitions.swap_remove(&id) else { return };
+        let Some(partition) = self.sharded.swap_remove(&mut self.partitions, id) else { return };
         self.store.letters.take_origin(id);
         if self.store.queues.get(&queue).is_some_and(|stored| stored.summary.uncounted.contains(id)) {
             let share = self.share(&partition);

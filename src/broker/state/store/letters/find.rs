@@ -123,7 +123,7 @@ impl State {
 
     /// The name of the partition that a dead letter came from.
     pub(in crate::broker) fn origin_name(&self, letter: &DeadLetter) -> Option<&SmolStr> {
-        let resident = self.partitions.get(&letter.partition).map(|partition| &partition.name);
+        let resident = self.resident(letter.partition).map(|partition| &partition.name);
         resident.or_else(|| Some(&self.store.letters.cached(letter.id)?.partition_name))
     }
 
@@ -169,7 +169,7 @@ impl State {
     }
 
     fn stored_copies(&self, copies: PartitionId) -> Option<&Pairs> {
-        let partition = self.partitions.get(&copies)?;
+        let partition = self.resident(copies)?;
         self.store.letters.of_group(partition.queue, partition.dead_letters_of()?)
     }
 

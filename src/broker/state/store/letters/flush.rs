@@ -182,7 +182,7 @@ impl State {
     /// A dead letter in memory with its partition, unless that is deleted or belongs to a review queue.
     fn storable(&self, key: &LetterKey) -> Option<(&DeadLetter, &Partition)> {
         let letter = self.dead_letters.get(key)?;
-        let partition = self.partitions.get(&letter.partition)?;
+        let partition = self.resident(letter.partition)?;
         (partition.lane_of().is_none() && self.queues.contains_key(&partition.queue))
             .then_some((letter, partition))
     }

@@ -243,7 +243,7 @@ impl State {
     pub(super) fn verify_stored_letters(&self) -> Result<(), Impossible> {
         for (group, copies) in self.store.letters.summary.copies.values().flatten() {
             let id = self.group_of_letters(*group).and_then(|group| group.dead_letter_partition);
-            let Some(partition) = id.and_then(|id| self.partitions.get(&id)) else { continue };
+            let Some(partition) = id.and_then(|id| self.resident(id)) else { continue };
             let found: u64 =
                 partition.spans.iter().map(|span| copies.count_in(&(span.base..span.end()))).sum();
             if found < copies.rows.len() {
