@@ -31,6 +31,7 @@ use crate::format::record::Record;
 use crate::format::table::manifest::{EncodedManifest, SpanList};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, Ring, remove_if_there};
 use crate::log::files::Layout;
+use crate::meters::debts::Debt;
 use crate::types::{FileNumber, Seq, WallTime};
 
 /// Most records that one step of the storage thread takes: encoding one takes 100 to 200 ns, so about 100 µs, which is
@@ -58,6 +59,8 @@ pub(super) struct Checkpointing {
     /// The newest checkpoint began here; another of the same seq would say the same.
     newest: Seq,
     requested: bool,
+    /// The last attempt failed.
+    has_failed: bool,
     chunks_in_flight: usize,
     stage: Stage,
     /// The long reasons in the checkpoint that is being ended.
@@ -143,7 +146,7 @@ impl Checkpointing {
     /// The checkpoint has its name.
     pub(super) fn ended(&mut self, seq: Seq, reasons: &mut Reasons) {
         reasons.note_checkpoint(seq, self.file_bytes, std::mem::take(&mut self.copied));
-        self.newest = seq;
+        (self.newest, self.has_failed) = (seq, false);
         self.stage = Stage::Idle;
     }
 
@@ -155,6 +158,7 @@ impl Checkpointing {
         );
         self.stage = Stage::Idle;
         self.copied = Copied::default();
+        self.has_failed = true;
         self.hurries_at_us = now_us + AGAIN_US;
     }
 }
@@ -208,6 +212,16 @@ impl<R: Ring> Engine<R> {
     /// Call it just before a checkpoint that is due.
     pub(crate) fn set_manifest(&mut self, manifest: EncodedManifest) {
         self.checkpointing.manifest = manifest;
+    }
+
+    /// The bytes that were written since the newest checkpoint began. It should end before the next one is due.
+    pub(crate) fn checkpoint_debt(&self) -> Debt {
+        let this = &self.checkpointing;
+        let [cursors, messages] =
+            [self.settings.checkpoint_cursor_bytes, self.settings.checkpoint_message_bytes]
+                .map(|bytes| bytes.max(4 * this.file_bytes));
+        let is_being_paid = !this.has_failed && (self.is_checkpointing() || self.awaits_checkpoint());
+        Debt { amount: this.bytes(), allowed: cursors.saturating_add(messages), is_being_paid }
     }
 
     fn wants_checkpoint(&self) -> bool {

@@ -190,6 +190,8 @@ pub struct Engine<R: Ring> {
     sealed: Vec<FileNumber>,
     /// Segments whose index file is new.
     indexed: Vec<FileNumber>,
+    /// Index files that are queued or being written.
+    pub(crate) indexing: u64,
     pub(super) segment_news: Vec<SegmentNews>,
     /// Dropped segments whose files are there.
     pub(super) waiting: u64,
@@ -269,6 +271,7 @@ impl<R: Ring> Engine<R> {
             lookups: channels.lookups,
             sealed: parts.unindexed,
             indexed: Vec::new(),
+            indexing: 0,
             segment_news: Vec::new(),
             waiting: 0,
             dropped: parts.dropped,

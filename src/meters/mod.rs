@@ -10,6 +10,7 @@
 
 pub(crate) mod archive;
 mod clock;
+pub(crate) mod debts;
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
@@ -303,6 +304,7 @@ pub struct Meters {
     pub(crate) streams: streams::StreamMeters,
     pub(crate) timers: timers::TimerMeters,
     pub(crate) tables: tables::Tables,
+    pub(crate) debts: debts::DebtMeters,
     pub(crate) clock: clock::ClockMeters,
     pub(crate) problems: crate::problems::Board,
     /// Queues that history does not know of yet.
@@ -329,6 +331,7 @@ impl Default for Meters {
         Meters {
             rewrites: Default::default(),
             tiering: tiering::TieringMeters::default(),
+            debts: Default::default(),
             clock: clock::ClockMeters::default(),
             problems: crate::problems::Board::default(),
             flow: Flow::default(),

@@ -247,3 +247,17 @@ async fn delays_and_retention() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn new_partitions_count_as_debt_and_a_small_debt_delays_no_push() {
+    let api = Api::of(Arc::new(Daemon::start(SMALL_FILES)));
+    let item = |n| json!({"queue": "q", "partition": format!("p{n}"), "payload": n});
+    let debt = r#"queen_background_debt{kind="tables"}"#;
+    eventually(async || {
+        api.push_items(ALL.map(item).collect()).await;
+        (metric(&api, debt).await >= PARTITIONS as f64).then_some(())
+    })
+    .await;
+    let limit = metric(&api, r#"queen_background_debt_limit{kind="index_files"}"#).await;
+    assert_eq!((limit, metric(&api, "queen_push_delay_seconds_total").await), (6.0, 0.0));
+}

@@ -1,4 +1,4 @@
-//! Rejects pushes that would exceed the backlog limit of a queue.
+//! Rejects pushes that would exceed the backlog limit of a queue, and weighs pushes for pacing.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -21,6 +21,11 @@ use crate::types::{Offset, QueueId};
 
 /// Cursors and runs that one step examines.
 const STEP_BUDGET: usize = 4096;
+
+/// The `Task::push_cost` of these pushes: one unit for each partition and for each KiB.
+pub(super) fn cost_of(pushes: &[PushGroup]) -> u64 {
+    pushes.iter().map(|push| 1 + push.entries.len() as u64 / 1024).sum()
+}
 
 fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> Option<BacklogFull> {
     [

@@ -91,5 +91,9 @@ tasks! {
             let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
             Ok(Imported { offset, duplicate })
         };
+
+        fn push_cost(&self) -> u64 {
+            self.push.push_cost()
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The tasks that store messages and change queues.
 
+use super::backpressure::cost_of;
 use super::dead_letters::removal::{RemovalWork, remove_letters};
 use super::push::{PushWork, push, spare};
 use super::queues::{QueueChange, configure, delete_queue, plan_change};
@@ -34,6 +35,10 @@ tasks! {
     impl Task for PushWork => Vec<Vec<PushVerdict>> {
         |work, cx, keeper: EvidenceKeeper, retention: Retention| push(cx, keeper, retention, work);
 
+        fn push_cost(&self) -> u64 {
+            cost_of(&self.groups)
+        }
+
         fn weight(&self) -> usize {
             self.groups.iter().map(|group| group.items.len()).sum()
         }
@@ -53,6 +58,12 @@ tasks! {
     impl Task for TransactionWork => TransactionReply {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper, retention: Retention|
             transaction(cx, dispatcher, keeper, retention, work);
+
+        fn push_cost(&self) -> u64 {
+            let sent = &self.transaction;
+            let is_producer = sent.acks.is_empty() && sent.required.is_empty() && self.steps.is_empty();
+            if is_producer { cost_of(&sent.pushes) } else { 0 }
+        }
 
         fn weight(&self) -> usize {
             usize::MAX

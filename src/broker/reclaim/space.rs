@@ -16,6 +16,7 @@ use crate::engine::space::{SegmentNews, Stretch};
 use crate::format::delta::Delta;
 use crate::index::Weighed;
 use crate::io::{Ring, Unavailable};
+use crate::meters::debts::Debt;
 use crate::types::{FileNumber, LogTime};
 
 /// Time between two looks for something to do when the last one found nothing, in microseconds.
@@ -60,6 +61,9 @@ const REMOTE_US: u64 = 2_000_000;
 /// An offloaded segment is compacted when deleted partitions take one part in so many of it. After a queue was deleted,
 /// such a segment, or a sparse local one with as much, does not wait for a batch.
 const DELETED: u64 = 10;
+
+/// The allowed segments exceed those that can wait for their batches to fill.
+pub(in crate::broker) const NO_DEBT: Debt = Debt { amount: 0, allowed: 128, is_being_paid: false };
 
 /// What is being done.
 #[derive(Debug, Default)]
@@ -117,9 +121,21 @@ pub(in crate::broker) struct Space {
     deletions: (u64, FileNumber),
     /// Tiering waits for the compaction of sparse segments up to this one.
     overdue: FileNumber,
+    /// How many segments the log has grown by while at least as many local ones waited for compaction. A mass deletion
+    /// therefore does not slow producers that compaction outpaces.
+    debt: u64,
+    /// The number of segments when `debt` was updated.
+    segments: Option<u64>,
+    /// The current batch depends on the archive.
+    is_remote_batch: bool,
 }
 
 impl Space {
+    pub(in crate::broker) fn debt(&self) -> Debt {
+        let is_being_paid = matches!(self.task, Task::Compacting(_)) && !self.is_remote_batch;
+        Debt { amount: self.debt, is_being_paid, ..NO_DEBT }
+    }
+
     /// When there is something to do, if nothing else happens before.
     pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
         match &self.task {
@@ -236,6 +252,7 @@ impl Space {
         let mut wait = |time: LogTime| due = Some(due.map_or(time, |due| due.min(time)));
         // Weighing comes last: it gives nothing back by itself.
         let mut unknown = None;
+        let mut local_candidates = 0;
         // In a shortage: the segment whose compaction frees the most.
         let mut best: Option<(u64, FileNumber, u64)> = None;
         let mut batches =
@@ -349,6 +366,7 @@ impl Space {
                 if !is_late {
                     wait(rests);
                 }
+                local_candidates += u64::from(!is_remote);
                 batches.add(Candidate {
                     segment: number,
                     message_bytes: (segment.useful_bytes() - segment.bare_bytes()).max(live),
@@ -361,8 +379,12 @@ impl Space {
             }
         }
         engine.meters.rewrites.waiting_segments.set(batches.candidates());
+        let count = cx.state.index.segment_count();
+        let before = self.segments.replace(count).unwrap_or(count);
+        self.debt = (self.debt + count).saturating_sub(before).min(local_candidates);
         if let Some(segments) = batches.due() {
-            if segments.iter().any(|segment| engine.tier().is_remote(*segment)) {
+            self.is_remote_batch = segments.iter().any(|segment| engine.tier().is_remote(*segment));
+            if self.is_remote_batch {
                 self.remote_due = now.plus_us(REMOTE_US * segments.len() as u64);
             }
             self.task = Task::Compacting(Compaction::new(segments));

@@ -79,6 +79,10 @@ tasks! {
             dispatcher.add_groups(cx, keeper, registered);
             result
         };
+
+        fn push_cost(&self) -> u64 {
+            if self.riders.positions.is_empty() { self.work.push_cost() } else { 0 }
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
+use super::debts::Debts;
 use super::handle::{Answers, Handle};
 use super::memory::Accountant;
 use super::paging::{Pager, Pins};
@@ -18,6 +19,7 @@ use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
 use super::upkeep;
 use crate::broker::protocol::step::Wait;
+use crate::broker::reclaim::space::NO_DEBT;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Impossible;
@@ -76,6 +78,7 @@ pub(crate) struct Follower<R: Ring> {
     has_started: bool,
     accountant: Accountant,
     pager: Pager,
+    debts: Debts,
     /// The partitions that were loaded for the next group.
     pins: Pins,
 }
@@ -99,6 +102,7 @@ impl<R: Ring> Follower<R> {
         let accountant = Accountant::new(Arc::clone(&status.memory));
         let follower = Follower {
             pager: Pager::new(&status),
+            debts: Debts::default(),
             pins: None,
             opened,
             status,
@@ -180,7 +184,10 @@ impl<R: Ring> Follower<R> {
         }
         engine.submit();
         engine.hurry_removal();
-        self.pager.end_step(state, engine, now, |_, _| true);
+        // A follower cannot slow producers, so it takes more slices of background work instead.
+        for _ in 0..=self.debts.pressure(state, engine, NO_DEBT, now).div_ceil(4) {
+            self.pager.end_step(state, engine, now, |_, _| true);
+        }
         self.accountant.follow(state, engine);
         self.has_started = true;
         self.report();

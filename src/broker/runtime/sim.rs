@@ -107,6 +107,8 @@ pub struct Loads {
 }
 
 thread_local! {
+    /// A fixed pressure of debts, and the pushes that it has delayed.
+    pub(super) static PRESSURE: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     pub(super) static RESIDENT: Cell<Option<usize>> = const { Cell::new(None) };
     pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, letters: 0, blocking: 0 }) };
 }
@@ -125,4 +127,11 @@ pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, L
             blocking: after.blocking - before.blocking,
         },
     )
+}
+
+/// Makes the brokers on this thread act as if background work were behind; a `pressure` of 100 is a debt at its limit.
+/// Also returns the number of delayed pushes.
+pub fn with_debt<T>(pressure: u64, run: impl FnOnce() -> T) -> (T, u64) {
+    PRESSURE.set(Some((pressure, 0)));
+    (run(), PRESSURE.take().map_or(0, |(_, delayed)| delayed))
 }

@@ -12,8 +12,10 @@ use tokio::sync::mpsc;
 use super::compat::channel::{Answers, Channels, Request};
 use super::completions::Completions;
 use super::core::Core;
+use super::debts::Debts;
 use super::hold::Hold;
 use super::memory::Accountant;
+use super::pacing::Pacer;
 use super::paging::{Pager, Pins};
 use super::pending::{PendingReads, Source};
 use super::reads::Reads;
@@ -128,6 +130,8 @@ pub struct Storage<R: Ring> {
     pub(super) looks: Looks,
     pub(super) accountant: Accountant,
     tasks: Arrivals,
+    debts: Debts,
+    pacer: Pacer<Queued>,
     channels: Channels,
     pub(super) status: Arc<Status>,
     pub(super) completions: Completions,
@@ -178,6 +182,8 @@ impl<R: Ring> Storage<R> {
             pager: Pager::new(&status),
             accountant: Accountant::new(Arc::clone(&status.memory)),
             tasks: status.tasks.open(requests.max_capacity()),
+            debts: Debts::default(),
+            pacer: Pacer::new(),
             channels: Channels { requests, answers },
             status,
             completions: Completions::default(),
@@ -287,6 +293,9 @@ impl<R: Ring> Storage<R> {
         if self.has_turn(Work::Tables) {
             self.checkpoint_and_page();
         }
+        let pressure =
+            self.debts.pressure(&self.core.state, &self.core.journal, self.space.debt(), self.core.now);
+        self.pacer.set_pressure(if stopping { 0 } else { pressure });
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
         self.publish();
@@ -314,13 +323,14 @@ impl<R: Ring> Storage<R> {
         self.turns.allows(work, self.core.state.store.is_used().then(|| self.step_us()))
     }
 
-    /// The tasks that were started and are neither parked nor answered.
+    /// The tasks that were taken and are neither parked nor answered.
     fn unfinished(&self) -> usize {
         self.completions.len()
             + self.blocked.len()
             + self.yielded.len()
             + self.resumed.len()
             + self.pending.len()
+            + self.pacer.len()
     }
 
     fn is_done(&self) -> bool {
@@ -372,6 +382,7 @@ impl<R: Ring> Storage<R> {
             // While no read may start, the end of one causes the next step.
             .chain(self.remote_due().filter(|_| self.pending.file_reads() < LOOKS_MAX))
             .chain(self.accountant.due())
+            .chain(self.pacer.due().filter(|_| self.blocked.is_empty() && engine.takes_more()))
             .chain(self.pager.due(&self.core.state))
             .min();
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
@@ -396,8 +407,17 @@ impl<R: Ring> Storage<R> {
             if !self.blocked.is_empty() || !self.core.journal.takes_more() {
                 return true;
             }
-            let Some(entry) = take(&mut self.tasks) else { return true };
-            self.start(entry);
+            let is_paced = self.pacer.is_active();
+            if is_paced && let Some((entry, delay_us)) = self.pacer.release(self.core.now) {
+                self.status.meters().debts.delay_us.add(delay_us);
+                self.start(entry);
+            } else {
+                let Some(entry) = take(&mut self.tasks) else { return true };
+                match is_paced.then(|| (entry.task.push_cost(), entry.task.is_quick())) {
+                    Some((cost @ 1.., is_single)) => self.pacer.hold(entry, cost, is_single, self.core.now),
+                    _ => self.start(entry),
+                }
+            }
             if self.step_us() >= end_us {
                 break;
             }
@@ -741,7 +761,8 @@ impl<R: Ring> Storage<R> {
         let started: BTreeMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.take().or_else(|| self.channels.receive()));
-        let unfinished = started.into_values().chain(queued).map(|entry| entry.task);
+        let unfinished =
+            started.into_values().chain(self.pacer.drain()).chain(queued).map(|entry| entry.task);
         for mut task in self.completions.abandon().into_iter().chain(unfinished) {
             task.fail(BrokerError::OutcomeUnknown(cause.to_owned()).into());
             self.ready.push(task);

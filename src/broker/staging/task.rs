@@ -54,6 +54,11 @@ pub(crate) trait Task: Send + 'static {
         1
     }
 
+    /// The background work that a producer's request causes. Tasks with 0 are never delayed (`docs/adr/0095`).
+    fn push_cost(&self) -> u64 {
+        0
+    }
+
     /// Whether it may start before tasks that were queued earlier.
     fn is_quick(&self) -> bool {
         false
@@ -212,6 +217,9 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
     fn is_quick(&self) -> bool {
         false
     }
+    fn push_cost(&self) -> u64 {
+        0
+    }
     /// Whether a failure would reach nobody.
     fn is_background(&self) -> bool {
         false
@@ -242,6 +250,10 @@ impl<T: Task> ErasedCall for Call<T> {
 
     fn is_quick(&self) -> bool {
         self.task.as_ref().is_some_and(T::is_quick)
+    }
+
+    fn push_cost(&self) -> u64 {
+        self.task.as_ref().map_or(0, T::push_cost)
     }
 
     fn is_background(&self) -> bool {

@@ -68,7 +68,8 @@ impl State {
     pub(super) fn apply_dead_letter(&mut self, def: &DeadLetterDef<'_>) -> Result<(), Impossible> {
         self.note_stamp(def.failed);
         let queue = self
-            .resident(def.partition)
+            .sharded
+            .get(&self.partitions, def.partition)
             .filter(|_| self.group_of_letters(def.group).is_some())
             .and_then(|partition| self.queues.get_mut(&partition.queue));
         let Some(queue) = queue else {
@@ -119,7 +120,7 @@ impl State {
         if let Some(group) = self.group_mut(letter.group) {
             group.letters -= 1;
         }
-        let partition = self.resident(letter.partition);
+        let partition = self.sharded.get(&self.partitions, letter.partition);
         if let Some(queue) = partition.and_then(|partition| self.queues.get_mut(&partition.queue)) {
             queue.letters.remove(&letter.key());
         }

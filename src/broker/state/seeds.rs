@@ -48,7 +48,8 @@ impl State {
     /// Remembers the groups for which a pushed run is the partition's first message. Afterwards only an index file
     /// could tell that the earlier messages precede their start. `previous` is the partition's last timestamp before it.
     pub(super) fn seed_at_push(&mut self, run: &RunHeader, previous: WallTime) {
-        let partition = self.resident(run.partition).filter(|it| it.audience == Audience::default());
+        let partition =
+            self.sharded.get(&self.partitions, run.partition).filter(|it| it.audience == Audience::default());
         let Some((partition, queue)) = partition.and_then(|it| Some((it, self.queues.get(&it.queue)?)))
         else {
             return;

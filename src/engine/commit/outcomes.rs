@@ -16,6 +16,9 @@ impl<R: Ring> Engine<R> {
     pub(super) fn take_outcomes(&mut self) {
         let now_us = self.clock.boot_us();
         while let Ok(outcome) = self.outcomes.try_recv() {
+            if matches!(outcome, Outcome::Indexed { .. } | Outcome::NotIndexed { .. }) {
+                self.indexing = self.indexing.saturating_sub(1);
+            }
             match outcome {
                 Outcome::Prepared(kind, prepared) => match kind {
                     FileKind::Segment => {
@@ -118,7 +121,7 @@ impl<R: Ring> Engine<R> {
     /// Has the index file of a segment written.
     pub fn index(&mut self, segment: FileNumber, rows: Arc<SegmentRows>) {
         // Without maintenance the rows stay in memory.
-        let _ = self.jobs.send(Job::Index { segment, rows });
+        self.indexing += u64::from(self.jobs.send(Job::Index { segment, rows }).is_ok());
     }
 
     /// Segments whose index file is durable now.

@@ -9,6 +9,7 @@ use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
+use crate::broker::queue::backpressure::cost_of;
 use crate::broker::queue::growth::admit_if_ample;
 use crate::broker::queue::metering::count_push;
 use crate::broker::queue::quotas::admit_quotas;
@@ -36,6 +37,14 @@ impl CombinedPush {
 impl Task for CombinedPush {
     type Output = CombinedPush;
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn push_cost(&self) -> u64 {
+        cost_of(&self.pushes)
+    }
+
+    fn is_quick(&self) -> bool {
+        true
+    }
 
     /// Fails only with `StorageFull`, and only if no push has a verdict.
     fn step(

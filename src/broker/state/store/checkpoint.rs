@@ -24,6 +24,7 @@ impl Store {
     pub(in crate::broker) fn freeze(&mut self, index: &Index, active_segment: FileNumber) -> EncodedManifest {
         assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
         (self.unlisted_bytes, self.checkpoints_owed) = (0, self.checkpoints_owed.saturating_sub(1));
+        self.flush.newly_listed = std::mem::take(&mut self.flush.unlisted);
         self.queues.retain(|_, stored| !stored.summary.stored.is_empty());
         if !self.is_used() {
             return EncodedManifest::default();

@@ -16,6 +16,7 @@ use crate::format::table::ids::IdSet;
 use crate::format::table::row::PartitionRow;
 use crate::index::spans::Span;
 use crate::memory::buffer_bytes;
+use crate::meters::debts::Debt;
 use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
 
 /// Maximum bytes of rows for one new table.
@@ -76,6 +77,9 @@ pub(super) struct Flush {
     repushed: u64,
     /// Storing active partitions gains nothing, so the threshold doubles while that happens.
     doublings: u32,
+    /// Partitions that were stored since the newest checkpoint began, and those that it is the first to list.
+    pub(super) unlisted: u64,
+    pub(super) newly_listed: u64,
 }
 
 impl Flush {
@@ -144,6 +148,29 @@ impl State {
     /// Whether partitions can leave memory.
     pub(in crate::broker) fn can_page(&self) -> bool {
         self.store.directory.is_some() && self.allows_format(SINCE_FORMAT)
+    }
+
+    /// The partitions that a start would load although they could be on disk. Each needs an index file, then a table, and
+    /// then a checkpoint; `is_engine_busy` says whether the first or the last is in progress.
+    pub(in crate::broker) fn table_debt(
+        &self,
+        active: FileNumber,
+        is_checkpointing: bool,
+        is_engine_busy: bool,
+    ) -> Debt {
+        let (store, flush, table) = (&self.store, &self.store.flush, self.store.limits.changed);
+        let unlisted = flush.unlisted + if is_checkpointing { flush.newly_listed } else { 0 };
+        // Those of one segment wait for its seal whatever the rate is. Held ones make passes and checkpoints longer.
+        let segment =
+            self.index.runs_of(active).max(self.index.runs_of(FileNumber(active.0.saturating_sub(1))));
+        let is_busy = is_engine_busy || flush.pass.is_some() || store.is_flushing();
+        // Before the first pass, it is unknown how many are held.
+        let has_begun = flush.pass.is_some() || store.is_used();
+        Debt {
+            amount: store.changed.len().saturating_sub(flush.held) + unlisted,
+            allowed: segment.max(3 * table) + (table << flush.doublings) - table / 2 + flush.held,
+            is_being_paid: is_busy && has_begun && !flush.has_failed,
+        }
     }
 
     /// Stores a bounded number of partitions if that is due. Returns whether the next step can continue.
@@ -343,6 +370,7 @@ impl State {
         rows.entries.push((id, hash, rows.bytes.len()));
         store.flush.live.insert(id);
         store.flush.stored += 1;
+        store.flush.unlisted += 1;
         store.changed.remove(id);
         if partition.start > partition.next || partition.spans.gap(partition.start, partition.next).is_some()
         {

@@ -8,6 +8,7 @@ use super::{OpenTable, RETRY_US, Store};
 use crate::engine::tables::work::{TableJob, TableNews};
 use crate::engine::tables::write::Writer;
 use crate::format::table::ids::IdSet;
+use crate::meters::debts::Debt;
 use crate::types::LogTime;
 
 /// Tables of a similar size are merged when there are this many.
@@ -15,6 +16,8 @@ const FAN_IN: usize = 4;
 /// Maximum size of a merged table, which bounds the temporary memory and disk space of a merge.
 const ROWS_MAX: u64 = 8 << 20;
 const BYTES_MAX: u64 = 512 << 20;
+/// Among this many small tables, `FAN_IN` always have a similar size.
+const SMALL_TABLES: u64 = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Merge {
@@ -121,6 +124,20 @@ impl Store {
         }
     }
 
+    /// The tables that are small enough to be merged.
+    pub(in crate::broker) fn merge_debt(&self) -> Debt {
+        let (rows, bytes) = (self.merged_rows_max() / FAN_IN as u64, BYTES_MAX / FAN_IN as u64);
+        let small =
+            self.tables.iter().filter(|open| open.live.len() <= rows && open.table.file.bytes <= bytes);
+        let is_being_paid = self.merge.running.is_some() && self.failure.is_none();
+        Debt { amount: small.count() as u64, allowed: SMALL_TABLES, is_being_paid }
+    }
+
+    /// The filter of a merged table is built in memory.
+    fn merged_rows_max(&self) -> u64 {
+        (self.limits.filter_bytes / 8).clamp(ROWS_MAX / 8, ROWS_MAX)
+    }
+
     fn merge_inputs(&self) -> Vec<&OpenTable> {
         let mut usable: Vec<_> =
             self.tables.iter().filter(|open| !self.merge.failed.contains(&open.number())).collect();
@@ -128,8 +145,7 @@ impl Store {
             return vec![*open];
         }
         usable.sort_by_key(|open| open.live.len());
-        // The filter of the result is built in memory.
-        let rows_max = (self.limits.filter_bytes / 8).clamp(ROWS_MAX / 8, ROWS_MAX);
+        let rows_max = self.merged_rows_max();
         let similar = usable.windows(FAN_IN).find(|tables| {
             let rows: u64 = tables.iter().map(|open| open.live.len()).sum();
             let bytes: u64 = tables.iter().map(|open| open.table.file.bytes).sum();

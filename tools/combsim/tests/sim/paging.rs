@@ -1,6 +1,6 @@
 //! Every kind of history, with memory for only one to three partitions.
 
-use comb::broker::sim::{Loads, with_few_partitions};
+use comb::broker::sim::{Loads, with_debt, with_few_partitions};
 use combsim::history::History;
 use combsim::profile::FEW_PARTITIONS;
 
@@ -33,6 +33,17 @@ fn main_histories() {
     let run =
         |history: History| history.run().map(drop).map_err(|broken| format!("{history}: {}", broken.failure));
     with_stored_letters(|| check(seeds(), |seed| History::of(FEW_PARTITIONS + seed).try_for_each(run)));
+}
+
+#[test]
+fn main_histories_with_delayed_pushes() {
+    // The simulated pushes are small, so only a high pressure delays them.
+    let ((), delayed) = with_debt(500, || {
+        for history in (0..seeds() / 5).flat_map(|seed| History::of(FEW_PARTITIONS + seed)) {
+            history.run().map(drop).unwrap_or_else(|broken| panic!("{history}: {}", broken.failure));
+        }
+    });
+    assert!(delayed > 0, "no push was delayed");
 }
 
 #[test]

@@ -1,14 +1,16 @@
-//! Metrics of timers, compaction, compression, the scrub and the audit log.
+//! Metrics of debts, timers, compaction, compression, the scrub and the audit log.
 
 use super::page::{Page, by};
 use crate::http::routing::audit::log::AuditLog;
 use crate::meters::Meters;
+use crate::meters::debts::{DebtMeters, KINDS};
 use crate::meters::rewrites::Rewrites;
 use crate::service::Service;
 
 pub(super) fn write(page: &mut Page, meters: &Meters) {
     super::timers::write(page, &meters.timers);
     rewrites(page, &meters.rewrites);
+    debts(page, &meters.debts);
     let scrub = &meters.scrub;
     if scrub.enabled.get() > 0 {
         page.gauge(
@@ -36,6 +38,20 @@ pub(super) fn write(page: &mut Page, meters: &Meters) {
             by("outcome", log.counts()),
         );
     }
+}
+
+fn debts(page: &mut Page, meters: &DebtMeters) {
+    let kinds = || KINDS.into_iter().zip(&meters.kinds);
+    let amounts = kinds().map(|(kind, (amount, _))| (kind, amount.get() as f64));
+    page.gauges("queen_background_debt", "Unfinished background work.", by("kind", amounts));
+    let limits = kinds().map(|(kind, (_, limit))| (kind, limit.get() as f64));
+    page.gauges(
+        "queen_background_debt_limit",
+        "Pushes slow down from two thirds of this.",
+        by("kind", limits),
+    );
+    let delay = [([], meters.delay_us.get() as f64 / 1e6)];
+    page.counters("queen_push_delay_seconds", "Time that pushes waited for background work.", delay);
 }
 
 fn rewrites(page: &mut Page, meters: &Rewrites) {

@@ -1,0 +1,65 @@
+//! Measures how far background work is behind, on a leader and on a follower (`docs/adr/0095`).
+
+use crate::broker::state::State;
+use crate::engine::commit::Engine;
+use crate::io::Ring;
+use crate::meters::debts::{Debt, KINDS};
+use crate::types::LogTime;
+
+/// Time between two measurements while no background work is in progress, in microseconds.
+const INTERVAL_US: u64 = 10_000;
+/// Minimum time between two log lines.
+const LOG_SECONDS: u64 = 60;
+/// Index files that may be queued without slowing producers.
+const INDEX_FILES: u64 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct Debts {
+    due: LogTime,
+    next_log: LogTime,
+}
+
+impl Debts {
+    /// Updates the metrics, and returns the highest `Debt::pressure`.
+    pub(super) fn pressure(
+        &mut self,
+        state: &State,
+        engine: &Engine<impl Ring>,
+        compaction: Debt,
+        now: LogTime,
+    ) -> u64 {
+        #[cfg(feature = "sim")]
+        if let Some((pressure, _)) = super::sim::PRESSURE.get() {
+            return pressure;
+        }
+        if now < self.due {
+            return 0;
+        }
+        let (active, indexing, checkpoints) =
+            (engine.active_segment(), engine.indexing, engine.checkpoint_debt());
+        let mut tables =
+            state.table_debt(active, engine.is_checkpointing(), indexing > 0 || checkpoints.is_being_paid);
+        // An older segment without an index file is not queued: the write has failed, so its partitions cannot be stored.
+        let lacks_index =
+            state.index.first_unindexed().is_some_and(|first| first.0 + indexing + 1 < active.0);
+        tables.is_being_paid &= !lacks_index;
+        let index_files = Debt { amount: indexing, allowed: INDEX_FILES, is_being_paid: indexing > 0 };
+        let debts = [tables, index_files, state.store.merge_debt(), compaction, checkpoints];
+        if !debts.iter().any(|debt| debt.is_being_paid) {
+            self.due = now.plus_us(INTERVAL_US);
+        }
+        let mut highest = 0;
+        for ((kind, debt), (amount, limit)) in KINDS.into_iter().zip(debts).zip(&engine.meters.debts.kinds) {
+            amount.set(debt.amount);
+            limit.set(debt.limit());
+            highest = highest.max(debt.pressure());
+            if debt.pressure() >= 100 && self.next_log <= now {
+                self.next_log = now.plus_seconds(LOG_SECONDS);
+                let (debt, limit) = (debt.amount, debt.limit());
+                tracing::warn!(kind, debt, limit, "background work is behind; check the disk and the CPU");
+            }
+        }
+        // A full disk rejects pushes, and that need not wait.
+        if engine.is_full() { 0 } else { highest }
+    }
+}
