@@ -70,6 +70,16 @@ def restart(daemon: Daemon, _: int) -> Json:
     return {"start_s": round(daemon.start(), 3), "anonymous_mib": resting_bytes(daemon) >> 20}
 
 
+def restart_after_burst(options: Options, queues: int, _: int) -> Json:
+    """Fills queues at full speed, and kills the daemon before its background work can catch up."""
+    partitions = scaled(options, 400_000)
+    shape = {"spread": True, "binary": True, "payload": PAYLOAD, "connections": 8, "seconds": 7200}
+    load = {"messages_max": partitions, "partitions": partitions, **shape}
+    with running(options) as daemon:
+        seconds = sum(daemon.measure("push", {**load, "queue": f"burst{n}"})["seconds"] for n in range(queues))
+        return {**restart(daemon, 0), "push_rate": round(queues * partitions / seconds)}
+
+
 class Scenarios:
     def __init__(self, options: Options, stack: ExitStack) -> None:
         self.options, self.stack = options, stack
@@ -119,6 +129,10 @@ class Scenarios:
         with self.filled(few) as small, self.filled(10 * few) as large:
             return interleave(self.options.rounds, baseline=partial(restart, small), measured=partial(restart, large))
 
+    def burst(self) -> list[Json]:
+        one, ten = (partial(restart_after_burst, self.options, queues) for queues in (1, 10))
+        return interleave(self.options.rounds, baseline=one, measured=ten)
+
     def compare(self, baseline: Daemon, partitions: int, page_cache: bool = False) -> list[Json]:
         measured = self.large[0]
         self.limit(measured, page_cache)
@@ -164,6 +178,7 @@ BENCHMARK = Benchmark(
     "partitions",
     {
         "start": "start after SIGKILL, no limit: 4 million partitions against 400,000",
+        "burst": "the same directly after pushes at full speed",
         "capacity": "20 million in a cgroup: push, start after SIGKILL, checked drain (one run)",
         "active": "10,000 active among 20 million, against 10,000 alone",
         "random": "random over 20 million, tables in the page cache, against all in memory",
