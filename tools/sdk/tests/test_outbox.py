@@ -7,6 +7,8 @@ import random
 import sqlite3
 import subprocess
 import sys
+import time
+import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -652,3 +654,15 @@ async def test_mistakes_fail_early(db: Database, comb: Daemon, dialect: str, tmp
     with pytest.raises(ConfigurationError, match="no SQLite database"):
         await outbox.Relay(tmp_path / "typo.db").run(signals=False)
     assert db.counts() == (1, 0)
+
+
+@only_sqlite
+def test_default_transaction_ids_are_uuid7_with_the_current_time(db: Database) -> None:
+    before = time.time_ns() // 10**6
+    with db.transaction() as connection:
+        ids = {outbox.add(connection, "q", 1), *(Push("q", 1).transaction_id for _ in range(99))}
+    assert len(ids) == 100
+    for text in ids:
+        parsed = uuid.UUID(text)
+        assert (parsed.version, str(parsed)) == (7, text)
+        assert before <= parsed.int >> 80 <= time.time_ns() // 10**6

@@ -1,5 +1,6 @@
 """Messages and the results of requests."""
 
+import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -14,7 +15,10 @@ AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
 
 def random_id() -> str:
-    return str(uuid.uuid4())
+    """A UUIDv7, which the daemon deduplicates most cheaply. `uuid.uuid7` would need Python 3.14."""
+    now = f"{time.time_ns() // 1_000_000:012x}"
+    # A UUIDv4 supplies the variant and the random bits.
+    return f"{now[:8]}-{now[8:]}-7{str(uuid.uuid4())[15:]}"
 
 
 @dataclass(frozen=True)

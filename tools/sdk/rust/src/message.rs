@@ -27,9 +27,9 @@ pub struct Push<T> {
 }
 
 impl<T> Push<T> {
-    /// A message for the partition `Default`, with a random transaction id.
+    /// A message for the partition `Default`, with a new UUIDv7 as its transaction id.
     pub fn new(queue: impl Into<String>, data: T) -> Push<T> {
-        let transaction_id = uuid::Uuid::new_v4().to_string();
+        let transaction_id = uuid::Uuid::now_v7().to_string();
         Push {
             queue: queue.into(),
             partition: "Default".to_owned(),

@@ -131,3 +131,11 @@ async fn a_parked_message_in_a_blocked_partition_hides_no_other_work() {
     daemon.run_until_idle(Worker::new(daemon.client()).effect(effect), []).await.unwrap();
     assert!(daemon.operations("orders").await.unwrap().iter().any(|each| each["state"] == "acknowledged"));
 }
+
+#[test]
+fn a_default_transaction_id_is_a_canonical_uuid_v7() {
+    let push = serde_json::to_value(Push::new("q", 1)).unwrap();
+    let text = push["transactionId"].as_str().unwrap();
+    let id = uuid::Uuid::try_parse(text).unwrap();
+    assert_eq!((id.get_version_num(), id.to_string().as_str()), (7, text));
+}

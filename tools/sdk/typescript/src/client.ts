@@ -1,10 +1,10 @@
 /** Individual requests to the daemon. */
 
-import { randomUUID } from "node:crypto";
 import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
 import { ConfigurationError } from "./errors.js";
+import { uuid7 } from "./ids.js";
 import { type Json, stringify } from "./json.js";
 import { type Logger, show } from "./log.js";
 import { ackItem, parseMessages, query } from "./messages.js";
@@ -122,7 +122,7 @@ export class Client {
     checkOptions(options, { signal: is.signal });
     const pushes = Array.from(messages, (push) => {
       checkOptions(push, PUSH);
-      const { queue, data, partition = "Default", transactionId = randomUUID(), headers } = push;
+      const { queue, data, partition = "Default", transactionId = uuid7(), headers } = push;
       // A copy, because the caller may change its objects as soon as this function returns its promise.
       return { queue, partition, transactionId, data: stringify(data), headers: { ...headers } };
     });

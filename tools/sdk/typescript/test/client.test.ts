@@ -106,3 +106,12 @@ test("a worker is idle when only parked and blocked messages are left", async (t
   await comb.runUntilIdle(worker);
   assert.deepEqual(charged.sort(), ["blocks c", "parks b", "parks c"]);
 });
+
+test("a default transaction id is a UUIDv7 with the current time", async (t) => {
+  const before = Date.now();
+  const [message] = await (await shop(t)).comb.client.pop("orders");
+  const id = message!.transactionId;
+  assert.match(id, /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$/);
+  const time = parseInt(id.replace("-", "").slice(0, 12), 16);
+  assert.ok(before <= time && time <= Date.now(), id);
+});

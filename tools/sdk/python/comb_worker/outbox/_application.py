@@ -2,13 +2,12 @@
 
 import json
 import secrets
-import uuid
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, overload
 
 from .._errors import ConfigurationError
-from .._messages import Push
+from .._messages import Push, random_id
 from .._tracing import creating
 from ._drivers import Dialect, Driver, Rows, check_dialect, run
 from ._sql import DEFAULT_TABLE, Statements
@@ -95,7 +94,7 @@ def add(
 
     The options are those of `Client.push`. With an asynchronous connection, await the result.
     """
-    name = str(uuid.uuid4()) if transaction_id is None else transaction_id
+    name = random_id() if transaction_id is None else transaction_id
     push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
     _check(push)
     with creating(push) as traced:
