@@ -8,6 +8,8 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
+use crate::ids::Ids;
+
 /// A partition's name has seven hexadecimal digits.
 const PARTITIONS_MAX: usize = 1 << 28;
 
@@ -82,6 +84,8 @@ pub(crate) enum Command {
     Pipeline(Pipeline),
     /// Check a queue's contents against the file written by `push --ledger`.
     Verify(Verify),
+    /// Push the ids saved by `--id-samples` again, and fail unless all are duplicates.
+    Resend(crate::resend::Resend),
     /// Run a server that only returns 204, to measure HTTP overhead.
     Server204(Server204),
     /// Plot latency against offered load from the output of `--rate` runs.
@@ -107,6 +111,7 @@ impl Command {
             Command::Schedule(_) => "schedule",
             Command::Pipeline(_) => "pipeline",
             Command::Verify(_) => "verify",
+            Command::Resend(_) => "resend",
             Command::Server204(_) => "server204",
             Command::Plot(_) => "plot",
             Command::Abuse(_) => "abuse",
@@ -150,6 +155,12 @@ pub(crate) struct Messages {
     /// Use the binary push format, whose response contains only counts.
     #[arg(long)]
     pub(crate) binary: bool,
+    /// Kind of transaction id.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) ids: Ids,
+    /// Append one id from about 1% of the confirmed requests to this file, for `resend`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) id_samples: Option<PathBuf>,
 }
 
 /// Options of `push`.

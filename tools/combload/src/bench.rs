@@ -5,10 +5,13 @@ mod host;
 mod html;
 mod loads;
 mod space;
+mod sustained;
+mod timeline;
 
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use serde::Serialize;
@@ -16,10 +19,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::disk::Disk;
 use self::host::Host;
-use self::loads::{Curve, LOADS, Runner, Throughput};
+use self::loads::{Curve, LOADS, Runner, Throughput, while_responding};
 use self::space::Budget;
 use crate::LoadError;
-use crate::args::seconds;
+use crate::args::{one_to, seconds};
+use crate::ids::Ids;
 use crate::scratch::{self, Directory, failed};
 
 /// Options of `bench`.
@@ -35,9 +39,12 @@ pub(crate) struct Bench {
     /// Length of each load. A point of a latency curve takes half as long.
     #[arg(long, default_value_t = 5.0, value_parser = seconds)]
     seconds: f64,
-    /// Maximum disk space to use, at least 1GiB. Half of the free space always stays free.
+    /// Maximum disk space to use, at least 1GiB.
     #[arg(long, value_name = "SIZE", default_value = "8GiB", value_parser = space::size)]
     max_disk: u64,
+    /// Disk space to leave free, at least 1GiB; defaults to half of the free space.
+    #[arg(long, value_name = "SIZE", value_parser = space::size)]
+    min_free: Option<u64>,
     /// Payload size in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     #[arg(value_parser = RangedU64ValueParser::<u64>::new().range(73..=65_536))]
@@ -49,6 +56,33 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     daemon: Option<PathBuf>,
+    /// Kind of transaction id.
+    #[arg(long, value_enum, default_value_t)]
+    ids: Ids,
+    /// Instead of the short loads, push, pop and acknowledge for this long, such as 70m, with retention and one SIGKILL.
+    /// The report is then an SVG plot of rate, p99, memory and disk use, with its samples in a CSV file beside it.
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["seconds", "loads"])]
+    #[serde(skip)]
+    sustained: Option<f64>,
+    /// Messages per second of a sustained run.
+    #[arg(long, default_value_t = 50_000, value_parser = one_to(100_000_000))]
+    #[arg(requires = "sustained", conflicts_with_all = ["seconds", "loads"])]
+    #[serde(skip)]
+    rate: usize,
+    /// Arguments for the daemon of a sustained run, such as `-- --memory-limit=2GiB`.
+    #[arg(last = true, requires = "sustained", conflicts_with_all = ["seconds", "loads"])]
+    #[serde(skip)]
+    flags: Vec<String>,
+}
+
+/// Parses seconds, or a duration with units.
+fn duration(text: &str) -> Result<f64, &'static str> {
+    let seconds =
+        text.parse().or_else(|_| text.parse().map(|length: jiff::SignedDuration| length.as_secs_f64()));
+    seconds
+        .ok()
+        .filter(|seconds| (1.0..=86_400.0).contains(seconds))
+        .ok_or("expected a duration from 1s to 24h")
 }
 
 /// The contents of the report.
@@ -73,7 +107,9 @@ pub(crate) async fn run(options: &Bench, threads: usize) -> Result<bool, LoadErr
         let text = format!("{} is a data directory; choose a directory outside it", data.display());
         return Err(LoadError::Bench(text));
     }
-    let default = || jiff::Timestamp::now().strftime("comb-bench-%Y%m%d-%H%M%S.html").to_string().into();
+    let extension = if options.sustained.is_some() { "svg" } else { "html" };
+    let default =
+        || format!("comb-bench-{}.{extension}", jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S")).into();
     let out = options.out.clone().unwrap_or_else(default);
     // Fail now rather than after the run, and leave no empty report if it is interrupted.
     write_new(&out, "")?;
@@ -81,23 +117,32 @@ pub(crate) async fn run(options: &Bench, threads: usize) -> Result<bool, LoadErr
 
     let executable = scratch::executable(options.daemon.as_deref())?;
     let host = Host::describe(&parent, &executable, threads)?;
-    let budget = Budget::new(&parent, options.max_disk, host.is_in_memory())?;
+    let budget = Budget::new(&parent, options.max_disk, options.min_free, host.is_in_memory())?;
     let warnings = host.warnings(&parent);
     warnings.iter().for_each(|warning| eprintln!("combload: warning: {warning}"));
     let directory = Directory::create(&parent)?;
     eprintln!("Using up to {} MiB in {}", budget.bytes >> 20, directory.path.display());
-    let runner = Runner::new(options, &executable, &directory, budget);
-    let results = tokio::select! {
-        results = measure(runner, host, warnings) => results?,
+    let measuring = async {
+        if let Some(seconds) = options.sustained {
+            eprintln!("Writing samples to {}", out.with_extension("csv").display());
+            let run = sustained::Run { options, seconds, executable: &executable, directory: &directory };
+            let timeout = Duration::from_secs_f64(seconds + 900.0);
+            return while_responding("sustained run", &directory, timeout, run.measure(&out)).await;
+        }
+        let results = measure(Runner::new(options, &executable, &directory, budget), host, warnings).await?;
+        write_new(&out, &html::render(&results)?)?;
+        Ok(results.failures)
+    };
+    let failures = tokio::select! {
+        failures = measuring => failures?,
         error = budget.exceeded(&directory.path) => return Err(error),
         _ = interrupt.recv() => return Err(LoadError::Interrupted),
         _ = terminate.recv() => return Err(LoadError::Interrupted),
     };
     drop(directory);
-    write_new(&out, &html::render(&results)?)?;
-    results.failures.iter().for_each(|failure| eprintln!("combload: FAILED: {failure}"));
+    failures.iter().for_each(|failure| eprintln!("combload: FAILED: {failure}"));
     println!("Wrote {}", out.display());
-    Ok(results.failures.is_empty())
+    Ok(failures.is_empty())
 }
 
 async fn measure<'a>(

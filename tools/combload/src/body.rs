@@ -4,6 +4,8 @@
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
 
 use crate::LoadError;
 
@@ -31,21 +33,6 @@ impl Producer {
     pub(crate) fn text(self) -> String {
         format!("{:08x}{:04x}", self.run, self.number)
     }
-
-    /// Transaction id of a message: the canonical text of a UUID.
-    pub(crate) fn transaction_id(self, sequence: u64) -> String {
-        let (upper, lower) = (sequence >> 48 & 0xfff, sequence & 0xffff_ffff_ffff);
-        format!("{:08x}-0000-7{:03x}-8{upper:03x}-{lower:012x}", self.run, self.number & 0xfff)
-    }
-
-    /// Whether that is the id of the message. Consumers ask for each message, so it is compared as a number.
-    pub(crate) fn is_transaction_id(self, sequence: u64, id: &str) -> bool {
-        let digits = id.bytes().filter(|byte| *byte != b'-');
-        let number = digits
-            .fold(0, |sum: u128, digit| sum << 4 | u128::from((digit as char).to_digit(16).unwrap_or(0)));
-        let upper = u128::from(self.run) << 32 | 0x7000 | u128::from(self.number & 0xfff);
-        id.len() == 36 && number == (upper << 64 | 8 << 60 | u128::from(sequence & (u64::MAX >> 4)))
-    }
 }
 
 /// How a push is written.
@@ -59,7 +46,7 @@ pub(crate) enum Form {
 
 /// Where the changing fields of one message are in the template.
 struct Places {
-    /// Position of the last 15 digits of the transaction id, which are split by a hyphen after three.
+    /// Position of the transaction id.
     transaction: usize,
     /// Of sequence and time, if the payload is large enough for them.
     stamp: Option<(usize, usize)>,
@@ -67,9 +54,6 @@ struct Places {
 
 /// Digits of a partition's number in its name `p0000000`.
 const PARTITION_DIGITS: usize = 7;
-
-/// Characters of a transaction id before the fifteen digits: `xxxxxxxx-xxxx-xxxx-8`.
-const TRANSACTION_HEAD: usize = 20;
 
 /// A push request's body with everything but the changing digits in place.
 #[derive(Default)]
@@ -132,7 +116,7 @@ impl Template {
         let Shape { form, batch, payload, spread } = shape;
         check_payload(payload, PAYLOAD_LEAST)?;
         let mut template = Template::default();
-        let (mut noise, id) = (Noise::seeded(producer), producer.transaction_id(0));
+        let (mut noise, id) = (Noise::seeded(producer), Uuid::nil().to_string());
         let mut put_payload = |template: &mut Template, transaction, fixed: Option<&str>| match fixed {
             Some(text) => {
                 template.put(text.as_bytes());
@@ -148,7 +132,7 @@ impl Template {
                     template.put(format!("\"queue\":\"{queue}\",\"partition\":\"p").as_bytes());
                     template.partitions.push(template.bytes.len());
                     template.put(b"0000000\",\"transactionId\":\"");
-                    let transaction = template.bytes.len() + TRANSACTION_HEAD;
+                    let transaction = template.bytes.len();
                     template.put(format!("{id}\",\"payload\":").as_bytes());
                     put_payload(&mut template, transaction, fixed());
                     template.put(b"}");
@@ -168,7 +152,7 @@ impl Template {
                     template.put(&number(messages));
                     for _ in 0..messages {
                         template.put_text(&id);
-                        let transaction = template.bytes.len() - id.len() + TRANSACTION_HEAD;
+                        let transaction = template.bytes.len() - id.len();
                         let fixed = fixed();
                         template.put(&number(fixed.map_or(payload, str::len)));
                         put_payload(&mut template, transaction, fixed);
@@ -207,9 +191,20 @@ impl Template {
     }
 
     /// The body of one request: messages `first..first + batch`, stamped with one time. `partition` is asked for each place
-    /// that names one: every message of the JSON form, every group of the binary one.
-    pub(crate) fn fill(&mut self, partition: impl Fn(usize) -> usize, first: u64, time_us: u64) -> &[u8] {
+    /// that names one: every message of the JSON form, every group of the binary one. `id` maps a sequence number to its id.
+    pub(crate) fn fill(
+        &mut self,
+        partition: impl Fn(usize) -> usize,
+        id: impl Fn(u64) -> Uuid,
+        first: u64,
+        time_us: u64,
+    ) -> &[u8] {
         let bytes = &mut self.bytes;
+        for (places, sequence) in self.places.iter().zip(first..) {
+            if let Some(place) = bytes.get_mut(places.transaction..places.transaction + Hyphenated::LENGTH) {
+                id(sequence).hyphenated().encode_lower(place);
+            }
+        }
         let mut put = |at: usize, digits: usize, number: u64| {
             if let Some(place) = bytes.get_mut(at..at + digits) {
                 patch(place, number);
@@ -219,8 +214,6 @@ impl Template {
             put(*at, PARTITION_DIGITS, partition(index) as u64);
         }
         for (places, sequence) in self.places.iter().zip(first..) {
-            put(places.transaction, 3, sequence >> 48);
-            put(places.transaction + 4, 12, sequence);
             if let Some((sequence_at, time_at)) = places.stamp {
                 put(sequence_at, 16, sequence);
                 put(time_at, 16, time_us);
@@ -265,6 +258,10 @@ mod tests {
         Template::new("orders", producer, Shape { form, batch, payload, spread: false }, None).unwrap()
     }
 
+    fn id(sequence: u64) -> Uuid {
+        Uuid::from_u64_pair(!sequence, sequence)
+    }
+
     fn json(body: &[u8]) -> serde_json::Value {
         serde_json::from_slice(body).unwrap()
     }
@@ -274,39 +271,28 @@ mod tests {
         let producer = Producer { run: 0xdead_beef, number: 0x123 };
         let mut template = template(Form::Json, producer, 3, 256);
         let first = 0x0123_4567_89ab_cdef;
-        let json = json(template.fill(|_| 10, first, 77));
+        let json = json(template.fill(|_| 10, id, first, 77));
         let items = json["items"].as_array().unwrap();
         assert_eq!(items.len(), 3);
         for (item, sequence) in items.iter().zip(first..) {
             assert_eq!(item["queue"], "orders");
             assert_eq!(item["partition"], "p000000a");
-            assert_eq!(item["transactionId"], producer.transaction_id(sequence).as_str());
+            assert_eq!(item["transactionId"], id(sequence).to_string());
             assert_eq!(item["payload"]["p"], "deadbeef0123");
             assert_eq!(item["payload"]["s"], format!("{sequence:016x}").as_str());
             assert_eq!(item["payload"]["t"], "000000000000004d");
             assert_eq!(serde_json::to_string(&item["payload"]).unwrap().len(), 256);
         }
         // Nothing of the first request is left in the next one.
-        let again: serde_json::Value = serde_json::from_slice(template.fill(|_| 0, 5, 0)).unwrap();
-        assert_eq!(again["items"][0]["transactionId"], producer.transaction_id(5).as_str());
-    }
-
-    #[test]
-    fn transaction_ids_are_uuids_and_differ() {
-        let producer = Producer { run: 1, number: 4095 };
-        let id = producer.transaction_id(0xfff_ffff_ffff_ffff);
-        assert_eq!(id, "00000001-0000-7fff-8fff-ffffffffffff");
-        assert!(producer.is_transaction_id(0xfff_ffff_ffff_ffff, &id));
-        assert!(!producer.is_transaction_id(0xfff_ffff_ffff_fffe, &id));
-        assert_ne!(producer.transaction_id(1), producer.transaction_id(2));
-        assert_ne!(producer.transaction_id(1), Producer { run: 1, number: 4094 }.transaction_id(1));
+        let again: serde_json::Value = serde_json::from_slice(template.fill(|_| 0, id, 5, 0)).unwrap();
+        assert_eq!(again["items"][0]["transactionId"], id(5).to_string());
     }
 
     #[test]
     fn payloads_have_the_length_that_was_asked_for() {
         let producer = Producer { run: 1, number: 0 };
         for payload in [PAYLOAD_LEAST, 16, STAMPED_LEAST - 1, STAMPED_LEAST, 300] {
-            let body = json(template(Form::Json, producer, 1, payload).fill(|_| 0, 0, 0));
+            let body = json(template(Form::Json, producer, 1, payload).fill(|_| 0, id, 0, 0));
             let found = &body["items"][0]["payload"];
             assert_eq!((found.to_string().len(), found.is_object()), (payload, payload >= STAMPED_LEAST));
         }
@@ -320,10 +306,11 @@ mod tests {
     fn each_message_can_have_a_partition() {
         let shape = Shape { form: Form::Json, batch: 2, payload: 100, spread: true };
         let producer = Producer { run: 1, number: 0 };
-        let body = json(Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, 0, 0));
+        let body = json(Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, id, 0, 0));
         assert_eq!(body["items"][1]["partition"], "p0000006");
         let shape = Shape { form: Form::Binary, ..shape };
-        let body = Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, 0, 0).to_vec();
+        let body =
+            Template::new("q", producer, shape, None).unwrap().fill(|index| index + 5, id, 0, 0).to_vec();
         assert!(body.starts_with(b"QPB1\x06\x02\0\0\0\x01\0q\x08\0p0000005\x01\0\0\0\x24\0"));
         assert!(body.windows(15).any(|bytes| bytes == b"\x08\0p0000006\x01\0\0\0\x24"));
     }
@@ -331,8 +318,8 @@ mod tests {
     #[test]
     fn the_binary_form_holds_the_same_messages() {
         let producer = Producer { run: 7, number: 1 };
-        let body = template(Form::Binary, producer, 2, 100).fill(|_| 10, 5, 77).to_vec();
-        let json = json(template(Form::Json, producer, 2, 100).fill(|_| 10, 5, 77));
+        let body = template(Form::Binary, producer, 2, 100).fill(|_| 10, id, 5, 77).to_vec();
+        let json = json(template(Form::Json, producer, 2, 100).fill(|_| 10, id, 5, 77));
         let mut expected = b"QPB1\x06\x01\0\0\0\x06\0orders\x08\0p000000a\x02\0\0\0".to_vec();
         for item in json["items"].as_array().unwrap() {
             expected.extend_from_slice(b"\x24\0");
@@ -351,23 +338,21 @@ mod tests {
         let (producer, fixed) = (Producer { run: 1, number: 0 }, r#"{"a":1}"#);
         let body = |form| {
             let shape = Shape { form, batch: 2, payload: 256, spread: false };
-            Template::new("q", producer, shape, Some(fixed)).unwrap().fill(|_| 0, 5, 77).to_vec()
+            Template::new("q", producer, shape, Some(fixed)).unwrap().fill(|_| 0, id, 5, 77).to_vec()
         };
         let sent = json(&body(Form::Json));
         for (index, sequence) in [(0, 5), (1, 6)] {
             assert_eq!(sent["items"][index]["payload"].to_string(), fixed);
-            assert_eq!(sent["items"][index]["transactionId"], producer.transaction_id(sequence).as_str());
+            assert_eq!(sent["items"][index]["transactionId"], id(sequence).to_string());
         }
-        assert!(
-            body(Form::Binary)
-                .ends_with(format!("{}\x07\0\0\0{fixed}", producer.transaction_id(6)).as_bytes())
-        );
+        assert!(body(Form::Binary).ends_with(format!("{}\x07\0\0\0{fixed}", id(6)).as_bytes()));
     }
 
     #[test]
     fn padding_is_the_same_in_every_run() {
         let pad = |run| {
-            let body = template(Form::Json, Producer { run, number: 3 }, 2, 300).fill(|_| 0, 0, 0).to_vec();
+            let body =
+                template(Form::Json, Producer { run, number: 3 }, 2, 300).fill(|_| 0, id, 0, 0).to_vec();
             json(&body)["items"][1]["payload"]["x"].clone()
         };
         assert_eq!(pad(1), pad(2));

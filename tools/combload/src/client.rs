@@ -108,6 +108,29 @@ impl Client {
         self.send("GET", path, &[]).await
     }
 
+    /// Sends a POST with `body`, or else a GET.
+    ///
+    /// # Errors
+    /// The connection broke, or the status is not a success.
+    pub(crate) async fn call(
+        &mut self,
+        what: &'static str,
+        path: &str,
+        body: Option<serde_json::Value>,
+    ) -> Result<Bytes, LoadError> {
+        let response = match body {
+            Some(body) => self.post(path, body.to_string().into()).await,
+            None => self.get(path).await,
+        };
+        let (status, body) =
+            response.map_err(|error| LoadError::Unanswered { what, text: error.to_string() })?;
+        if status.is_success() {
+            return Ok(body);
+        }
+        let text = String::from_utf8_lossy(&body).chars().take(300).collect();
+        Err(LoadError::Unexpected { what, status: status.as_u16(), text })
+    }
+
     /// Sends a DELETE and reads the answer.
     ///
     /// # Errors

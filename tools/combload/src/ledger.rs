@@ -122,6 +122,10 @@ pub(crate) struct Ledger {
     newest: HashMap<(Producer, u64), u64>,
     /// Messages answered as stored and not seen yet.
     missing: u64,
+    /// The number of messages that `prune` has removed.
+    pruned: u64,
+    /// The end of each producer's last removed range.
+    pruned_until: HashMap<Producer, u64>,
 }
 
 /// What is missing at the end.
@@ -195,6 +199,26 @@ impl Ledger {
         }
     }
 
+    /// Frees the ranges that are stored and completely delivered. A producer's sequence numbers have no gaps, so an
+    /// earlier message without a range is still recognized as a duplicate.
+    pub(crate) fn prune(&mut self) {
+        let bits = std::mem::take(&mut self.seen);
+        for (producer, ranges) in &mut self.producers {
+            let until = self.pruned_until.entry(*producer).or_default();
+            ranges.retain_mut(|range| {
+                let Stretch { first, count, .. } = range.stretch;
+                if range.stored && range.seen(&bits) == count {
+                    self.pruned += count;
+                    *until = (first + count).max(*until);
+                    return false;
+                }
+                let word = std::mem::replace(&mut range.word, self.seen.len());
+                self.seen.extend(bits.iter().skip(word).take(range.words()));
+                true
+            });
+        }
+    }
+
     /// Messages that are stored and not yet delivered.
     pub(crate) fn backlog(&self) -> u64 {
         self.missing
@@ -203,7 +227,8 @@ impl Ledger {
     /// One delivered message. Within a partition, call in the order of delivery.
     pub(crate) fn see(&mut self, producer: Producer, partition: &str, sequence: u64) -> Sighting {
         let Some(range) = self.producers.get(&producer).and_then(|ranges| find(ranges, sequence)) else {
-            return Sighting::Foreign;
+            let is_pruned = self.pruned_until.get(&producer).is_some_and(|until| sequence < *until);
+            return if is_pruned { Sighting::Duplicate } else { Sighting::Foreign };
         };
         let bit = sequence - range.stretch.first;
         let Some(word) = usize::try_from(bit / 64).ok().and_then(|at| self.seen.get_mut(range.word + at))
@@ -228,7 +253,7 @@ impl Ledger {
 
     /// What was not seen.
     pub(crate) fn remainder(&self) -> Remainder {
-        let mut sum = Remainder::default();
+        let mut sum = Remainder { stored: self.pruned, ..Remainder::default() };
         for range in self.producers.values().flatten() {
             let seen = range.seen(&self.seen);
             let count = range.stretch.count;
@@ -278,6 +303,21 @@ mod tests {
         assert_eq!(ledger.see(Producer { run: 1, number: 1 }, "p0000003", 0), Sighting::Foreign);
         let remainder = ledger.remainder();
         assert_eq!(remainder, Remainder { stored: 101, lost: 1, unknown_kept: 2, torn_requests: 2 });
+    }
+
+    #[test]
+    fn pruning_frees_delivered_ranges_and_changes_no_verdict() {
+        let mut ledger =
+            ledger(&["000000aa0001 3 0 2 stored", "000000aa0001 3 2 2 stored", "000000aa0001 3 4 2 stored"]);
+        for sequence in [0, 1, 2, 4, 5] {
+            assert_eq!(ledger.see(A, "p0000003", sequence), Sighting::First);
+        }
+        let before = ledger.remainder();
+        ledger.prune();
+        assert_eq!((ledger.remainder(), ledger.seen.len()), (before, 1));
+        assert_eq!([0, 2, 5].map(|sequence| ledger.see(A, "p0000003", sequence)), [Sighting::Duplicate; 3]);
+        assert_eq!(ledger.see(A, "p0000003", 3), Sighting::Misordered);
+        assert_eq!(ledger.see(A, "p0000003", 6), Sighting::Foreign);
     }
 
     #[test]

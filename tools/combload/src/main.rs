@@ -6,6 +6,7 @@
 //! Invariants:
 //! - Memory is bounded by the options: connections, batch and payload; `verify` and `pipeline` add one bit per
 //!   message and 56 bytes per request, or per message with `--spread`, and `orders` one byte per order.
+//!   `bench --sustained` keeps these only for undelivered messages.
 //! - Every latency of a paced run counts from the moment at which the request was due, so that a stalled server
 //!   cannot hide requests that were never sent.
 //! - A run that met any error ends with a failing exit code.
@@ -19,6 +20,7 @@ mod bench;
 mod body;
 mod client;
 mod consume;
+mod ids;
 mod keyed;
 mod keys;
 mod ledger;
@@ -26,6 +28,7 @@ mod orders;
 mod pipeline;
 mod plot;
 mod push;
+mod resend;
 mod samples;
 mod scratch;
 mod security;
@@ -56,7 +59,7 @@ pub(crate) enum LoadError {
     #[error("{0}")]
     Bench(String),
     /// The benchmark got SIGINT or SIGTERM.
-    #[error("interrupted; no report was written")]
+    #[error("interrupted before the report was complete")]
     Interrupted,
     /// A certificate, key or token cannot be used.
     #[error("{0}")]
@@ -162,8 +165,9 @@ async fn run(args: &Args) -> Result<bool, LoadError> {
         Command::Transact(options) => consume::transact(args, options).await?,
         Command::Put(options) => keyed::put(args, options).await?,
         Command::Schedule(options) => keyed::schedule(args, options).await?,
-        Command::Pipeline(options) => pipeline::run(args, options).await?,
+        Command::Pipeline(options) => pipeline::run(args, options, None).await?,
         Command::Verify(options) => verify::run(args, options).await?,
+        Command::Resend(options) => resend::run(&args.address, options).await?,
         Command::Server204(options) => bare::run(options).await?,
         Command::Plot(options) => return plot::run(options).map(|()| true),
         Command::Orders(options) => return orders::run(&args.address, options).await,

@@ -16,15 +16,30 @@ use crate::consume::{acknowledge, messages, pop};
 use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::push::{Pusher, gather, run_number};
-use crate::stats::{Pacer, Report, Tally};
+use crate::stats::{Latency, Pacer, Report, Tally};
 use crate::verify::{conclude, judge};
 use crate::wire::{self, Pop};
 
 /// Interval between checks of the backlog.
 const BACKLOG_POLL: Duration = Duration::from_millis(5);
 
+/// A producer of an observed run prunes the ledger after this many requests.
+const PRUNE_EVERY: u64 = 1024;
+
+/// What has happened since an observer last took this value.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) acknowledged: u64,
+    pub(crate) failed_pushes: u64,
+    /// From when a push was due to its response.
+    pub(crate) push: Latency,
+    /// From when a push was due to the delivery of each message.
+    pub(crate) delivery: Latency,
+}
+
 /// What all workers share.
 struct Shared {
+    progress: Option<Arc<Mutex<Progress>>>,
     start: Instant,
     /// When consumers do not pop.
     pause: Option<Range<Instant>>,
@@ -37,6 +52,12 @@ struct Shared {
 }
 
 impl Shared {
+    fn observe(&self, update: impl FnOnce(&mut Progress)) {
+        if let Some(progress) = &self.progress {
+            update(&mut progress.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+    }
+
     fn now_us(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
     }
@@ -51,7 +72,11 @@ impl Shared {
 ///
 /// # Errors
 /// The server is not there or went away, the payload is too small.
-pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadError> {
+pub(crate) async fn run(
+    args: &Args,
+    options: &Pipeline,
+    progress: Option<Arc<Mutex<Progress>>>,
+) -> Result<Report, LoadError> {
     check_stamped(options.messages.payload)?;
     allow_connections(options.producers + options.consumers)?;
     let keys = Keys::new(options.messages.partitions, options.messages.zipf, options.messages.seed);
@@ -84,6 +109,7 @@ pub(crate) async fn run(args: &Args, options: &Pipeline) -> Result<Report, LoadE
     let ahead = if pause.is_some() { usize::MAX } else { options.ahead };
     let room = ahead.max(options.producers).saturating_mul(options.messages.batch);
     let shared = Arc::new(Shared {
+        progress,
         start,
         pause,
         // Redeliveries return extra permits, which must not overflow the semaphore.
@@ -177,6 +203,13 @@ async fn produce(
         }
         let stored = pusher.push(stamp, &mut tally).await?;
         tally.other("push_us", sent.elapsed());
+        shared.observe(|progress| {
+            progress.push.record(begun.elapsed());
+            progress.failed_pushes += u64::from(!stored);
+        });
+        if shared.progress.is_some() && tally.requests.is_multiple_of(PRUNE_EVERY) {
+            shared.ledger().prune();
+        }
         if stored {
             shared.ledger().stored(pusher.producer(), stretches);
         } else {
@@ -217,12 +250,18 @@ async fn consume(
         for message in &messages {
             if let Some(stamp) = judge(&mut shared.ledger(), message, &mut tally) {
                 own += 1;
-                tally.latency.record(Duration::from_micros(now_us.saturating_sub(stamp.time_us)));
+                let latency = Duration::from_micros(now_us.saturating_sub(stamp.time_us));
+                tally.latency.record(latency);
+                shared.observe(|progress| progress.delivery.record(latency));
             }
         }
         let asked = Instant::now();
         let body = wire::ack_batch_body(&messages, group.as_deref());
-        tally.messages += acknowledge(&mut client, wire::ACK_BATCH, body, messages.len(), &mut tally).await?;
+        let acknowledged =
+            acknowledge(&mut client, wire::ACK_BATCH, body, messages.len(), &mut tally).await?;
+        tally.messages += acknowledged;
+        tally.count("unconfirmed_acks", (messages.len() as u64).saturating_sub(acknowledged));
+        shared.observe(|progress| progress.acknowledged += acknowledged);
         tally.other("ack_us", asked.elapsed());
         shared.last_us.fetch_max(shared.now_us(), Ordering::SeqCst);
         shared.room.add_permits(own);

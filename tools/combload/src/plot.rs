@@ -12,9 +12,10 @@ use crate::args::Plot;
 
 const SIZE: (u32, u32) = (760, 380);
 
-const TEXT: (&str, u32) = ("sans-serif", 19);
+pub(crate) const TEXT: (&str, u32) = ("sans-serif", 19);
 
-const COLOURS: [RGBColor; 3] = [RGBColor(31, 119, 180), RGBColor(214, 39, 40), RGBColor(140, 140, 140)];
+pub(crate) const COLOURS: [RGBColor; 3] =
+    [RGBColor(31, 119, 180), RGBColor(214, 39, 40), RGBColor(140, 140, 140)];
 
 /// A label, and points of messages per second and milliseconds.
 type Line = (&'static str, Vec<(f64, f64)>);

@@ -12,8 +12,10 @@ use crate::LoadError;
 use crate::args::{Args, Messages, Push};
 use crate::body::{Form, Producer, Shape, Template, check_stamped};
 use crate::client::Client;
+use crate::ids::unix_ms;
 use crate::keys::Keys;
 use crate::ledger::{LedgerWriter, Stretch};
+use crate::resend::{IdSample, SAMPLE_EVERY};
 use crate::samples::Samples;
 use crate::stats::{Pacer, Report, Tally};
 use crate::wire::{self, Counts, Pushed};
@@ -50,8 +52,7 @@ pub(crate) async fn gather(mut workers: JoinSet<Result<Tally, LoadError>>) -> Re
 pub(crate) struct Pusher {
     client: Client,
     template: Template,
-    /// The queue, and the lines of `--payload-file`.
-    payloads: Option<(String, std::sync::Arc<[String]>)>,
+    messages: Messages,
     shape: Shape,
     producer: Producer,
     keys: Keys,
@@ -79,7 +80,7 @@ impl Pusher {
         let producer = Producer { run, number: u16::try_from(worker).unwrap_or(u16::MAX) };
         Ok(Pusher {
             template: Template::new(&messages.queue, producer, shape, messages.fixed_payload.as_deref())?,
-            payloads: messages.payload_file.clone().map(|lines| (messages.queue.clone(), lines)),
+            messages: messages.clone(),
             shape,
             client: Client::connect(&args.address).await?,
             producer,
@@ -127,24 +128,44 @@ impl Pusher {
     pub(crate) async fn push(&mut self, time_us: u64, tally: &mut Tally) -> Result<bool, LoadError> {
         let first = self.requests * self.shape.batch as u64;
         let mut template = std::mem::take(&mut self.template);
-        if let Some((queue, lines)) = &self.payloads {
+        if let Some(lines) = &self.messages.payload_file {
             let mut numbers =
                 first as usize + usize::from(self.producer.number) * lines.len() / self.workers..;
             let next = || lines.get(numbers.next()? % lines.len()).map(String::as_str);
-            template = Template::with_payloads(queue, self.producer, self.shape, next)?;
+            template = Template::with_payloads(&self.messages.queue, self.producer, self.shape, next)?;
         }
-        let body = template.fill(|index| self.partition(index), first, time_us);
+        let unix_ms = unix_ms();
+        let id = |sequence| self.messages.ids.make(self.producer, sequence, unix_ms);
+        let body = template.fill(|index| self.partition(index), id, first, time_us);
+        let path = self.messages.id_samples.as_ref().filter(|_| self.requests.is_multiple_of(SAMPLE_EVERY));
+        let sample = path.map(|path| {
+            let index = self.requests % self.shape.batch as u64;
+            let (queue, id) = (self.messages.queue.clone(), id(first + index).to_string());
+            (
+                path,
+                IdSample {
+                    unix_ms,
+                    queue,
+                    partition: format!("p{:07x}", self.partition(index as usize)),
+                    id,
+                },
+            )
+        });
         self.requests += 1;
         let response = self.client.send("POST", wire::PUSH, body).await;
         self.template = template;
-        Ok(match response {
+        let stored = match response {
             Ok((status, answer)) => self.judge(status, &answer, tally),
             Err(error) => {
                 tally.errors.other("connection_lost", "push", &error);
                 self.client.reconnect().await?;
                 false
             }
-        })
+        };
+        if stored && let Some((path, sample)) = sample {
+            sample.append(path)?;
+        }
+        Ok(stored)
     }
 
     fn judge(&self, status: StatusCode, answer: &Bytes, tally: &mut Tally) -> bool {

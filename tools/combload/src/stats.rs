@@ -27,6 +27,12 @@ pub(crate) struct Latency {
     pending: Vec<u32>,
 }
 
+impl Default for Latency {
+    fn default() -> Latency {
+        Latency::new()
+    }
+}
+
 impl Latency {
     /// An empty one.
     pub(crate) fn new() -> Latency {
@@ -232,7 +238,7 @@ impl Tally {
 
     /// Adds to a further latency of the line.
     pub(crate) fn other(&mut self, word: &'static str, latency: Duration) {
-        self.others.entry(word).or_insert_with(Latency::new).record(latency);
+        self.others.entry(word).or_default().record(latency);
     }
 
     /// What was due and never sent when the run ended waited until then, each with so many messages.
@@ -253,7 +259,7 @@ impl Tally {
             self.count(word, number);
         }
         for (word, latency) in &other.others {
-            self.others.entry(word).or_insert_with(Latency::new).merge(latency);
+            self.others.entry(word).or_default().merge(latency);
         }
     }
 
@@ -290,6 +296,11 @@ impl Report {
             latency_us: self.tally.latency.percentiles(),
             errors: self.tally.errors.by_kind.clone(),
         }
+    }
+
+    /// The value of a counter.
+    pub(crate) fn count(&self, name: &str) -> u64 {
+        self.tally.counts.get(name).copied().unwrap_or(0)
     }
 
     /// Whether anything went wrong.

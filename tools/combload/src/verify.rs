@@ -6,6 +6,7 @@ use crate::LoadError;
 use crate::args::{Args, Verify};
 use crate::client::Client;
 use crate::consume::{messages, pop};
+use crate::ids::belongs_to;
 use crate::ledger::{Ledger, Sighting};
 use crate::push::run_number;
 use crate::stats::{Report, Tally};
@@ -57,7 +58,7 @@ pub(crate) fn judge(ledger: &mut Ledger, message: &Message<'_>, tally: &mut Tall
         tally.count("foreign", 1);
         return None;
     };
-    if !stamp.producer.is_transaction_id(stamp.sequence, &message.transaction_id) {
+    if !belongs_to(&message.transaction_id, stamp.producer, stamp.sequence) {
         let text = format!("{} has another payload", message.transaction_id);
         tally.errors.other("changed", "judging", &text);
     }

@@ -175,10 +175,11 @@ impl<'a, 'b> Runner<'a, 'b> {
         let flags = format!(
             "--batch={batch} --connections={connections} --partitions={partitions} --payload={payload}"
         );
-        let args = arguments(daemon, "push", &flags);
+        let args = arguments(&daemon.address, "push", &flags);
         let Command::Push(defaults) = &args.command else { unreachable!() };
         let ledger = Some(self.ledger_path());
-        let options = Push { seconds, rate, messages_max: Some(limit), ledger, ..defaults.clone() };
+        let mut options = Push { seconds, rate, messages_max: Some(limit), ledger, ..defaults.clone() };
+        options.messages.ids = self.options.ids;
         self.complete(push::run(&args, &options)).await
     }
 
@@ -188,7 +189,7 @@ impl<'a, 'b> Runner<'a, 'b> {
         flags: &str,
         ledger: &Arc<Mutex<Ledger>>,
     ) -> Result<Sample, LoadError> {
-        let args = arguments(daemon, "drain", flags);
+        let args = arguments(&daemon.address, "drain", flags);
         let Command::Drain(options) = &args.command else { unreachable!() };
         self.complete(consume::drain_part(&args, options, ledger)).await
     }
@@ -198,16 +199,7 @@ impl<'a, 'b> Runner<'a, 'b> {
         run: impl Future<Output = Result<Report, LoadError>>,
     ) -> Result<Sample, LoadError> {
         let timeout = Duration::from_secs_f64(120.0 + 20.0 * self.options.seconds);
-        if let Ok(outcome) = tokio::time::timeout(timeout, run).await
-            && !matches!(outcome, Err(LoadError::Connect { .. }))
-        {
-            return outcome.map(|report| self.record(&report));
-        }
-        let (title, last) = (self.title, self.directory.last_log_line());
-        Err(LoadError::Bench(format!(
-            "{title}: the daemon stopped responding; look for disk errors or lack of memory in the kernel log. \
-             Its own log ends with: {last}"
-        )))
+        while_responding(self.title, self.directory, timeout, run).await.map(|report| self.record(&report))
     }
 
     fn record(&mut self, report: &Report) -> Sample {
@@ -236,10 +228,28 @@ impl<'a, 'b> Runner<'a, 'b> {
     }
 }
 
+/// Awaits a load, and quotes the daemon's log if it hangs or has exited.
+pub(super) async fn while_responding<T>(
+    title: &str,
+    directory: &Directory,
+    timeout: Duration,
+    run: impl Future<Output = Result<T, LoadError>>,
+) -> Result<T, LoadError> {
+    if let Ok(outcome) = tokio::time::timeout(timeout, run).await
+        && !matches!(outcome, Err(LoadError::Connect { .. }))
+    {
+        return outcome;
+    }
+    let last = directory.last_log_line();
+    Err(LoadError::Bench(format!(
+        "{title}: the daemon stopped responding; look for disk errors or lack of memory in the kernel log. \
+         Its own log ends with: {last}"
+    )))
+}
+
 /// Parses a command line, so that every other option has its default.
-fn arguments(daemon: &Daemon, subcommand: &str, flags: &str) -> Args {
-    let words =
-        ["combload", "--address", &daemon.address, subcommand].into_iter().chain(flags.split_whitespace());
+pub(super) fn arguments(address: &str, subcommand: &str, flags: &str) -> Args {
+    let words = ["combload", "--address", address, subcommand].into_iter().chain(flags.split_whitespace());
     Args::try_parse_from(words).expect("the flags of a load are valid")
 }
 

@@ -17,7 +17,7 @@ const REQUEST_BYTES: u64 = 8192;
 const MESSAGE_BYTES: u64 = 256;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Parses `--max-disk`.
+/// Parses `--max-disk` and `--min-free`.
 pub(super) fn size(text: &str) -> Result<u64, &'static str> {
     parse_size::parse_size(text)
         .ok()
@@ -34,21 +34,27 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(directory: &Path, maximum: u64, in_memory: bool) -> Result<Budget, LoadError> {
+    pub(super) fn new(
+        directory: &Path,
+        maximum: u64,
+        reserve: Option<u64>,
+        in_memory: bool,
+    ) -> Result<Budget, LoadError> {
         let mut free = free_bytes(directory)?;
         if in_memory {
             free = free.min(memory_bytes("MemAvailable") / 2);
         }
-        Budget::within(free, maximum).ok_or_else(|| {
-            let (name, free, needed) = (directory.display(), free >> 20, (2 * MINIMUM) >> 20);
+        Budget::within(free, maximum, reserve).ok_or_else(|| {
+            let (name, free, needed) = (directory.display(), free >> 20, (reserve.unwrap_or(MINIMUM) >> 20) + (MINIMUM >> 20));
             LoadError::Bench(format!(
                 "{name} has room for {free} MiB, and {needed} MiB are needed; free some space or choose another disk"
             ))
         })
     }
 
-    fn within(free: u64, maximum: u64) -> Option<Budget> {
-        (free / 2 >= MINIMUM).then_some(Budget { bytes: maximum.min(free / 2), reserve: free / 2 })
+    fn within(free: u64, maximum: u64, reserve: Option<u64>) -> Option<Budget> {
+        let usable = reserve.map_or(free / 2, |reserve| free.saturating_sub(reserve));
+        (usable >= MINIMUM).then_some(Budget { bytes: maximum.min(usable), reserve: free - usable })
     }
 
     /// How many messages one daemon may receive, even if no two requests share a commit.
@@ -58,8 +64,10 @@ impl Budget {
 
     /// Completes only if a limit is broken in spite of [`Budget::messages`].
     pub(super) async fn exceeded(self, directory: &Path) -> LoadError {
+        // A larger directory takes longer to scan, and longer to fill.
+        let interval = CHECK_INTERVAL * (self.bytes >> 32).clamp(1, 5) as u32;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(interval).await;
             let directory = directory.to_owned();
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || self.check(&directory)).await {
                 return error;
@@ -69,9 +77,9 @@ impl Budget {
 
     fn check(self, directory: &Path) -> Result<(), LoadError> {
         let cause = if used_bytes(directory) > self.bytes {
-            "the scratch directory outgrew its limit; raise --max-disk or lower --seconds"
+            "the scratch directory outgrew its limit; raise --max-disk or shorten the run"
         } else if free_bytes(directory)? < self.reserve {
-            "half of the free disk space was used up; lower --max-disk, or stop other programs that write"
+            "too little free disk space is left; lower --max-disk or --min-free, or stop other programs that write"
         } else {
             return Ok(());
         };
@@ -86,7 +94,7 @@ fn free_bytes(directory: &Path) -> Result<u64, LoadError> {
 }
 
 /// Skips files that are deleted meanwhile.
-fn used_bytes(directory: &Path) -> u64 {
+pub(super) fn used_bytes(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| {
         let metadata = entry.metadata().ok()?;
@@ -102,9 +110,10 @@ mod tests {
 
     #[test]
     fn half_of_the_free_space_stays_free() {
-        let bytes = |free| Budget::within(free, 8 << 30).map(|budget| budget.bytes);
+        let bytes = |free| Budget::within(free, 8 << 30, None).map(|budget| budget.bytes);
         assert_eq!([(2 << 30) - 1, 6 << 30, 1 << 40].map(bytes), [None, Some(3 << 30), Some(8 << 30)]);
-        assert_eq!(Budget::within(2 << 30, 8 << 30).unwrap().messages(100, 65_536), 4000);
+        assert_eq!(Budget::within(2 << 30, 8 << 30, None).unwrap().messages(100, 65_536), 4000);
+        assert_eq!(Budget::within(6 << 30, 8 << 30, Some(1 << 30)).unwrap().bytes, 5 << 30);
     }
 
     #[test]

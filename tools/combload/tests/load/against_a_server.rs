@@ -258,6 +258,26 @@ fn pushes_are_well_formed_and_counted() {
 }
 
 #[test]
+fn sampled_ids_have_the_chosen_version_and_a_resend_fails_without_deduplication() {
+    for (flags, version) in [(&[][..], 4), (&["--ids=time"][..], 7)] {
+        let (server, samples) = (serve(Fault::None), Ledger::new("resend"));
+        let push = ["push", "--messages-max=1", "--batch=1", "--id-samples", samples.path()];
+        let before = jiff::Timestamp::now().as_millisecond();
+        assert!(combload(&server.address, &[&push[..], flags].concat()).0.status.success());
+        let (output, line) = combload(&server.address, &["resend", "--id-samples", samples.path()]);
+        assert_eq!((output.status.code(), &line["errors"]), (Some(1), &json!({"not_duplicate": 1})));
+        let broker = server.broker.lock().unwrap();
+        let [first, again] =
+            [0, 1].map(|index| broker.ready["p0000000"][index]["transactionId"].as_str().unwrap());
+        let id = uuid::Uuid::try_parse(first).unwrap();
+        assert_eq!((id.get_version_num(), first), (version, again));
+        let is_current =
+            (before..=jiff::Timestamp::now().as_millisecond()).contains(&((id.as_u128() >> 80) as i64));
+        assert_eq!(is_current, version == 7);
+    }
+}
+
+#[test]
 fn refusals_are_counted_by_status_and_fail_the_run() {
     let server = serve(Fault::Refuse);
     let (output, line) = combload(&server.address, &short_push(&[]));
