@@ -92,6 +92,11 @@ class Daemon:
         self.process.send_signal(how)
         self.process.wait()
 
+    def kill_children(self) -> None:
+        for child in reversed(self.children):
+            child.kill()
+            child.wait()
+
     def failure(self, message: str) -> BenchmarkError:
         log = (self.home / "log").read_text()[-1500:]
         return BenchmarkError(f"{message}\ncombd exit status: {self.process.poll()}; end of its log:\n{log}")
@@ -236,17 +241,15 @@ class Daemon:
 
 
 @contextmanager
-def running(options: Options) -> Iterator[Daemon]:
+def running(options: Options, settings: Mapping[str, str] | None = None) -> Iterator[Daemon]:
     """A daemon on an empty directory. Its processes and files are removed on exit."""
     with tempfile.TemporaryDirectory(prefix="comb-bench-", dir=options.data) as home:
         daemon = Daemon(options, Path(home))
         try:
-            daemon.start()
+            daemon.start(settings)
             yield daemon
         finally:
-            for child in reversed(daemon.children):
-                child.kill()
-                child.wait()
+            daemon.kill_children()
 
 
 @contextmanager

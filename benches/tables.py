@@ -5,7 +5,7 @@ import argparse
 
 from compare import comparison
 from features import archive, compressed, console, contracts, libraries, pool, security, state, tiering, timers
-from load import catchup, steady, sustained
+from load import aged, catchup, steady, sustained
 from scale import backlog, growth, keys, partitions, stalls
 
 from replication import cluster, failover
@@ -16,6 +16,6 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    queues = (backlog, partitions, stalls, catchup, growth, sustained, steady, contracts, security)
+    queues = (backlog, partitions, stalls, catchup, growth, sustained, aged, steady, contracts, security)
     for module in (*queues, console, state, timers, pool, libraries, keys, cluster, archive, compressed, tiering):
         module.BENCHMARK.publish(check)
