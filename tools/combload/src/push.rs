@@ -137,7 +137,8 @@ impl Pusher {
         let unix_ms = unix_ms();
         let id = |sequence| self.messages.ids.make(self.producer, sequence, unix_ms);
         let body = template.fill(|index| self.partition(index), id, first, time_us);
-        let path = self.messages.id_samples.as_ref().filter(|_| self.requests.is_multiple_of(SAMPLE_EVERY));
+        let confirmed = tally.messages / self.shape.batch as u64;
+        let path = self.messages.id_samples.as_ref().filter(|_| confirmed.is_multiple_of(SAMPLE_EVERY));
         let sample = path.map(|path| {
             let index = self.requests % self.shape.batch as u64;
             let (queue, id) = (self.messages.queue.clone(), id(first + index).to_string());

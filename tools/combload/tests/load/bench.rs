@@ -92,7 +92,7 @@ fn a_benchmark_ignores_the_environment_and_leaves_only_its_report() {
 #[test]
 fn a_sustained_run_survives_its_kill_and_plots_its_samples() {
     let host = Host::new("echo >>starts");
-    let output = host.bench("--sustained=2s --rate=2000 --ids=time").output().unwrap();
+    let output = host.bench("--sustained=4s --rate=2000 --ids=time").output().unwrap();
     assert!(output.status.success() && host.is_clean(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("Verified:"), "{output:?}");
     assert_eq!(["starts", "report.csv"].map(|name| host.read(name).lines().count()), [2, 15]);
