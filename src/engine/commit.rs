@@ -198,6 +198,8 @@ pub struct Engine<R: Ring> {
     pub(super) dropped: Vec<FileNumber>,
     /// The next submit moves on to the next segment, whatever room there is.
     pub(super) roll_asked: bool,
+    /// Segments whose index file could not be written. Each success lets one of them try again.
+    unindexed: Vec<FileNumber>,
     /// Filters that are new.
     filters: Option<Arc<Tiers>>,
     /// Steps of work on filters that maintenance has to do.
@@ -284,6 +286,7 @@ impl<R: Ring> Engine<R> {
             compression: Default::default(),
             frame_sizes: FrameSizes::default(),
             id_maps: Arc::default(),
+            unindexed: Vec::new(),
             extractions: Default::default(),
             table_queues: Default::default(),
             wanted: std::cell::Cell::new(0),

@@ -95,7 +95,7 @@ impl Part {
             Part::Queues | Part::Attributes => "delete unused queues and consumer groups",
             Part::DeadLetters => "purge or replay dead letters",
             Part::Evidence => "settle open operations",
-            Part::Index => "let messages expire (retentionSeconds, completedRetentionSeconds), delete queues",
+            Part::Index => "check that index files can be written, lower log.segment_bytes",
             Part::Keys => "delete keys",
             Part::Timers => "cancel timers",
             Part::Streams => "delete stream queries",

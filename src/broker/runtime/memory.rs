@@ -173,7 +173,9 @@ impl<R: Ring> Storage<R> {
         admission.update(shares, footprint.groups_max);
         accountant.note_rejections(admission.take_rejections(), &shares, core.now);
         let active = core.state.index.segment(core.journal.active_segment());
-        if admission.pressure
+        // The rows of a segment with small messages would otherwise displace the filters.
+        let displaces = shares.for_filters() < core.journal.id_maps.wanted_bytes.get() * 5 / 4;
+        if (admission.pressure || displaces)
             && active.is_some_and(|segment| segment.peak_bytes() >= admission.segment_rows_max())
         {
             core.journal.roll_soon();

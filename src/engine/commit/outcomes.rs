@@ -72,6 +72,7 @@ impl<R: Ring> Engine<R> {
                 }
                 Outcome::Indexed { segment, filters } => {
                     self.indexed.push(segment);
+                    self.sealed.extend(self.unindexed.pop());
                     self.new_filters(Some(filters));
                 }
                 Outcome::Filtered { filters, more } => {
@@ -82,6 +83,7 @@ impl<R: Ring> Engine<R> {
                     self.new_filters(filters);
                 }
                 Outcome::NotIndexed { segment, error } => {
+                    self.unindexed.push(segment);
                     tracing::warn!(
                         "cannot write the index of segment {segment}, so it stays in memory: {error}; check \
                          the disk and its free space"

@@ -69,6 +69,8 @@ pub(crate) struct Link {
     pub(crate) slow: Mutex<Option<Slow>>,
     /// The memory of the pass in progress.
     pub(crate) pass_bytes: Gauge,
+    /// The budget with which most searches would have filters of the full size.
+    pub(crate) wanted_bytes: Gauge,
 }
 
 /// What a segment's index file can provide.
@@ -118,8 +120,9 @@ pub(crate) struct Keeper<File> {
     next_number: u64,
     /// With the numbers of the maps that its result replaces.
     pass: Option<(Pass<File>, Vec<u64>)>,
-    /// Why no map is written before the next seal.
+    /// Why the last map could not be written. The next attempt waits for a seal.
     failure: Option<String>,
+    may_write: bool,
     is_review_due: bool,
 }
 
@@ -155,6 +158,7 @@ impl<File: FsFile> Keeper<File> {
             next_number,
             pass: None,
             failure: None,
+            may_write: true,
             is_review_due: true,
         };
         // Without a leaf, a push reads an index file for each segment, and those reads would delay the loading in turn.
@@ -173,7 +177,7 @@ impl<File: FsFile> Keeper<File> {
         let member = Member { segment, ids: leaf.messages.into(), last_logged: leaf.last_logged };
         self.catalog.insert(segment, (member, Source::Local));
         self.catalog.values_mut().filter(|it| it.1 == Source::Failed).for_each(|it| it.1 = Source::Local);
-        (self.failure, self.is_review_due) = (None, true);
+        (self.may_write, self.is_review_due) = (true, true);
     }
 
     pub(super) fn dropped(&mut self, segment: FileNumber) {
@@ -206,7 +210,7 @@ impl<File: FsFile> Keeper<File> {
             Err(error) => {
                 if !filters.tiers.maps.iter().any(|map| map.is_broken.load(Relaxed)) {
                     tracing::warn!("cannot write an id map: {error}; check the disk and its free space");
-                    self.failure = Some(error.to_string());
+                    (self.failure, self.may_write) = (Some(error.to_string()), false);
                 }
                 self.abandon(disk);
             }
@@ -233,21 +237,24 @@ impl<File: FsFile> Keeper<File> {
                 }
                 disk.remove(&disk.layout.id_map(map.number));
             }
-            let plan =
-                Plan::review(&self.catalog, &self.needs, self.failure.is_none().then_some(self.batch), tiers);
+            let plan = Plan::review(&self.catalog, &self.needs, self.may_write.then_some(self.batch), tiers);
             if tiers.maps.iter().all(|map| map.ids > 0) {
                 break plan;
             }
         };
         let Needs { window, ledger, reach, bytes: budget } = self.needs;
-        *self.link.slow.lock() = reach.frequent.filter(|_| reach.is_slow).and_then(|searched| {
+        self.link.wanted_bytes.set(plan.wanted_bytes);
+        let failure =
+            self.failure.clone().filter(|_| reach.is_slow || plan.unmapped_segments > 2 * self.batch);
+        let slow = reach.frequent.filter(|_| reach.is_slow).and_then(|searched| {
             let ids = ids_since(&self.catalog, searched.max(window.min(ledger)));
             let bytes = (ids as f64 * BYTES_MAX / FILL) as u64;
             let rebuilding =
                 (plan.unmapped_ids > 4 * BATCH_IDS).then_some(Slow::Rebuilding { ids: plan.unmapped_ids });
             let memory = (bytes - bytes / 4 > budget).then_some(Slow::Memory { ids, bytes });
-            self.failure.clone().map(Slow::Failed).or(memory).or(rebuilding)
+            memory.or(rebuilding)
         });
+        *self.link.slow.lock() = failure.map(Slow::Failed).or(slow);
         plan
     }
 
@@ -343,6 +350,7 @@ impl<File: FsFile> Keeper<File> {
             disk.fs.create_dir(&disk.layout.id_maps_dir())?;
             disk.fs.rename(&disk.temporary(), &disk.layout.id_map(pass.map.number))?;
             disk.fs.sync_dir(&disk.layout.id_maps_dir())?;
+            self.failure = None;
             replaced.iter().for_each(|number| disk.remove(&disk.layout.id_map(*number)));
         }
         filters.tiers.maps.retain(|map| !replaced.contains(&map.number));

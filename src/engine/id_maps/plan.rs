@@ -41,8 +41,10 @@ pub(super) enum Work {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) work: Option<Work>,
-    /// The ids that wait for a map.
+    /// What waits for a map.
     pub(super) unmapped_ids: u64,
+    pub(super) unmapped_segments: usize,
+    pub(super) wanted_bytes: u64,
     /// Maps from this time on have the first claim on memory, with `share` bytes per id.
     first: LogTime,
     share: f64,
@@ -100,7 +102,8 @@ impl Plan {
         let first_ids: u64 =
             tiers.maps.iter().filter(|map| map.last_logged >= first).map(|map| map.ids).sum();
         let share = left.min(budget - budget / 16) as f64 / first_ids.max(1) as f64;
-        let mut plan = Plan { first, share, budget, ..Plan::default() };
+        let wanted_bytes = (first_ids as f64 * BYTES_MAX / FILL) as u64;
+        let mut plan = Plan { wanted_bytes, first, share, budget, ..Plan::default() };
         let mut excess =
             tiers.maps.iter().map(IdMap::filter_bytes).sum::<u64>().saturating_sub(left + budget / 8);
         let (mut load, mut resize, mut spare) = (None, None, None);
@@ -135,6 +138,7 @@ impl Plan {
         let waiting =
             old.iter().chain(&recent).filter(|it| it.0.last_logged >= horizon && it.1 == Source::Local);
         let waiting: Vec<Member> = waiting.map(|(member, _)| *member).collect();
+        plan.unmapped_segments = waiting.len();
         plan.unmapped_ids = waiting.iter().map(|member| member.ids).sum();
         let batch_ids = (budget / 32).clamp(BATCH_IDS / 16, BATCH_IDS);
         let write = batch.and_then(|batch| {

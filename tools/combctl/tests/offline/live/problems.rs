@@ -152,3 +152,30 @@ async fn a_lost_audit_line_is_a_problem() {
     lane.configure(json!({})).await;
     expect(&lane, "audit_log_failing").await;
 }
+
+#[tokio::test]
+async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed() {
+    let lane = start(&[]);
+    let (daemon, maps) = (&lane.api.daemon, lane.api.daemon.data().join("ids"));
+    // Each large message needs a segment of its own.
+    let push = async |numbers: std::ops::Range<u32>, bytes: usize, status: &str| {
+        for number in numbers {
+            let item = json!({"queue": lane.queue, "transactionId": number.to_string(), "payload": "x".repeat(bytes)});
+            assert_eq!(lane.api.push_items(vec![item]).await[0].status, status, "{number}");
+        }
+    };
+    std::fs::write(&maps, "not a directory").unwrap();
+    push(0..36, 600_000, "queued").await;
+    assert!(expect(&lane, "dedup_slow").await["cause"].to_string().contains("cannot be written"));
+    std::fs::remove_file(&maps).unwrap();
+    push(36..37, 600_000, "queued").await;
+    expect_none(&lane.api, "dedup_slow").await;
+
+    let has_maps = async || maps.read_dir().is_ok_and(|files| files.count() == 2);
+    testkit::wait::until(has_maps).await;
+    daemon.restart();
+    push(0..37, 1, "duplicate").await;
+    std::fs::remove_dir_all(&maps).unwrap();
+    push(0..37, 1, "duplicate").await;
+    testkit::wait::until(async || lane.push(&["0"]).await[0].status == "duplicate" && has_maps().await).await;
+}
