@@ -27,7 +27,7 @@ pub(crate) struct Demand {
     /// Searches in a file that found nothing.
     pub(crate) useless_reads: u64,
     /// The last call of `measure`.
-    pub(crate) measured: LogTime,
+    measured: LogTime,
 }
 
 impl Demand {

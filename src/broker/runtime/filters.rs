@@ -14,10 +14,15 @@ use crate::types::LogTime;
 /// The budget of a broker without a memory limit.
 const UNLIMITED: u64 = 1 << 50;
 
-/// The budget of the filters. It falls at once, but rises slowly, because the rows of the active segment come and go.
+/// The length of a period in which the lowest budget is noted.
+const PERIOD_SECONDS: u64 = 15;
+
+/// The budget of the filters. It is the lowest of the last two periods, because the rows of the active segment come and go.
 #[derive(Debug, Default)]
 pub(super) struct FilterBudget {
-    bytes: Option<u64>,
+    lowest: Option<u64>,
+    lowest_before: Option<u64>,
+    period_end: LogTime,
     /// What the maintenance thread was last told.
     sent_bytes: u64,
     due: LogTime,
@@ -25,7 +30,7 @@ pub(super) struct FilterBudget {
 
 impl FilterBudget {
     pub(super) fn limit(&mut self, shares: &Shares) {
-        let bytes = *self.bytes.insert(shares.for_filters().min(self.bytes.unwrap_or(UNLIMITED)));
+        let bytes = *self.lowest.insert(shares.for_filters().min(self.lowest.unwrap_or(UNLIMITED)));
         if bytes + shares.limit.bytes / 32 < self.sent_bytes {
             self.due = LogTime(0);
         }
@@ -43,13 +48,12 @@ impl FilterBudget {
         if now < self.due {
             return;
         }
-        let shares = budget.shares();
-        if let Some(shares) = &shares {
-            let seconds = now.0.saturating_sub(state.index.demand.measured.0) / 1_000_000;
-            self.bytes = self.bytes.map(|bytes| bytes + shares.limit.bytes / 1024 * seconds.min(1024));
-            self.limit(shares);
+        if self.period_end <= now {
+            (self.lowest_before, self.period_end) = (self.lowest.take(), now.plus_seconds(PERIOD_SECONDS));
         }
-        (self.due, self.sent_bytes) = (now.plus_seconds(1), self.bytes.unwrap_or(UNLIMITED));
+        let shares = budget.shares().inspect(|shares| self.limit(shares));
+        self.sent_bytes = self.lowest.into_iter().chain(self.lowest_before).min().unwrap_or(UNLIMITED);
+        self.due = now.plus_seconds(1);
         if state.index.segments().all(|(_, segment)| !segment.is_indexed()) && !state.index.has_filters() {
             state.index.demand.measure(now);
         } else {

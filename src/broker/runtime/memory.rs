@@ -173,11 +173,13 @@ impl<R: Ring> Storage<R> {
         admission.update(shares, footprint.groups_max);
         accountant.note_rejections(admission.take_rejections(), &shares, core.now);
         let active = core.state.index.segment(core.journal.active_segment());
-        // The rows of a segment with small messages would otherwise displace the filters.
-        let displaces = shares.for_filters() < core.journal.id_maps.wanted_bytes.get() * 5 / 4;
-        if (admission.pressure || displaces)
-            && active.is_some_and(|segment| segment.peak_bytes() >= admission.segment_rows_max())
-        {
+        // The rows of a segment with small messages must not displace the filters, and must leave space for those of the
+        // next segment while its index file is built.
+        let wanted = core.journal.id_maps.wanted_bytes.get();
+        let is_short = admission.pressure
+            || (wanted > 0 && shares.for_filters() < wanted + admission.segment_rows_max());
+        let rows_max = admission.segment_rows_max() * if is_short { 1 } else { 3 };
+        if active.is_some_and(|segment| segment.peak_bytes() >= rows_max) {
             core.journal.roll_soon();
         }
     }

@@ -14,8 +14,8 @@ use crate::io::FsFile;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::types::FileNumber;
 
-/// A step takes at most this many entries from each input.
-const STEP_ENTRIES: usize = 32_768;
+/// A slice takes at most this many entries from each input.
+const SLICE_ENTRIES: usize = 32_768;
 
 #[derive(Debug)]
 struct Input<File> {
@@ -29,10 +29,10 @@ struct Input<File> {
 impl<File: FsFile> Input<File> {
     /// The next entries. There are none only at the end.
     fn peek(&mut self) -> io::Result<&[u64]> {
-        while self.entries.len() - self.taken < STEP_ENTRIES
+        while self.entries.len() - self.taken < SLICE_ENTRIES
             && let Some((map, file, positions)) = &mut self.more
         {
-            let mut read = Vec::with_capacity(STEP_ENTRIES);
+            let mut read = Vec::with_capacity(SLICE_ENTRIES);
             let has_more = file.scan(&mut read).inspect_err(|_| map.is_broken.store(true, Relaxed))?;
             self.entries.drain(..std::mem::take(&mut self.taken));
             self.entries.extend(read.into_iter().filter_map(|entry| {
@@ -41,7 +41,7 @@ impl<File: FsFile> Input<File> {
             self.more.take_if(|_| !has_more);
         }
         let rest = self.entries.get(self.taken..).unwrap_or_default();
-        Ok(rest.get(..STEP_ENTRIES).unwrap_or(rest))
+        Ok(rest.get(..SLICE_ENTRIES).unwrap_or(rest))
     }
 }
 
@@ -89,11 +89,16 @@ impl<File: FsFile> Pass<File> {
         8 * entries as u64 + self.filter.as_ref().map_or(0, MapFilter::bytes)
     }
 
-    /// Processes the entries up to a key below which no input has more. Returns whether there were any.
+    /// Works for some milliseconds, and returns whether there is more to do.
     pub(super) fn step(&mut self) -> io::Result<bool> {
+        (0..8_usize.div_ceil(self.inputs.len().max(1))).try_fold(true, |more, _| Ok(more && self.slice()?))
+    }
+
+    /// Processes the entries up to a key below which no input has more. Returns whether there were any.
+    fn slice(&mut self) -> io::Result<bool> {
         let (mut bound, mut entries) = (u64::MAX, Vec::new());
         for input in &mut self.inputs {
-            bound = input.peek()?.get(STEP_ENTRIES - 1).map_or(bound, |last| bound.min(key_of(*last)));
+            bound = input.peek()?.get(SLICE_ENTRIES - 1).map_or(bound, |last| bound.min(key_of(*last)));
         }
         for input in &mut self.inputs {
             let next = input.peek()?;

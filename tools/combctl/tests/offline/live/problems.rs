@@ -161,7 +161,7 @@ async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed
     let push = async |numbers: std::ops::Range<u32>, bytes: usize, status: &str| {
         for number in numbers {
             let item = json!({"queue": lane.queue, "transactionId": number.to_string(), "payload": "x".repeat(bytes)});
-            assert_eq!(lane.api.push_items(vec![item]).await[0].status, status, "{number}");
+            assert_eq!(lane.api.push_items(json!([item])).await[0].status, status, "{number}");
         }
     };
     std::fs::write(&maps, "not a directory").unwrap();
