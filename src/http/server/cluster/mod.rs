@@ -8,6 +8,7 @@
 //! - The node that the client connected to checks the framing and the browser rules; the leader authenticates and audits.
 
 mod clients;
+mod dials;
 mod peers;
 mod term;
 mod upstream;

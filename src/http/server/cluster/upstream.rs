@@ -14,11 +14,12 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::END_POLLS;
+use super::dials::Dials;
 use crate::cluster::socket::dial;
 use crate::cluster::tls::{PeerTls, Protocol};
 use crate::http::wire::conn::Conn;
@@ -26,8 +27,8 @@ use crate::sync::Mutex;
 
 /// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
 pub(super) const IDLE: Duration = Duration::from_secs(15);
-/// Concurrent handshakes. Requests that wait for their turn can take a connection that has become free.
-const DIALS: usize = 64;
+/// Minimum time between two warnings about timeouts.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Connecting has stalled if no handshake completes in this time.
 const STALL: Duration = Duration::from_secs(1);
 /// A former leader that does not complete a handshake in this time is paused or unreachable.
@@ -45,7 +46,8 @@ pub(super) struct Upstream {
     tls: Arc<PeerTls>,
     /// Unused connections and since when, the oldest first.
     idle: Mutex<Vec<(Sender, Instant)>>,
-    dials: Semaphore,
+    dials: Arc<Dials>,
+    warned: Mutex<Option<Instant>>,
     /// Completed handshakes.
     opened: AtomicUsize,
     /// Connections that carry a request.
@@ -68,7 +70,8 @@ impl Upstream {
             address,
             tls,
             idle: Mutex::default(),
-            dials: Semaphore::new(DIALS),
+            dials: Dials::new(),
+            warned: Mutex::default(),
             opened: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
             last_response: Mutex::default(),
@@ -81,13 +84,25 @@ impl Upstream {
 
     /// A connection for one request. Cancelling this is safe, because nothing was sent.
     pub(super) async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
-        let sender = match self.reuse().await {
-            Some(sender) => sender,
-            None => Box::pin(self.open()).await?,
-        };
+        match self.reuse().await {
+            Some(sender) => self.lend(sender),
+            None => Box::pin(self.connect_in_turn()).await,
+        }
+    }
+
+    async fn connect_in_turn(self: &Arc<Self>) -> io::Result<Connection> {
+        let turn = self.dials.turn().await?;
+        match self.reuse().await {
+            Some(sender) => self.lend(sender),
+            None => turn.run(Arc::clone(self).open()).await,
+        }
+    }
+
+    /// If the connection is dropped unused, another request can take it.
+    fn lend(self: &Arc<Self>, sender: Sender) -> io::Result<Connection> {
         // Counted first: either this sees the retirement, or `retire` sees the connection.
         self.busy.fetch_add(1, Ordering::SeqCst);
-        let connection = Connection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: false };
+        let connection = Connection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: true };
         if self.is_retired.load(Ordering::SeqCst) {
             return Err(io::Error::other("the leader has changed"));
         }
@@ -115,12 +130,10 @@ impl Upstream {
         }
     }
 
-    async fn open(&self) -> io::Result<Sender> {
-        let _turn = self.dials.acquire().await.map_err(io::Error::other)?;
-        if let Some(sender) = self.reuse().await {
-            return Ok(sender);
-        }
-        let stream = dial(&self.tls, &self.address, Protocol::Forward).await?;
+    async fn open(self: Arc<Self>) -> io::Result<Connection> {
+        let stream = dial(&self.tls, &self.address, Protocol::Forward)
+            .await
+            .inspect_err(|error| self.report(error))?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         self.opened.fetch_add(1, Ordering::Relaxed);
         let mut abort = self.abort.subscribe();
@@ -131,7 +144,18 @@ impl Upstream {
                 _ = abort.wait_for(|abort| *abort) => {}
             }
         });
-        Ok(sender)
+        self.lend(sender)
+    }
+
+    /// Other failures also affect the connections for packets, which report them.
+    fn report(&self, error: &io::Error) {
+        let mut warned = self.warned.lock();
+        if error.kind() == io::ErrorKind::TimedOut
+            && warned.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL)
+        {
+            *warned = Some(Instant::now());
+            warn!(leader = &*self.address, %error, "cannot connect to the leader to forward requests; check the network and the CPU load of both nodes");
+        }
     }
 
     /// The node no longer leads. Requests in progress may finish for as long as it is responsive, as it is after a
@@ -190,6 +214,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) async fn send(mut self, request: Request<Full<Bytes>>) -> Result<Response<Relayed>, Failure> {
+        self.is_reusable = false;
         let sender = self.sender.as_mut().ok_or(Failure::NotSent)?;
         match sender.try_send_request(request).await {
             Ok(response) => {

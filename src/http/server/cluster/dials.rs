@@ -1,0 +1,109 @@
+//! Limits the concurrent handshakes with the leader to what both nodes can complete in time.
+//!
+//! Concurrent handshakes share the CPU and finish together. With too many, all of them time out, and so do their
+//! retries. A distant leader needs many at once, however. So each quick handshake raises the limit by one, and each slow
+//! one lowers it by one.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::sync::Mutex;
+
+const LIMIT_MIN: usize = 2;
+const LIMIT_MAX: usize = 64;
+/// A handshake that takes this long is slow. It is shorter than every timeout of connecting.
+const SLOW: Duration = Duration::from_millis(500);
+
+pub(super) struct Dials {
+    permits: Arc<Semaphore>,
+    /// The number of permits, including those in use.
+    limit: Mutex<usize>,
+}
+
+/// The permission for one handshake.
+pub(super) struct Turn {
+    dials: Arc<Dials>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Dials {
+    pub(super) fn new() -> Arc<Dials> {
+        Arc::new(Dials { permits: Arc::new(Semaphore::new(LIMIT_MIN)), limit: Mutex::new(LIMIT_MIN) })
+    }
+
+    pub(super) async fn turn(self: &Arc<Self>) -> io::Result<Turn> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
+        Ok(Turn { dials: Arc::clone(self), permit })
+    }
+}
+
+impl Turn {
+    /// Completes the handshake even if the caller leaves. Turns go to the oldest requests, which are about to give up.
+    pub(super) async fn run<T: Send + 'static>(
+        self,
+        handshake: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
+        let began = Instant::now();
+        let task = tokio::spawn(async move {
+            let result = handshake.await;
+            self.finish(began.elapsed(), result.is_ok());
+            result
+        });
+        task.await.map_err(io::Error::other)?
+    }
+
+    fn finish(self, elapsed: Duration, has_succeeded: bool) {
+        let Turn { dials, permit } = self;
+        let mut limit = dials.limit.lock();
+        if elapsed >= SLOW && *limit > LIMIT_MIN {
+            *limit -= 1;
+            permit.forget();
+        } else if elapsed < SLOW && has_succeeded && *limit < LIMIT_MAX {
+            *limit += 1;
+            dials.permits.add_permits(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Runs as many handshakes as are allowed, on one CPU and with a timeout of 3 s. Returns how many succeed.
+    fn burst(dials: &Arc<Dials>, cost_ms: u64) -> usize {
+        let turns: Vec<Turn> = std::iter::from_fn(|| dials.turn().now_or_never()?.ok()).collect();
+        let count = turns.len();
+        let elapsed = Duration::from_millis(cost_ms * count as u64);
+        let is_in_time = elapsed < Duration::from_secs(3);
+        for turn in turns {
+            turn.finish(elapsed, is_in_time);
+        }
+        if is_in_time { count } else { 0 }
+    }
+
+    #[test]
+    fn handshakes_succeed_again_after_the_machine_has_become_slow() {
+        let dials = Dials::new();
+        assert_eq!([1; 7].map(|cost_ms| burst(&dials, cost_ms)), [2, 4, 8, 16, 32, 64, 64]);
+        assert_eq!([100; 5].map(|cost_ms| burst(&dials, cost_ms)), [0, 2, 4, 8, 2]);
+        assert_eq!([1000; 3].map(|cost_ms| burst(&dials, cost_ms)), [0, 2, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_outlives_its_request_and_keeps_its_turn() {
+        let dials = Dials::new();
+        let (finish, finished) = oneshot::channel();
+        let turn = dials.turn().await.expect("a free turn");
+        let request = turn.run(async move { Ok(finish.send(())) });
+        assert!(request.now_or_never().is_none());
+        assert_eq!(dials.permits.available_permits(), LIMIT_MIN - 1);
+        finished.await.expect("the handshake was completed");
+    }
+}
