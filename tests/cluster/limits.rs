@@ -7,9 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use serde_json::json;
-use testkit::wait;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::*;
 
@@ -18,11 +17,33 @@ const CONCURRENCY: usize = 20;
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(5);
 const JOB: Duration = Duration::from_millis(500);
+const STARVED: Duration = Duration::from_secs(120);
 
 /// When a pop was sent, and when its message arrived.
 type Deliveries = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-async fn work(lane: Lane, job: Duration, deliveries: Deliveries) {
+/// The results of the pops that delivered nothing.
+type Failures = Arc<Mutex<Vec<String>>>;
+
+/// Waits until a pop that was sent at `since` or later has delivered a message.
+async fn wait_for_delivery((lane, deliveries, failures): &(Lane, Deliveries, Failures), since: Instant) {
+    let Lane { api, queue, group, .. } = lane;
+    let began = Instant::now();
+    let has_delivered = || deliveries.lock().unwrap().iter().any(|(sent, _)| *sent >= since);
+    while !has_delivered() {
+        if began.elapsed() > STARVED {
+            let last: Vec<String> = failures.lock().unwrap().iter().rev().take(5).cloned().collect();
+            let route = format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/p0");
+            let diagnosis = timeout(SECOND * 20, api.try_get(&route)).await;
+            panic!(
+                "group {group} got no message in {STARVED:?}\nlast pops: {last:#?}\ndiagnosis: {diagnosis:?}"
+            );
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn work((lane, deliveries, failures): (Lane, Deliveries, Failures), job: Duration) {
     let Lane { api, queue, group, .. } = &lane;
     // `Api` validates each response against its schema, which would slow the workers down.
     let http = reqwest::Client::builder().tls_built_in_root_certs(false).no_proxy().build().unwrap();
@@ -33,10 +54,17 @@ async fn work(lane: Lane, job: Duration, deliveries: Deliveries) {
     );
     loop {
         let sent = Instant::now();
-        let Some(response) = http.get(&pop).send().await.ok().filter(|response| response.status() == 200)
-        else {
-            sleep(Duration::from_millis(20)).await;
-            continue;
+        let response = match http.get(&pop).send().await {
+            Ok(response) if response.status() == 200 => response,
+            other => {
+                let result = match other {
+                    Ok(response) => Ok((response.status(), response.text().await)),
+                    Err(error) => Err(error),
+                };
+                failures.lock().unwrap().push(format!("{result:?} after {:?}", sent.elapsed()));
+                sleep(Duration::from_millis(20)).await;
+                continue;
+            }
         };
         deliveries.lock().unwrap().push((sent, Instant::now()));
         sleep(job).await;
@@ -75,22 +103,25 @@ async fn limits_and_pauses_hold_across_a_failover() {
 
     let (mut workers, began) = (JoinSet::new(), Instant::now());
     let groups = [("rate", Duration::ZERO), ("slots", JOB)].map(|(group, job)| {
-        let deliveries = Deliveries::default();
-        (0..32).for_each(|_| drop(workers.spawn(work(queue.group(group), job, Arc::clone(&deliveries)))));
-        deliveries
+        let group = (queue.group(group), Deliveries::default(), Failures::default());
+        (0..32).for_each(|_| drop(workers.spawn(work(group.clone(), job))));
+        group
     });
-    wait::until(async || groups.iter().all(|group| !group.lock().unwrap().is_empty())).await;
+    for group in &groups {
+        wait_for_delivery(group, began).await;
+    }
     sleep(SECOND * seconds / 2).await;
     leader.daemon.kill();
     let killed = Instant::now();
     sleep(SECOND * seconds / 2).await;
-    let has_resumed = |group: &Deliveries| group.lock().unwrap().iter().any(|(sent, _)| *sent > killed);
-    eventually(async || groups.iter().all(has_resumed).then_some(())).await;
+    for group in &groups {
+        wait_for_delivery(group, killed).await;
+    }
     workers.shutdown().await;
     let elapsed = began.elapsed().as_secs_f64();
     assert_eq!(queue.group("paused").partition("p0").ids().await, [""; 0]);
 
-    let [rate, mut slots] = groups.map(|group| group.lock().unwrap().clone());
+    let [rate, mut slots] = groups.map(|(_, deliveries, _)| deliveries.lock().unwrap().clone());
     let arrivals = |all: &[(Instant, Instant)]| all.iter().map(|(_, at)| (*at, *at)).collect::<Vec<_>>();
     let (per_second, jobs) = (rate.len() as f64 / elapsed, slots.len() as f64 * JOB.as_secs_f64() / elapsed);
     let in_second = |second| rate.iter().filter(|(_, at)| (*at - began).as_secs() == second).count();
