@@ -229,15 +229,16 @@ def describe(samples: list[Json]) -> str:
 
 
 def cells(rounds: list[Json]) -> list[str]:
+    """The costs leave out the round in which the filters are still being loaded."""
     by_phase = [ratios([pair for pair in rounds if pair["phase"] == phase]) for phase in PHASES]
-    return by_phase + costs([pair["measured"] for pair in rounds])
+    return by_phase + costs([pair["measured"] for pair in rounds if pair["phase"] != PHASES[1]])
 
 
 COLUMNS = (*PHASES, "index lookups per new id", "peak MiB", "problems")
 BENCHMARK = Benchmark("aged", {name: scenario.title for name, scenario in SCENARIOS.items()}, COLUMNS, cells)
 
 if __name__ == "__main__":
-    parser = BENCHMARK.parser(__doc__, seconds=1.0)
+    parser = BENCHMARK.parser(__doc__, seconds=4.0)
     parser.add_argument("--payload", type=positive(int), default=8, help="bytes per payload (%(default)s)")
     arguments = parser.parse_args()
     BENCHMARK.run(arguments, partial(measure, arguments), payload=arguments.payload)
