@@ -42,7 +42,7 @@ impl Demand {
 
     pub(crate) fn measure(&mut self, now: LogTime) -> Reach {
         let seconds = now.0.saturating_sub(std::mem::replace(&mut self.measured, now).0) as f64 / 1e6;
-        let decayed = |count: u64| (count as f64 / (1.0 + seconds / 32.0)) as u64;
+        let decayed = |count: u64| (count as f64 * (-seconds / 32.0).exp()) as u64;
         self.useless_reads = decayed(self.useless_reads);
         self.by_age.iter().for_each(|(count, _)| count.set(decayed(count.get())));
         let total: u64 = self.by_age.iter().map(|(count, _)| count.get()).sum();

@@ -39,6 +39,7 @@ impl Found {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Member {
     pub(crate) segment: FileNumber,
+    /// At least 1, so that only a map without members has none.
     pub(crate) ids: u64,
     pub(crate) last_logged: LogTime,
 }

@@ -173,7 +173,10 @@ impl Index {
     pub(crate) fn members(&self) -> impl Iterator<Item = (Member, u64)> {
         self.segments().filter(|(_, it)| it.indexed).map(|(segment, it)| {
             let (ids, last_logged) = (it.messages + it.bare, it.last_logged);
-            (Member { segment, ids, last_logged }, stamp(ids, it.runs, it.entry_bytes, last_logged))
+            (
+                Member { segment, ids: ids.max(1), last_logged },
+                stamp(ids, it.runs, it.entry_bytes, last_logged),
+            )
         })
     }
 }

@@ -118,6 +118,8 @@ pub(crate) struct Keeper<File> {
     batch: usize,
     catalog: Catalog,
     next_number: u64,
+    /// Its value at the last seal.
+    first_new: u64,
     /// With the numbers of the maps that its result replaces.
     pass: Option<(Pass<File>, Vec<u64>)>,
     /// Why the last map could not be written. The next attempt waits for a seal.
@@ -156,6 +158,7 @@ impl<File: FsFile> Keeper<File> {
             batch,
             catalog,
             next_number,
+            first_new: next_number,
             pass: None,
             failure: None,
             may_write: true,
@@ -174,10 +177,10 @@ impl<File: FsFile> Keeper<File> {
     }
 
     pub(super) fn sealed(&mut self, segment: FileNumber, leaf: &Leaf) {
-        let member = Member { segment, ids: leaf.messages.into(), last_logged: leaf.last_logged };
+        let member = Member { segment, ids: leaf.messages.max(1).into(), last_logged: leaf.last_logged };
         self.catalog.insert(segment, (member, Source::Local));
         self.catalog.values_mut().filter(|it| it.1 == Source::Failed).for_each(|it| it.1 = Source::Local);
-        (self.may_write, self.is_review_due) = (true, true);
+        (self.may_write, self.is_review_due, self.first_new) = (true, true, self.next_number);
     }
 
     pub(super) fn dropped(&mut self, segment: FileNumber) {
@@ -208,7 +211,13 @@ impl<File: FsFile> Keeper<File> {
         match result.and_then(|()| self.advance(disk, filters)) {
             Ok(is_complete) => has_changed |= is_complete,
             Err(error) => {
-                if !filters.tiers.maps.iter().any(|map| map.is_broken.load(Relaxed)) {
+                // An old map is rebuilt at once. If a new one cannot be read, that would repeat without end.
+                if !filters
+                    .tiers
+                    .maps
+                    .iter()
+                    .any(|map| map.is_broken.load(Relaxed) && map.number < self.first_new)
+                {
                     tracing::warn!("cannot write an id map: {error}; check the disk and its free space");
                     (self.failure, self.may_write) = (Some(error.to_string()), false);
                 }

@@ -82,9 +82,12 @@ impl Plan {
                 segments.iter().rev().filter(|it| it.0.last_logged >= window.min(searched))
             {
                 let leaf = leaves.remove(&member.segment);
-                // A new one needs a margin, or a varying budget would load and release it in turn.
-                let (bytes, margin) =
-                    leaf.as_ref().map_or((member.ids * 3 / 2, 64 + budget / 16), |it| (it.bytes(), 0));
+                // A new one needs a margin for its second filter and a varying budget, or it would be released again.
+                let (bytes, margin) = leaf
+                    .as_ref()
+                    .map_or((member.ids * 3 / 2, member.ids * 3 / 2 + 128 + budget / 16), |it| {
+                        (it.bytes(), 0)
+                    });
                 if *left < bytes + margin + spared {
                     continue;
                 }
