@@ -43,7 +43,8 @@ impl Demand {
     pub(crate) fn measure(&mut self, now: LogTime) -> Reach {
         let seconds = now.0.saturating_sub(std::mem::replace(&mut self.measured, now).0) as f64 / 1e6;
         let decayed = |count: u64| (count as f64 * (-seconds / 32.0).exp()) as u64;
-        self.useless_reads = decayed(self.useless_reads);
+        // These decay eight times as fast, so that the problem ends soon after its cause.
+        self.useless_reads = (self.useless_reads as f64 * (-seconds / 4.0).exp()) as u64;
         self.by_age.iter().for_each(|(count, _)| count.set(decayed(count.get())));
         let total: u64 = self.by_age.iter().map(|(count, _)| count.get()).sum();
         let reached_by = |searches: u64| {
@@ -57,7 +58,7 @@ impl Demand {
         Reach {
             usual: reached_by(FREQUENT.max(total / 16)),
             frequent: reached_by(FREQUENT),
-            is_slow: self.useless_reads > FREQUENT.max(total / 100),
+            is_slow: 8 * self.useless_reads > FREQUENT.max(total / 100),
         }
     }
 }

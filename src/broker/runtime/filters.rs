@@ -68,7 +68,8 @@ impl FilterBudget {
                     mib(bytes),
                     mib(self.sent_bytes)
                 );
-                let limit = mib(shares.limit_for_filters(bytes, self.sent_bytes));
+                // The window may still be filling.
+                let limit = mib(shares.limit_for_filters(bytes + bytes / 4, self.sent_bytes));
                 let origin = shares.limit.origin();
                 let remedy =
                     format!("raise {origin} to {limit}, lower dedupWindowSeconds, or send UUIDv7 ids");
@@ -80,7 +81,11 @@ impl FilterBudget {
             }
             (Some(Slow::Failed(error)), _) => {
                 let cause = format!("pushes are slow because an id map cannot be written: {error}");
-                problems.raise(Code::DedupSlow.because(cause).remedy("check the disk and its free space"));
+                problems.raise(
+                    Code::DedupSlow
+                        .because(cause)
+                        .remedy("check the free space and the permissions of the directory"),
+                );
             }
             _ => problems.clear(Code::DedupSlow),
         }

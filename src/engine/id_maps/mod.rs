@@ -218,7 +218,11 @@ impl<File: FsFile> Keeper<File> {
                     .iter()
                     .any(|map| map.is_broken.load(Relaxed) && map.number < self.first_new)
                 {
-                    tracing::warn!("cannot write an id map: {error}; check the disk and its free space");
+                    if self.failure.is_none() {
+                        tracing::warn!(
+                            "cannot write an id map: {error}; check the free space and permissions"
+                        );
+                    }
                     (self.failure, self.may_write) = (Some(error.to_string()), false);
                 }
                 self.abandon(disk);
