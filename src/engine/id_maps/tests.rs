@@ -167,7 +167,8 @@ fn filters_follow_the_budget_and_the_searches() {
     let mut node = Node::new(2, 1 << 20);
     (1..=26).for_each(|number| node.seal(number, 1000));
     node.needs.reach = Reach { usual: None, frequent: Some(LogTime(0)), is_slow: true };
-    for (bytes, reads) in [(1 << 20, 0..5), (40_000, 5..900), (0, 5000..5001), (1 << 20, 0..5)] {
+    // The segments end up in maps of 18, 6 and 2. Without filters, each id reads all three.
+    for (bytes, reads) in [(1 << 20, 0..5), (40_000, 5..900), (0, 3000..3001), (1 << 20, 0..5)] {
         node.needs.bytes = bytes;
         assert!(node.work(500) && node.work(1));
         assert!(node.filters.tiers.bytes() <= bytes);
