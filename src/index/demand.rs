@@ -3,7 +3,8 @@
 //! Searches are counted by the logarithm of the age that they reach. The counts decay, so each is about 32 times a rate
 //! per second. Only the storage thread writes them; they are atomic because `Index` has to stay `Sync`.
 
-use crate::memory::Gauge;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use crate::types::LogTime;
 
 /// Fewer searches than this, about 100 a second, can read files without harm.
@@ -23,7 +24,7 @@ pub(crate) struct Reach {
 #[derive(Debug, Default)]
 pub(crate) struct Demand {
     /// The searches, and the highest age in microseconds that one of them reached.
-    by_age: [(Gauge, Gauge); 32],
+    by_age: [(AtomicU64, AtomicU64); 32],
     /// Searches in a file that found nothing.
     pub(crate) useless_reads: u64,
     /// The last call of `measure`.
@@ -35,8 +36,9 @@ impl Demand {
     pub(super) fn count(&self, ids: usize, since: LogTime) {
         let age = self.measured.0.saturating_sub(since.0);
         if let Some((count, highest)) = self.by_age.get((age >> 20 | 1).ilog2() as usize) {
-            highest.set(if count.get() == 0 { age } else { age.max(highest.get()) });
-            count.set(count.get() + ids as u64);
+            highest
+                .store(if count.load(Relaxed) == 0 { age } else { age.max(highest.load(Relaxed)) }, Relaxed);
+            count.store(count.load(Relaxed) + ids as u64, Relaxed);
         }
     }
 
@@ -45,15 +47,15 @@ impl Demand {
         let decayed = |count: u64| (count as f64 * (-seconds / 32.0).exp()) as u64;
         // These decay eight times as fast, so that the problem ends soon after its cause.
         self.useless_reads = (self.useless_reads as f64 * (-seconds / 4.0).exp()) as u64;
-        self.by_age.iter().for_each(|(count, _)| count.set(decayed(count.get())));
-        let total: u64 = self.by_age.iter().map(|(count, _)| count.get()).sum();
+        self.by_age.iter().for_each(|(count, _)| count.store(decayed(count.load(Relaxed)), Relaxed));
+        let total: u64 = self.by_age.iter().map(|(count, _)| count.load(Relaxed)).sum();
         let reached_by = |searches: u64| {
             let mut sum = 0;
             let (_, age) = self.by_age.iter().rfind(|(count, _)| {
-                sum += count.get();
+                sum += count.load(Relaxed);
                 sum >= searches
             })?;
-            Some(LogTime(now.0.saturating_sub(age.get())))
+            Some(LogTime(now.0.saturating_sub(age.load(Relaxed))))
         };
         Reach {
             usual: reached_by(FREQUENT.max(total / 16)),
