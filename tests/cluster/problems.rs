@@ -54,6 +54,8 @@ async fn a_new_member_with_weaker_settings_stays_a_learner_until_its_key_file_ch
     api.post("/api/v1/raft/members", &serde_json::json!({"address": node.address})).await;
     expect(&api, "weaker_settings").await;
     expect(&api, "learner").await;
+    // The follower may be sending the snapshot, and a transfer is given up only after ten election timeouts.
+    node.daemon.expect_log("recovered ");
     follower.daemon.kill();
     others.write(&[1, 2]);
     node.wait_until_voter().await;

@@ -201,12 +201,14 @@ async fn every_counter_moves_by_what_happened() {
         "queen_stream_",
         "queen_table_",
         "queen_timers_",
-        // These need compaction, compression, a problem, a quota, or partitions on disk.
+        // These need a debt, compaction, compression, a problem, a quota, or partitions on disk.
+        "queen_background_debt",
         "queen_compaction_",
         "queen_compress",
         "queen_dead_letter_loads",
         "queen_partition_",
         "queen_problems",
+        "queen_push_delay_",
         "queen_quota_",
         "queen_stored_",
     ];
