@@ -157,7 +157,7 @@ async fn a_lost_audit_line_is_a_problem() {
 async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed() {
     let lane = start(&[]);
     let (daemon, maps) = (&lane.api.daemon, lane.api.daemon.data().join("ids"));
-    // Each large message needs a segment of its own.
+    // A segment holds two large messages.
     let push = async |numbers: std::ops::Range<u32>, bytes: usize, status: &str| {
         for number in numbers {
             let item = json!({"queue": lane.queue, "transactionId": number.to_string(), "payload": "x".repeat(bytes)});
@@ -165,17 +165,17 @@ async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed
         }
     };
     std::fs::write(&maps, "not a directory").unwrap();
-    push(0..36, 600_000, "queued").await;
+    push(0..72, 400_000, "queued").await;
     assert!(expect(&lane, "dedup_slow").await["cause"].to_string().contains("cannot be written"));
     std::fs::remove_file(&maps).unwrap();
-    push(36..37, 600_000, "queued").await;
+    push(72..74, 400_000, "queued").await;
     expect_none(&lane.api, "dedup_slow").await;
 
     let has_maps = async || maps.read_dir().is_ok_and(|files| files.count() == 2);
     testkit::wait::until(has_maps).await;
     daemon.restart();
-    push(0..37, 1, "duplicate").await;
+    push(0..74, 1, "duplicate").await;
     std::fs::remove_dir_all(&maps).unwrap();
-    push(0..37, 1, "duplicate").await;
+    push(0..74, 1, "duplicate").await;
     testkit::wait::until(async || lane.push(&["0"]).await[0].status == "duplicate" && has_maps().await).await;
 }
