@@ -150,12 +150,28 @@ pub(crate) struct MapFilter {
 
 impl MapFilter {
     pub(crate) fn new(bytes: u64) -> MapFilter {
-        let capacity = u32::try_from(bytes.div_ceil(size_of::<Block>() as u64)).unwrap_or(u32::MAX).max(1);
+        // Only an even number of blocks can be halved.
+        let pairs = bytes.div_ceil(2 * size_of::<Block>() as u64).max(1);
+        let capacity = u32::try_from(2 * pairs).unwrap_or(u32::MAX);
         MapFilter { blocks: Vec::with_capacity(capacity as usize), capacity }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         u64::from(self.capacity) * size_of::<Block>() as u64
+    }
+
+    /// The same keys in half of the memory, without reading the map: each block is the union of two neighbours.
+    pub(crate) fn halved(&self) -> Option<MapFilter> {
+        let union = |pair: &[Block]| {
+            let mut sum = Block::default();
+            pair.iter()
+                .for_each(|block| sum.0.iter_mut().zip(block.0).for_each(|(word, bits)| *word |= bits));
+            sum
+        };
+        self.capacity.is_multiple_of(2).then(|| MapFilter {
+            blocks: self.blocks.chunks(2).map(union).collect(),
+            capacity: self.capacity / 2,
+        })
     }
 
     pub(crate) fn extend(&mut self, keys: &[u64]) {

@@ -1,5 +1,6 @@
 //! Measures how far background work is behind, on a leader and on a follower (`docs/adr/0095`).
 
+use super::memory::Accountant;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::io::Ring;
@@ -10,13 +11,14 @@ use crate::types::LogTime;
 const INTERVAL_US: u64 = 10_000;
 /// Minimum time between two log lines.
 const LOG_SECONDS: u64 = 60;
-/// Index files that may be queued without slowing producers.
-const INDEX_FILES: u64 = 4;
+/// A debt must stay at its limit for this long before it is logged, because a start or one slow fsync can reach it.
+const QUIET_SECONDS: u64 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Debts {
     due: LogTime,
     next_log: LogTime,
+    at_limit_since: Option<LogTime>,
 }
 
 impl Debts {
@@ -25,6 +27,7 @@ impl Debts {
         &mut self,
         state: &State,
         engine: &Engine<impl Ring>,
+        accountant: &Accountant,
         compaction: Debt,
         now: LogTime,
     ) -> u64 {
@@ -43,22 +46,25 @@ impl Debts {
         let lacks_index =
             state.index.first_unindexed().is_some_and(|first| first.0 + indexing + 1 < active.0);
         tables.is_being_paid &= !lacks_index;
-        let index_files = Debt { amount: indexing, allowed: INDEX_FILES, is_being_paid: indexing > 0 };
+        let index_files =
+            Debt { amount: indexing, allowed: accountant.index_files_allowed(), is_being_paid: indexing > 0 };
         let debts = [tables, index_files, state.store.merge_debt(), compaction, checkpoints];
         if !debts.iter().any(|debt| debt.is_being_paid) {
             self.due = now.plus_us(INTERVAL_US);
         }
         let mut highest = 0;
+        let since = self.at_limit_since.unwrap_or(now);
         for ((kind, debt), (amount, limit)) in KINDS.into_iter().zip(debts).zip(&engine.meters.debts.kinds) {
             amount.set(debt.amount);
             limit.set(debt.limit());
             highest = highest.max(debt.pressure());
-            if debt.pressure() >= 100 && self.next_log <= now {
+            if debt.pressure() >= 100 && self.next_log.max(since.plus_seconds(QUIET_SECONDS)) <= now {
                 self.next_log = now.plus_seconds(LOG_SECONDS);
                 let (debt, limit) = (debt.amount, debt.limit());
                 tracing::warn!(kind, debt, limit, "background work is behind; check the disk and the CPU");
             }
         }
+        self.at_limit_since = (highest >= 100).then_some(since);
         // A full disk rejects pushes, and that need not wait.
         if engine.is_full() { 0 } else { highest }
     }

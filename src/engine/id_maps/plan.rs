@@ -5,6 +5,7 @@
 //! only when it is far from it, so that a growing window seldom reads a map again.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::{Catalog, Needs, Source};
 use crate::format::id_map::MEMBERS_MAX;
@@ -114,9 +115,12 @@ impl Plan {
         for (position, map) in tiers.maps.iter_mut().enumerate().rev().filter(|(_, map)| map.ids > 0) {
             let (bytes, wanted) = (map.filter_bytes(), plan.filter_bytes(map));
             if map.last_logged >= first {
-                let is_too_large = bytes as f64 > map.ids as f64 * share + 64.0;
+                let is_too_large = bytes as f64 > map.ids as f64 * share + 128.0;
                 if is_too_large && (excess > 0 || wanted == 0) {
-                    (map.filter, excess) = (None, excess.saturating_sub(bytes));
+                    // Without any filter, every id would read the file until the smaller one is built.
+                    let useful = map.filter.take().filter(|_| wanted > bytes / 4);
+                    map.filter = useful.and_then(|filter| filter.halved()).map(Arc::new);
+                    excess = excess.saturating_sub(bytes - map.filter_bytes());
                 }
                 let next = if map.filter.is_none() { &mut load } else { &mut resize };
                 if wanted > 0 && (is_too_large || bytes < wanted - wanted / 6) {

@@ -183,6 +183,18 @@ fn filters_follow_the_budget_and_the_searches() {
 }
 
 #[test]
+fn a_sudden_loss_of_memory_leaves_every_map_a_filter() {
+    let mut node = Node::new(2, 1 << 20);
+    (1..=26).for_each(|number| node.seal(number, 1000));
+    assert!(node.work(500));
+    node.needs.bytes = 55_000;
+    node.work(1);
+    assert!(node.filters.tiers.bytes() <= 55_000);
+    assert!(node.useless_reads(0) < 100, "{}", node.useless_reads(0));
+    node.assert_finds(1);
+}
+
+#[test]
 fn a_full_disk_is_reported_and_the_next_seal_tries_again() {
     let mut node = Node::new(3, 1 << 20);
     (1..=4).for_each(|number| node.seal(number, 1000));
