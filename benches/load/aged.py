@@ -29,6 +29,7 @@ from harness import (
     Daemon,
     Json,
     Options,
+    await_quiet_disk,
     interleave,
     median_range,
     memory_cell,
@@ -162,7 +163,10 @@ class Trial:
         try:
             with running(self.options, self.settings) as fresh:
                 fresh.settle(timeout=3)
-                return self.push([fresh])
+                sample = self.push([fresh])
+            # Removing the fresh daemon stalls the disk, which is no cost of the aged one.
+            await_quiet_disk(self.nodes[0].home, 3 * min(1, self.options.scale))
+            return sample
         finally:
             self.nodes[0].process.send_signal(signal.SIGCONT)
 

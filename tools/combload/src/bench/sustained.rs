@@ -136,6 +136,7 @@ impl Run<'_> {
             });
             timeline = recording.await.map_err(|error| LoadError::Runtime { source: error.into() })??;
             if step == steps / 2 {
+                eprintln!("Killing the daemon; connection errors are expected until it is ready again");
                 let killed = Instant::now();
                 drop(daemon);
                 daemon = self.start(address.parse().map_or(0, |at: SocketAddr| at.port())).await?;
