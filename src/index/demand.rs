@@ -21,10 +21,19 @@ pub(crate) struct Reach {
     pub(crate) is_slow: bool,
 }
 
+/// The searches that reached a similar age.
+#[derive(Debug, Default)]
+struct Searches {
+    count: AtomicU64,
+    /// The highest age, in microseconds.
+    age: AtomicU64,
+    /// The time of the last one. The age counts from then, so that a pause does not release the oldest filters.
+    last: AtomicU64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Demand {
-    /// The searches, and the highest age in microseconds that one of them reached.
-    by_age: [(AtomicU64, AtomicU64); 32],
+    by_age: [Searches; 32],
     /// Searches in a file that found nothing.
     pub(crate) useless_reads: u64,
     /// The last call of `measure`.
@@ -35,10 +44,13 @@ impl Demand {
     #[inline]
     pub(super) fn count(&self, ids: usize, since: LogTime) {
         let age = self.measured.0.saturating_sub(since.0);
-        if let Some((count, highest)) = self.by_age.get((age >> 20 | 1).ilog2() as usize) {
+        if let Some(Searches { count, age: highest, last }) =
+            self.by_age.get((age >> 20 | 1).ilog2() as usize)
+        {
             highest
                 .store(if count.load(Relaxed) == 0 { age } else { age.max(highest.load(Relaxed)) }, Relaxed);
             count.store(count.load(Relaxed) + ids as u64, Relaxed);
+            last.store(self.measured.0, Relaxed);
         }
     }
 
@@ -47,15 +59,17 @@ impl Demand {
         let decayed = |count: u64| (count as f64 * (-seconds / 32.0).exp()) as u64;
         // These decay eight times as fast, so that the problem ends soon after its cause.
         self.useless_reads = (self.useless_reads as f64 * (-seconds / 4.0).exp()) as u64;
-        self.by_age.iter().for_each(|(count, _)| count.store(decayed(count.load(Relaxed)), Relaxed));
-        let total: u64 = self.by_age.iter().map(|(count, _)| count.load(Relaxed)).sum();
+        self.by_age
+            .iter()
+            .for_each(|Searches { count, .. }| count.store(decayed(count.load(Relaxed)), Relaxed));
+        let total: u64 = self.by_age.iter().map(|Searches { count, .. }| count.load(Relaxed)).sum();
         let reached_by = |searches: u64| {
             let mut sum = 0;
-            let (_, age) = self.by_age.iter().rfind(|(count, _)| {
+            let Searches { age, last, .. } = self.by_age.iter().rfind(|Searches { count, .. }| {
                 sum += count.load(Relaxed);
                 sum >= searches
             })?;
-            Some(LogTime(now.0.saturating_sub(age.load(Relaxed))))
+            Some(LogTime(last.load(Relaxed).saturating_sub(age.load(Relaxed))))
         };
         Reach {
             usual: reached_by(FREQUENT.max(total / 16)),
@@ -70,6 +84,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_pause_does_not_shorten_the_reach() {
+        let (mut demand, at) = (Demand::default(), |seconds| LogTime(0).plus_seconds(seconds));
+        demand.measure(at(60));
+        demand.count(1_000_000, at(0));
+        assert_eq!([61, 75, 90].map(|second| demand.measure(at(second)).usual), [Some(at(0)); 3]);
+    }
+
+    #[test]
     fn the_reach_ignores_rare_searches_and_fades() {
         let (mut demand, at) = (Demand::default(), |seconds| LogTime(0).plus_seconds(seconds));
         demand.measure(at(10_000));
@@ -77,7 +99,7 @@ mod tests {
             demand.count(ids, at(since));
         }
         let reach = demand.measure(at(10_001));
-        assert_eq!((reach.usual, reach.frequent, reach.is_slow), (Some(at(9_996)), Some(at(6_401)), false));
+        assert_eq!((reach.usual, reach.frequent, reach.is_slow), (Some(at(9_995)), Some(at(6_400)), false));
         demand.useless_reads = 20_000;
         assert!(demand.measure(at(10_002)).is_slow);
         let reach = (10_003..10_300).fold(reach, |_, second| demand.measure(at(second)));
