@@ -173,6 +173,7 @@ async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed
 
     let has_maps = async || maps.read_dir().is_ok_and(|files| files.count() == 2);
     testkit::wait::until(has_maps).await;
+    daemon.kill();
     daemon.restart();
     push(0..74, 1, "duplicate").await;
     std::fs::remove_dir_all(&maps).unwrap();

@@ -156,11 +156,6 @@ fn random_histories_keep_every_rule() {
 }
 
 #[test]
-fn a_corrupt_segment_that_was_just_dropped_does_not_stop_the_next_recovery() {
-    assert!(combsim::cluster::run(931).unwrap().contains_key("corrupt segments on two nodes"));
-}
-
-#[test]
 fn a_seed_repeats_its_history() {
     for seed in 0..4 {
         assert_eq!(combsim::cluster::run(seed), combsim::cluster::run(seed), "seed {seed}");

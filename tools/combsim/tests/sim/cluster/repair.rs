@@ -1,7 +1,8 @@
 //! Corruption on one node or several.
 
-use comb::io::Fs;
+use comb::broker::command::Command;
 use comb::io::sim::Crash;
+use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
 use comb::replication::sim::set_archived_segment;
 
 use super::*;
@@ -89,6 +90,26 @@ fn a_power_cut_during_a_repair_loses_nothing() {
         assert_eq!(read_on(&mut cluster, follower), Vec::from_iter(0..9));
         cluster.compare_states().unwrap();
     }
+}
+
+#[test]
+fn a_corrupt_segment_that_was_just_dropped_does_not_stop_the_next_recovery() {
+    let (mut cluster, _, [follower, _]) = filled(2, true, 0);
+    let path = files(&cluster, follower, "seg").remove(0);
+    let mut bytes = cluster.host(follower).disk.contents(&path).unwrap().to_vec();
+    bytes[20] ^= 4;
+    cluster.call(|_| Command::DeleteQueue { queue: QUEUE.0.to_owned(), force: true }).unwrap();
+    cluster
+        .until("the segment is removed", |cluster| !files(cluster, follower, "seg").contains(&path))
+        .unwrap();
+
+    // The file is still there, as if a snapshot transfer had pinned it.
+    let fs = cluster.host(follower).disk.fs();
+    let file = fs.open(&path, OpenMode::Create).unwrap();
+    file.write_at(0, &AlignedBuf::from(&bytes[..])).and_then(|()| file.sync_data()).unwrap();
+    fs.sync_dir(path.parent().unwrap()).unwrap();
+    // This recovers each directory without its peers.
+    cluster.compare_states().unwrap();
 }
 
 #[test]
