@@ -9,6 +9,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 type Job = Box<dyn FnOnce() + Send>;
 
+/// While it competes with other threads, the thread takes one core divided by a number in this range.
+const DIVISOR_MIN: u32 = 5;
+const DIVISOR_MAX: u32 = 80;
+
 /// The thread starts with the first job. Nothing joins it, because it can starve; a job must hold no lock or file.
 pub(crate) struct IdleThread {
     name: &'static str,
@@ -32,10 +36,15 @@ impl IdleThread {
                 let (sender, jobs) = mpsc::channel::<Job>();
                 super::spawn(self.name, move || {
                     super::schedule::run_when_idle();
+                    let mut divisor = DIVISOR_MIN;
                     for job in jobs {
                         let (cpu, began) = (cpu_time(), Instant::now());
                         job();
-                        std::thread::sleep(rest(cpu_time().saturating_sub(cpu), began.elapsed()));
+                        std::thread::sleep(rest(
+                            &mut divisor,
+                            cpu_time().saturating_sub(cpu),
+                            began.elapsed(),
+                        ));
                     }
                 })?;
                 self.jobs.get_or_init(|| sender)
@@ -61,12 +70,15 @@ fn cpu_time() -> Duration {
 }
 
 /// The pause after a job. One that got less than half of a core has run in the short gaps of busy threads, which slows
-/// them down even at idle priority. The thread then takes a tenth of a core.
-fn rest(cpu: Duration, elapsed: Duration) -> Duration {
+/// them down even at idle priority. Each such job halves the thread's share of a core, and each other job doubles it, so
+/// that only a lasting load causes long pauses.
+fn rest(divisor: &mut u32, cpu: Duration, elapsed: Duration) -> Duration {
     if elapsed <= 2 * cpu {
+        *divisor = (*divisor / 2).max(DIVISOR_MIN);
         return Duration::ZERO;
     }
-    (10 * cpu).saturating_sub(elapsed).min(Duration::from_secs(1))
+    *divisor = (*divisor * 2).min(DIVISOR_MAX);
+    (*divisor * cpu).saturating_sub(elapsed).min(Duration::from_secs(1))
 }
 
 #[cfg(test)]
@@ -74,9 +86,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_thread_rests_only_if_it_competes_and_is_not_starved() {
-        let rest =
-            |cpu, elapsed| rest(Duration::from_millis(cpu), Duration::from_millis(elapsed)).as_millis();
-        assert_eq!([rest(10, 11), rest(10, 25), rest(10, 500), rest(1000, 3000)], [0, 75, 0, 1000]);
+    fn the_thread_rests_longer_the_more_it_competes_unless_it_is_starved() {
+        let mut divisor = DIVISOR_MIN;
+        let mut rest = |elapsed| {
+            rest(&mut divisor, Duration::from_millis(10), Duration::from_millis(elapsed)).as_millis()
+        };
+        assert_eq!([11, 25, 11, 25].map(&mut rest), [0, 75, 0, 75]);
+        assert_eq!([25, 25, 25, 25, 900].map(&mut rest), [175, 375, 775, 775, 0]);
+        assert_eq!([11, 11, 11, 11, 25].map(&mut rest), [0, 0, 0, 0, 75]);
     }
 }
