@@ -123,7 +123,9 @@ impl Plan {
                     excess = excess.saturating_sub(bytes - map.filter_bytes());
                 }
                 let next = if map.filter.is_none() { &mut load } else { &mut resize };
-                if wanted > 0 && (is_too_large || bytes < wanted - wanted / 6) {
+                // Even with ample memory, a filter shrinks as its ids expire.
+                let has_surplus = bytes as f64 > map.ids as f64 * BYTES_MAX / FILL + 128.0;
+                if wanted > 0 && (is_too_large || has_surplus || bytes < wanted - wanted / 6) {
                     next.get_or_insert(Work::Load(position, wanted));
                 }
                 continue;

@@ -183,6 +183,18 @@ fn filters_follow_the_budget_and_the_searches() {
 }
 
 #[test]
+fn a_filter_shrinks_as_its_ids_expire() {
+    let mut node = Node::new(2, 1 << 20);
+    (1..=26).for_each(|number| node.seal(number, 1000));
+    assert!(node.work(500));
+    node.needs.window = LogTime(7);
+    assert!(node.work(500));
+    assert!(node.filters.tiers.bytes() <= 20_000 * 10 / 3, "{}", node.filters.tiers.bytes());
+    assert!(node.useless_reads(7) < 5);
+    node.assert_finds(1);
+}
+
+#[test]
 fn a_sudden_loss_of_memory_leaves_every_map_a_filter() {
     let mut node = Node::new(2, 1 << 20);
     (1..=26).for_each(|number| node.seal(number, 1000));
