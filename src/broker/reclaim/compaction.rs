@@ -29,6 +29,9 @@ use crate::types::{FileNumber, IdHash, LogTime, MessageId, Seq};
 const COMMIT_BYTES: u64 = 256 << 10;
 const PACE: u64 = 2;
 
+/// The same for ids without messages. Each id takes as long to stage as a message, in a fraction of the bytes.
+const COMMIT_ID_BYTES: u64 = 64 << 10;
+
 /// Runs that one step examines: about 50 µs.
 pub(super) const CHECKED_PER_STEP: usize = 512;
 
@@ -227,7 +230,8 @@ impl Compaction {
         if self.appended.0 != seq {
             self.appended = (seq, 0);
         }
-        let limit = COMMIT_BYTES.max(PACE * open_bytes.saturating_sub(self.appended.1));
+        let least = if self.pass == Kept::Ids { COMMIT_ID_BYTES } else { COMMIT_BYTES };
+        let limit = least.max(PACE * open_bytes.saturating_sub(self.appended.1));
         let (mut ids, mut skipped) = (Vec::new(), 0);
         while let Some((index, buffered)) = self.buffer.front_mut()
             && let Some(source) = self.sources.get_mut(*index)
