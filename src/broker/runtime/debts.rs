@@ -1,6 +1,5 @@
 //! Measures how far background work is behind, on a leader and on a follower (`docs/adr/0095`).
 
-use super::memory::Accountant;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::io::Ring;
@@ -11,6 +10,8 @@ use crate::types::LogTime;
 const INTERVAL_US: u64 = 10_000;
 /// Minimum time between two log lines.
 const LOG_SECONDS: u64 = 60;
+/// Index files that may be queued without slowing producers.
+const INDEX_FILES: u64 = 4;
 /// A debt must stay at its limit for this long before it is logged, because a start or one slow fsync can reach it.
 const QUIET_SECONDS: u64 = 5;
 
@@ -27,7 +28,6 @@ impl Debts {
         &mut self,
         state: &State,
         engine: &Engine<impl Ring>,
-        accountant: &Accountant,
         compaction: Debt,
         now: LogTime,
     ) -> u64 {
@@ -46,8 +46,7 @@ impl Debts {
         let lacks_index =
             state.index.first_unindexed().is_some_and(|first| first.0 + indexing + 1 < active.0);
         tables.is_being_paid &= !lacks_index;
-        let index_files =
-            Debt { amount: indexing, allowed: accountant.index_files_allowed(), is_being_paid: indexing > 0 };
+        let index_files = Debt { amount: indexing, allowed: INDEX_FILES, is_being_paid: indexing > 0 };
         let debts = [tables, index_files, state.store.merge_debt(), compaction, checkpoints];
         if !debts.iter().any(|debt| debt.is_being_paid) {
             self.due = now.plus_us(INTERVAL_US);

@@ -7,7 +7,7 @@ use crate::engine::commit::Engine;
 use crate::engine::id_maps::{Needs, Slow};
 use crate::engine::maintenance::Maintenance;
 use crate::io::{Fs, Ring};
-use crate::memory::{Budget, Part, Shares, mib};
+use crate::memory::{Budget, Shares, mib};
 use crate::problems::Code;
 use crate::types::LogTime;
 
@@ -25,21 +25,12 @@ pub(super) struct FilterBudget {
     period_end: LogTime,
     /// What the maintenance thread was last told.
     sent_bytes: u64,
-    /// Rows that wait for their index files are displacing the filters. Producers slow down, so that ends soon, and
-    /// the budget of such a moment is not remembered.
-    pub(super) is_crowded: bool,
     due: LogTime,
 }
 
 impl FilterBudget {
-    pub(super) fn limit(&mut self, shares: &Shares, engine: &Engine<impl Ring>) {
-        let bytes = shares.for_filters();
-        self.is_crowded = engine.indexing > 1
-            && engine.id_maps.wanted_bytes.get() > shares.limit.bytes / 4
-            && shares.sizes.get(Part::Index) > shares.limit.bytes / 16;
-        if !self.is_crowded {
-            self.lowest = Some(bytes.min(self.lowest.unwrap_or(UNLIMITED)));
-        }
+    pub(super) fn limit(&mut self, shares: &Shares) {
+        let bytes = *self.lowest.insert(shares.for_filters().min(self.lowest.unwrap_or(UNLIMITED)));
         if bytes + shares.limit.bytes / 32 < self.sent_bytes {
             self.due = LogTime(0);
         }
@@ -60,9 +51,8 @@ impl FilterBudget {
         if self.period_end <= now {
             (self.lowest_before, self.period_end) = (self.lowest.take(), now.plus_seconds(PERIOD_SECONDS));
         }
-        let shares = budget.shares().inspect(|shares| self.limit(shares, engine));
-        let budgets = [self.lowest, self.lowest_before, shares.as_ref().map(Shares::for_filters)];
-        self.sent_bytes = budgets.into_iter().flatten().min().unwrap_or(UNLIMITED);
+        let shares = budget.shares().inspect(|shares| self.limit(shares));
+        self.sent_bytes = self.lowest.into_iter().chain(self.lowest_before).min().unwrap_or(UNLIMITED);
         self.due = now.plus_seconds(1);
         if state.index.segments().all(|(_, segment)| !segment.is_indexed()) && !state.index.has_filters() {
             state.index.demand.measure(now);

@@ -185,7 +185,7 @@ impl<R: Ring> Follower<R> {
         engine.submit();
         engine.hurry_removal();
         // A follower cannot slow producers, so it takes more slices of background work instead.
-        for _ in 0..=self.debts.pressure(state, engine, &self.accountant, NO_DEBT, now).div_ceil(4) {
+        for _ in 0..=self.debts.pressure(state, engine, NO_DEBT, now).div_ceil(4) {
             self.pager.end_step(state, engine, now, |_, _| true);
         }
         self.accountant.follow(state, engine);

@@ -45,11 +45,6 @@ impl Accountant {
         Accountant { budget, ..Accountant::default() }
     }
 
-    /// The index files that may be queued without slowing producers.
-    pub(super) fn index_files_allowed(&self) -> u64 {
-        if self.filters.is_crowded { 1 } else { 4 }
-    }
-
     /// When an idle thread has to wake up.
     pub(super) fn due(&self) -> Option<LogTime> {
         self.is_behind.then_some(self.due).or(self.rejecting_until)
@@ -129,7 +124,7 @@ impl Accountant {
         let share = |bytes: u64| (u128::from(bytes) * u128::from(allowed) / u128::from(wanted)) as u64;
         engine.limit_caches(share);
         state.index.cold.limit(share(cold::BYTES_MAX));
-        self.filters.limit(&shares, engine);
+        self.filters.limit(&shares);
         Some((shares, share(inflated_max)))
     }
 

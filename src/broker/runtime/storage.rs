@@ -293,13 +293,8 @@ impl<R: Ring> Storage<R> {
         if self.has_turn(Work::Tables) {
             self.checkpoint_and_page();
         }
-        let pressure = self.debts.pressure(
-            &self.core.state,
-            &self.core.journal,
-            &self.accountant,
-            self.space.debt(),
-            self.core.now,
-        );
+        let pressure =
+            self.debts.pressure(&self.core.state, &self.core.journal, self.space.debt(), self.core.now);
         self.pacer.set_pressure(if stopping { 0 } else { pressure });
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
