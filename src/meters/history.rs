@@ -368,8 +368,6 @@ impl History {
     /// What happened to queues in a window by bucket, oldest first, then by name. `wanted`: which queues.
     pub fn queues(&mut self, window: Window, wanted: impl Fn(&str) -> bool) -> Vec<QueuePoint> {
         self.tick();
-        let open = self.queues.iter().filter_map(|queue| queue.measure().0).collect();
-        let open = (self.open.number, open);
         let measured = self.minutes.iter().copied().chain([self.measure().0]);
         let mut times: HashMap<u64, u64> = HashMap::new();
         for minute in measured.filter(|minute| wall(minute.number) >= self.queues_since()) {
@@ -377,24 +375,36 @@ impl History {
                 *times.entry(bucket).or_default() += minute.measured_us;
             }
         }
-        let mut points: HashMap<(u64, &Arc<str>), QueuePoint> = HashMap::new();
-        for (number, rows) in self.rows.iter().chain([&open]) {
-            let Some(bucket) = window.bucket(*number) else { continue };
-            for row in rows.iter().filter(|row| wanted(&row.queue)) {
-                let point = points.entry((bucket, &row.queue)).or_insert_with(|| QueuePoint {
-                    start: wall(bucket),
-                    measured_us: times.get(&bucket).copied().unwrap_or(1),
-                    queue: Arc::clone(&row.queue),
-                    sums: Sums::default(),
-                    parked: 0,
-                    partitions: 0,
-                });
+        // Every scrape calls this, also when memory is full. Points are large, so the table holds only their positions.
+        let mut points: Vec<QueuePoint> = Vec::with_capacity(self.queues.len());
+        let mut positions: HashMap<(u64, Arc<str>), usize> = HashMap::new();
+        let mut add = |bucket: u64, row: &Row| {
+            if !wanted(&row.queue) {
+                return;
+            }
+            let position = *positions.entry((bucket, Arc::clone(&row.queue))).or_insert(points.len());
+            if let Some(point) = points.get_mut(position) {
                 point.sums.add(&Sums::from(&row.flow));
                 point.parked = point.parked.max(u64::from(row.parked));
                 point.partitions = u64::from(row.partitions);
+            } else {
+                points.push(QueuePoint {
+                    start: wall(bucket),
+                    measured_us: times.get(&bucket).copied().unwrap_or(1),
+                    queue: Arc::clone(&row.queue),
+                    sums: Sums::from(&row.flow),
+                    parked: u64::from(row.parked),
+                    partitions: u64::from(row.partitions),
+                });
             }
+        };
+        for (number, rows) in &self.rows {
+            let Some(bucket) = window.bucket(*number) else { continue };
+            rows.iter().for_each(|row| add(bucket, row));
         }
-        let mut points: Vec<QueuePoint> = points.into_values().collect();
+        if let Some(bucket) = window.bucket(self.open.number) {
+            self.queues.iter().filter_map(|queue| queue.measure().0).for_each(|row| add(bucket, &row));
+        }
         points.sort_unstable_by(|a, b| (a.start, &a.queue).cmp(&(b.start, &b.queue)));
         points
     }
