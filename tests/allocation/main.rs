@@ -8,6 +8,7 @@
 
 mod bodies;
 mod harness;
+mod history;
 mod responses;
 
 #[global_allocator]
