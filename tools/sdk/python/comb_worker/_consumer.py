@@ -1,10 +1,8 @@
 """At-least-once consumption without a contract."""
 
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
 from ._calls import Call, require_function
-from ._dispatcher import Dispatcher
 from ._errors import ConfigurationError, Failure, check_seconds
 from ._messages import Message
 from ._subscription import Batch, Options, Session, Subscription
@@ -23,9 +21,6 @@ class Consumer(Subscription):
 
     def for_test(self, call_timeout: float) -> "Consumer":
         return Consumer(self.options.for_test(), self._handler, self._timeout)
-
-    def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
-        return [Dispatcher(self, session).run()]
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         if message.operation:

@@ -1,6 +1,7 @@
 """Runs an effect: records the attempt, calls the handler, and records what is known of the outcome."""
 
 import asyncio
+import contextlib
 import dataclasses
 import inspect
 import time
@@ -77,7 +78,8 @@ class BlockingEffect(Effect[T]):
 
 async def _flush(session: Session, batch: Batch) -> list[Json]:
     """Sends the batch's steps now instead of with its acks."""
-    results = await session.steps(batch.steps)
+    results = await batch.lease.share(batch.steps) if batch.lease.share else None
+    results = results or await session.steps(batch.steps)
     log_rejected_steps(batch.steps, results)
     batch.steps.clear()
     return results
@@ -135,10 +137,28 @@ class EffectRunner(Subscription):
         background = [self._ledger.follow_upgrade(), self._send_late_results(session)]
         if self._reconciler:
             background += [self._reconciler.resolve_unknown(), self._reconciler.recheck_repeated()]
-        return super().tasks(session) + [session.until_stopped(work) for work in background]
+        return [session.until_stopped(work) for work in background]
 
     def is_paused(self) -> bool:
         return self._breaker.is_open
+
+    def shares_leases(self) -> bool:
+        contract = self._terms.contract
+        # A probe chooses only the first partition of a pop, and progress counts for a whole lease.
+        if self._breaker.is_open or self._breaker.position or contract["lease"]["requireProgress"]:
+            return False
+        return self._requirements.repeatable or self._can_release()
+
+    def _can_release(self) -> bool:
+        """If attempts are optional, releasing a partition would put its waiting messages in doubt."""
+        return self._ledger.is_current and self._terms.contract["attempt"] == "required"
+
+    async def release(self, session: Session, message: Message) -> None:
+        if self._can_release():
+            group = f"/api/v1/consumer-groups/{segment(self.options.group)}/queues/{segment(self.options.queue)}"
+            with contextlib.suppress(ConfigurationError):  # a URL cannot name it
+                path = f"{group}/partitions/{segment(message.partition)}/release"
+                await session.try_once(path, {"leaseId": message.lease_id})
 
     def pop_path(self) -> str:
         return f"{self.path}&probe={self._breaker.position}"
@@ -253,6 +273,7 @@ class EffectRunner(Subscription):
         """Calls the handler if that is allowed. Returns whether the batch's last step confirms the effect."""
         with self._breaker.admission(message.operation["id"], message.partition) as admitted:
             if not admitted:
+                batch.hand_back(message)
                 return False
             window = await self._open_attempt(session, batch, message)
             if window is None:
@@ -270,7 +291,7 @@ class EffectRunner(Subscription):
             if not await batch.lease.may_start(session):
                 return None
             # Starting a message is progress, as its attempt would be.
-            batch.lease.heartbeat = owner_step(operation, "heartbeat")
+            batch.heartbeat = owner_step(operation, "heartbeat")
             return Window(self._terms.timeout)
         window = {"attemptSeconds": self._terms.attempt_seconds} if self._ledger.is_current else {}
         attempt = owner_step(operation, "attempt", attemptId=attempt_id(operation), **window)
@@ -309,7 +330,7 @@ class EffectRunner(Subscription):
             handle.attempt = window.record["attempts"]
 
         def progress() -> None:
-            batch.lease.heartbeat = owner_step(operation, "heartbeat")
+            batch.heartbeat = owner_step(operation, "heartbeat")
 
         def record(result: ResultId) -> None:
             if step := self._confirmation(operation, result):

@@ -1,4 +1,4 @@
-"""What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect."""
+"""What consumers and effects share: handling a batch and renewing its lease."""
 
 import asyncio
 import contextlib
@@ -23,6 +23,9 @@ T = TypeVar("T")
 MAX_BACKOFF_SECONDS = 60
 # Without a rate limit, messages may start for this long after their pop or a permit.
 PERMIT_SECONDS = 0.25
+# The delay after a rejected ack, because the same batch may be rejected again.
+REJECTED_SECONDS = 0.1
+STEPS_PATH = "/api/v1/operations/batch"
 
 Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Receives the queue and the call of a handler, so that a test can inject a fault."""
@@ -76,8 +79,13 @@ class Session:
     async def request(self, method: str, path: str, body: object = None) -> Any:
         return await self.transport.request(method, path, body, retry_for=math.inf)
 
+    async def try_once(self, path: str, body: Json) -> Any:
+        """Posts a request for which the caller has a fallback. Returns None if it fails."""
+        with contextlib.suppress(CombError):
+            return await self.transport.request("POST", path, body, retry_for=0)
+
     async def steps(self, steps: list[Json]) -> list[Json]:
-        return list((await self.request("POST", "/api/v1/operations/batch", {"steps": steps}))["results"])
+        return list((await self.request("POST", STEPS_PATH, {"steps": steps}))["results"])
 
     async def until_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Runs `work`, but cancels it and returns None when the worker stops."""
@@ -111,8 +119,12 @@ class Lease:
     """The lease of one pop."""
 
     id: str = ""
-    heartbeat: Json | None = None
-    """Progress to report with the next renewal."""
+    batches: set["Batch"] = field(default_factory=set)
+    """Those that have not been reported."""
+    needs_release: bool = False
+    """A report has left a partition leased."""
+    share: Callable[[list[Json]], Awaitable[list[Json] | None]] | None = None
+    """Sends steps with those of other batches. After None, the caller must send them itself."""
     is_ending: bool = False
     is_suspect: bool = False
     permitted_until: float = 0
@@ -142,15 +154,17 @@ class Lease:
         return bool(permit and permit["granted"])
 
 
-@dataclass
+@dataclass(eq=False)
 class Batch:
-    """Messages of one partition under one lease, and what has not been reported about them yet."""
+    """Messages that run in order under one lease, and what has not been reported about them yet."""
 
     messages: list[Message]
     steps: list[Json] = field(default_factory=list)
     acks: list[Json] = field(default_factory=list)
     confirmed: set[str] = field(default_factory=set)
     lease: Lease = field(default_factory=Lease)
+    heartbeat: Json | None = None
+    """Progress to report with the next renewal."""
     crashed: bool = False
     overdue: asyncio.Task[None] | None = None
     """Follows a thread that outlives the batch. It counts towards `concurrency` until it ends."""
@@ -202,6 +216,13 @@ class Subscription(ABC):
     def is_paused(self) -> bool:
         return False
 
+    def shares_leases(self) -> bool:
+        """Whether the next pop may take several partitions."""
+        return True
+
+    async def release(self, session: Session, message: Message) -> None:  # noqa: B027
+        """Ends a shared lease in the partition of this message only, if that is possible."""
+
     def pop_path(self) -> str:
         return self.path
 
@@ -215,7 +236,8 @@ class Subscription(ABC):
         return self.path
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
-        return [self._serve(session) for _ in range(self.options.concurrency)]
+        """The work that runs beside the dispatcher."""
+        return []
 
     def nack(self, message: Message, failure: Failure) -> Json:
         if failure.permanent:
@@ -228,32 +250,6 @@ class Subscription(ABC):
             return None
         return min(first * 2.0 ** min(message.delivery_attempt - 1, 16), max(first, MAX_BACKOFF_SECONDS))
 
-    async def _serve(self, session: Session) -> None:
-        """Processes one partition at a time, under a lease of its own."""
-
-        async def poll() -> Any:
-            return await session.intake.poll(await self.wait_to_pop())
-
-        while not session.stopping.is_set():
-            response = await session.until_stopped(poll())
-            while response and (messages := Message.parse_all(response["pop"], self.options.queue)):
-                batch = Batch(messages, lease=Lease.of(response))
-                self.batches_started += 1
-                session.intake.held += 1
-                session.intake.held_effects += 1
-                try:
-                    response = await self._process(session, batch)
-                    if batch.overdue:
-                        await batch.overdue
-                    if pause := self.check_report(response):
-                        await session.until_stopped(asyncio.sleep(pause))
-                finally:
-                    self.batches_ended += 1
-                    session.intake.held -= 1
-                    session.intake.held_effects -= 1
-                    if batch.overdue:
-                        batch.overdue.cancel()
-
     def check_report(self, response: Json) -> float:
         """Logs the failures in the response to a report, and returns the time to wait. Raises a permanent one."""
         if rejected := next((ack for ack in response["acks"] if not ack["success"]), None):
@@ -264,7 +260,7 @@ class Subscription(ABC):
                 raise rejection
             log.warning("cannot pop from %r: %s", self.options.queue, rejection)
             return 1
-        return 0.1 if rejected else 0  # the same batch may be rejected again
+        return REJECTED_SECONDS if rejected and not self.reserves else 0  # an effect delays only the release
 
     async def handle_all(self, session: Session, batch: Batch) -> None:
         first, intake = batch.messages[0], session.intake
@@ -337,22 +333,6 @@ class Subscription(ABC):
             batch.acks = [] if self.reserves else [ack_item(batch.messages[0], "retry")]
             batch.steps, batch.crashed = [], True
 
-    async def _process(self, session: Session, batch: Batch) -> Any:
-        renewal = asyncio.create_task(self.renew(session, batch.lease))
-        try:
-            await self.handle_all(session, batch)
-            pop = session.intake.is_open and not (self.is_paused() or batch.overdue)
-            body = {"steps": batch.steps, "acknowledgments": batch.acks, "releaseLease": batch.lease.id, "pop": pop}
-            response = await session.request("POST", self.pop_path(), body)
-        except BaseException:
-            log_unrecorded(batch.steps)
-            raise
-        finally:
-            renewal.cancel()
-        log_rejected_steps(batch.steps, response["steps"])
-        self.reported(batch)
-        return response
-
     async def renew(self, session: Session, lease: Lease) -> None:
         path, seconds = f"/api/v1/lease/{lease.id}/extend", self.options.lease
         # The report of the batch meets the same rejection, and raises it.
@@ -362,9 +342,10 @@ class Subscription(ABC):
                 await asyncio.sleep(seconds / (12 if stalled else 3))
                 if lease.is_ending:
                     return
-                heartbeat, lease.heartbeat = lease.heartbeat, None
-                if heartbeat:
-                    await session.steps([heartbeat])
+                heartbeats = [batch.heartbeat for batch in lease.batches if batch.heartbeat]
+                for batch in lease.batches:
+                    batch.heartbeat = None
+                await asyncio.gather(*(session.steps([each]) for each in heartbeats))
                 result = await session.request("POST", path, {"seconds": seconds})
                 # The handler can still report progress before the lease ends.
                 stalled = result.get("code") == "no_progress"

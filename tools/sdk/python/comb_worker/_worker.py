@@ -10,6 +10,7 @@ from ._calls import is_async
 from ._client import Client
 from ._consumer import Consumer, Handler
 from ._contract import Requirements
+from ._dispatcher import Dispatcher
 from ._effect import BlockingEffect, Effect, EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
 from ._intake import Intake
@@ -203,7 +204,8 @@ class Worker:
     async def _serve(self, session: Session) -> None:
         if session.stopping.is_set():
             return
-        tasks = [asyncio.create_task(work) for each in self._subscriptions for work in each.tasks(session)]
+        tasks = [asyncio.create_task(Dispatcher(each, session).run()) for each in self._subscriptions]
+        tasks += [asyncio.create_task(work) for each in self._subscriptions for work in each.tasks(session)]
         session.aborted.add_done_callback(lambda _: [task.cancel() for task in tasks])
         try:
             # If one task fails, the others still finish and report their calls.
