@@ -91,14 +91,14 @@ export class Breaker {
     return Math.min(1 + now() - this.#followedAt, MAX_BACKOFF_SECONDS);
   }
 
-  /** Runs `attempt` if the handler may be called, and returns false otherwise. */
-  async admit(operation: string, partition: string, attempt: () => Promise<boolean>): Promise<boolean> {
+  /** Runs `attempt` if the handler may be called, and returns undefined otherwise. */
+  admit(operation: string, partition: string, attempt: () => Promise<boolean>): Promise<boolean> | undefined {
     if (!this.isOpen) return attempt();
     // Repeats wait longer, because each uses up a failure budget.
     if (this.#blocks(this.#failed.has(operation) ? this.#repeatAt : this.#probeAt)) {
       // Another probe came in between.
       if (this.#depth && partition === this.#followed && !this.#failed.has(operation)) this.#followsNext = true;
-      return false;
+      return undefined;
     }
     this.#probing = true;
     return attempt().finally(() => (this.#probing = false));

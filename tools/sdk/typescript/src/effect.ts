@@ -2,7 +2,9 @@
 
 import { Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
+import { segment } from "./checks.js";
 import { establish } from "./contract.js";
+import { Dispatcher } from "./dispatcher.js";
 import { ConfigurationError, Failure, NoEffect } from "./errors.js";
 import { Ledger } from "./ledger.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
@@ -30,7 +32,7 @@ function retry(batch: Batch, message: Message, delay: number): false {
 }
 
 export class Effect extends Subscription<EffectOptions> {
-  protected override readonly breaker: Breaker;
+  override readonly breaker: Breaker;
   readonly reconciler: Reconciler | undefined;
   readonly #startedAt = now();
 
@@ -63,12 +65,29 @@ export class Effect extends Subscription<EffectOptions> {
   }
 
   override start(): void {
-    super.start();
+    this.run.spawn(new Dispatcher(this, this.run).serve());
     this.run.spawn(this.ledger.waitForUpgrade().then(() => this.reconciler?.recheckRepeated()));
     if (this.reconciler) this.run.spawn(this.reconciler.resolveUnknown());
   }
 
-  protected override reported(batch: Batch): void {
+  override sharesLeases(): boolean {
+    // A probe chooses only the first partition of a pop, and progress counts for a whole lease.
+    if (this.breaker.isOpen || this.breaker.position || this.terms.contract.lease.requireProgress) return false;
+    return Boolean(this.options.repeatable) || this.#canRelease;
+  }
+
+  /** If attempts are optional, releasing a partition would put its waiting messages in doubt. */
+  get #canRelease(): boolean {
+    return this.ledger.isCurrent && this.terms.contract.attempt === "required";
+  }
+
+  override async release({ partition, leaseId }: Message): Promise<void> {
+    if (!this.#canRelease || ["", ".", ".."].includes(partition)) return;
+    const group = `/api/v1/consumer-groups/${segment(this.options.group)}/queues/${segment(this.queue)}`;
+    await this.session.tryOnce(`${group}/partitions/${segment(partition)}/release`, { leaseId });
+  }
+
+  override reported(batch: Batch): void {
     // A search has many unknown outcomes, and each wake-up lists all of them.
     if (this.breaker.isOpen) return;
     if (batch.crashed || batch.steps.some(({ step }) => step === "unknown")) this.reconciler?.wake();
@@ -117,7 +136,9 @@ export class Effect extends Subscription<EffectOptions> {
       if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
     }
 
-    if (!(await this.breaker.admit(id, message.partition, () => this.#attempt(batch, message, data)))) return false;
+    const attempting = this.breaker.admit(id, message.partition, () => this.#attempt(batch, message, data));
+    if (!attempting) return retry(batch, message, 0);
+    if (!(await attempting)) return false;
     if (!reconciler && !this.ledger.commits) {
       batch.confirmed.add(id);
       return true;
@@ -176,7 +197,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
       if (!(await this.mayStart(batch.lease))) return retry(batch, message, CONTENTION_SECONDS);
       // Starting a message is progress, as its attempt would be.
-      batch.lease.heartbeat = ownerStep(operation, "heartbeat");
+      batch.heartbeat = ownerStep(operation, "heartbeat");
       return this.#call(batch, message, data, terms.timeout);
     }
     const attemptSeconds = ledger.isCurrent ? terms.attemptSeconds : undefined;
@@ -204,7 +225,7 @@ export class Effect extends Subscription<EffectOptions> {
     const call = new RunningCall<Message>(session, message, timeout);
     if (window) call.attempt = window.attempt;
     if (!options.handoff) call.onRecord = (result) => this.run.spawn(this.#recordLate(operation, result));
-    call.onProgress = () => (batch.lease.heartbeat = ownerStep(operation, "heartbeat"));
+    call.onProgress = () => (batch.heartbeat = ownerStep(operation, "heartbeat"));
     let result;
     try {
       const whenOverdue = window && ((overdue: Overdue) => this.#contain(batch, operation, call, window, overdue));

@@ -7,6 +7,8 @@ import type { Step, StepResult } from "./messages.js";
 import { Latch, onAbort, sharedController, sleep } from "./time.js";
 import { type Transport } from "./transport.js";
 
+export const STEPS_PATH = "/api/v1/operations/batch";
+
 /** Receives the queue and the call of a handler, so that a test can inject a fault. */
 export type Intercept = (queue: string, call: () => Promise<unknown>) => Promise<unknown>;
 
@@ -102,6 +104,11 @@ export class Session {
     return this.run.transport.request(method, path, body, { retryFor: Infinity, signal: this.signal });
   }
 
+  /** Posts a request for which the caller has a fallback. Returns null if it fails. */
+  tryOnce<T>(path: string, body: unknown): Promise<T | null> {
+    return this.run.transport.request<T>("POST", path, body, { retryFor: 0, signal: this.signal }).catch(() => null);
+  }
+
   sleep(seconds: number): Promise<void> {
     return sleep(seconds, this.signal);
   }
@@ -117,7 +124,7 @@ export class Session {
 
   /** Applies steps in one commit, and logs the rejections other than `expected`. */
   async steps(steps: Step[], expected: string[] = []): Promise<StepResult[]> {
-    const { results } = await this.request<{ results: StepResult[] }>("POST", "/api/v1/operations/batch", { steps });
+    const { results } = await this.request<{ results: StepResult[] }>("POST", STEPS_PATH, { steps });
     this.logRejected(steps, results, expected);
     return results;
   }

@@ -1,4 +1,4 @@
-/** What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect. */
+/** What consumers and effects share: handling a batch and renewing its lease. */
 
 import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
@@ -22,11 +22,13 @@ import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
 // Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT_SECONDS = 0.25;
+// The delay after a rejected ack, because the same batch may be rejected again.
+export const REJECTED_SECONDS = 0.1;
 export const DEFAULT_LEASE_SECONDS = 30;
 
 export interface Report {
   steps: StepResult[];
-  acks: (AckResult & { transactionId: string })[];
+  acks: (AckResult & { transactionId: string; leaseReleased?: boolean })[];
   pop: Pop;
   popError?: { status: number; code: string; error: string };
   alone?: boolean;
@@ -41,21 +43,27 @@ function permittedUntil(limited: boolean | undefined): number {
 /** The lease of one pop. */
 export interface Lease {
   readonly id: string;
-  /** Progress to report with the next renewal. */
-  heartbeat?: Step;
+  /** The batches that have not been reported, with their messages. */
+  readonly batches: Map<Batch, Message[]>;
+  /** A report has left a partition leased. */
+  needsRelease?: boolean;
+  /** Sends steps with those of other batches. Without results, the caller must send them itself. */
+  share?: (steps: Step[]) => Promise<StepResult[] | undefined>;
   isEnding: boolean;
   readonly isSuspect: boolean;
   permittedUntil: number;
   stopRenewal(): void;
 }
 
-/** What has not been reported yet about the messages of one partition under one lease. */
+/** What has not been reported yet about messages that run in order under one lease. */
 export class Batch {
   steps: Step[] = [];
   acks: Json[] = [];
   readonly confirmed = new Set<string>();
   /** Follows a handler that outlives the batch. It counts towards `concurrency` until it ends. */
   overdue: Promise<void> | undefined;
+  /** Progress to report with the next renewal. */
+  heartbeat: Step | undefined;
   crashed = false;
 
   constructor(readonly lease: Lease) {}
@@ -67,7 +75,10 @@ export class Batch {
 
   /** Sends the steps now instead of with the acks. */
   async flush(session: Session): Promise<StepResult[]> {
-    const results = await session.steps(this.steps, ["group_paused", "rate_limited"]);
+    const expected = ["group_paused", "rate_limited"];
+    let results = await this.lease.share?.(this.steps);
+    if (results) session.logRejected(this.steps, results, expected);
+    else results = await session.steps(this.steps, expected);
     this.steps = [];
     return results;
   }
@@ -87,7 +98,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     protected readonly run: Run,
     readonly queue: string,
     readonly options: Options,
-    private readonly reserve: boolean,
+    readonly reserve: boolean,
   ) {
     const { group, batch = 10, concurrency = 8, leaseSeconds = DEFAULT_LEASE_SECONDS } = options;
     // The start of an effect's group is set with its contract.
@@ -105,12 +116,16 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   /** Processes a message and adds its outcome to the batch. Returns whether the next message may follow. */
   protected abstract handle(batch: Batch, message: Message): Promise<boolean>;
   /** Runs when the outcomes of a batch are durable. */
-  protected reported?(batch: Batch): void;
+  reported?(batch: Batch): void;
   /** Can pause the subscription. */
-  protected readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<string | undefined> };
+  readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<string | undefined> };
+  /** Ends a shared lease in the partition of this message only, if that is possible. */
+  release?(message: Message): Promise<void>;
+  abstract start(): void;
 
-  start(): void {
-    for (let slot = 0; slot < this.concurrency; slot++) this.run.spawn(this.#serve());
+  /** Whether the next pop may take several partitions. */
+  sharesLeases(): boolean {
+    return true;
   }
 
   protected decode(message: Message): Message {
@@ -156,7 +171,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return permit.granted;
   }
 
-  get #popPath(): string {
+  get popPath(): string {
     return `${this.path}&probe=${this.breaker?.position ?? 0}`;
   }
 
@@ -166,28 +181,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return ["", ".", ".."].includes(partition) ? path : path.replace("?", `/partition/${segment(partition)}?`);
   }
 
-  /** Processes one partition at a time, under a lease of its own. */
-  async #serve(): Promise<void> {
-    const { background, intake } = this.run;
-    while (!this.run.isStopping) {
-      const partition = await this.breaker?.wait();
-      let report = await intake.poll<Report>(partition === undefined ? this.#popPath : this.#partitionPath(partition));
-      while (report?.pop?.messages.length) {
-        const messages = parseMessages(report.pop, this.queue);
-        const batch: Batch = new Batch(this.keepLease(messages[0]!.leaseId, report));
-        intake.held++;
-        intake.heldEffects++;
-        this.batchesStarted++;
-        report = await this.#process(batch, messages);
-        await batch.overdue;
-        this.batchesEnded++;
-        const pause = this.checkReport(report);
-        // Messages that arrived with the report are handed back even during a shutdown.
-        if (pause) await (report.pop ? this.session : background).sleep(pause);
-        intake.held--;
-        intake.heldEffects--;
-      }
-    }
+  /** Delays the next poll while the subscription is paused, and returns its path. */
+  async waitToPop(): Promise<string> {
+    const partition = await this.breaker?.wait();
+    return partition === undefined ? this.popPath : this.#partitionPath(partition);
   }
 
   /** Logs the failures in the response to a report, and returns the time to wait. Throws a permanent one. */
@@ -195,7 +192,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const { log } = this.session;
     const rejected = acks.find((ack) => !ack.success);
     if (rejected) log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
-    if (!popError) return rejected ? 0.1 : 0; // the same batch may be rejected again
+    if (!popError) return rejected && !this.reserve ? REJECTED_SECONDS : 0; // an effect delays only the release
     const rejection = new Rejected(popError.status, popError.code, popError.error);
     if (!isTransient(rejection.status)) throw rejection;
     log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
@@ -282,33 +279,12 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     }
   }
 
-  async #process(batch: Batch, messages: Message[]): Promise<Report> {
-    const { session } = this;
-    let report: Report;
-    try {
-      await this.handleAll(batch, messages);
-      report = await session.request("POST", this.#popPath, {
-        steps: batch.steps,
-        acknowledgments: batch.acks,
-        pop: this.run.intake.isOpen && !(this.breaker?.isOpen || batch.overdue),
-        releaseLease: batch.lease.id,
-      });
-    } catch (error) {
-      session.logUnrecorded(batch.steps);
-      throw error;
-    } finally {
-      batch.lease.stopRenewal();
-    }
-    session.logRejected(batch.steps, report.steps);
-    this.reported?.(batch);
-    return report;
-  }
-
   /** Starts to renew a lease. */
   keepLease(id: string, { alone = false, limited }: Report): Lease {
     const renewal = new AbortController();
-    const lease = {
+    const lease: Lease = {
       id,
+      batches: new Map(),
       isEnding: false,
       isSuspect: alone,
       permittedUntil: permittedUntil(limited),
@@ -325,9 +301,9 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       // The handler can still report progress before the lease ends.
       while (result.success || result.code === "no_progress") {
         await session.sleep(seconds / (result.success ? 3 : 12));
-        const { heartbeat } = lease;
-        lease.heartbeat = undefined;
-        if (heartbeat) await session.step(heartbeat);
+        const heartbeats = [...lease.batches.keys()].flatMap((batch) => batch.heartbeat ?? []);
+        for (const batch of lease.batches.keys()) batch.heartbeat = undefined;
+        await Promise.all(heartbeats.map((step) => session.step(step)));
         result = await session.request("POST", `/api/v1/lease/${lease.id}/extend`, { seconds });
       }
       session.log.warn(`cannot renew a lease in ${show(this.queue)}: ${result.error ?? "it has ended"}`);

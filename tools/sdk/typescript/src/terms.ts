@@ -6,6 +6,7 @@ import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
 
 export type Contract = {
+  attempt: string;
   attemptMaxSeconds: number;
   providerDedupSeconds: number;
   retryWithinProviderWindow?: boolean;

@@ -68,7 +68,7 @@ function post(path: string, signal?: AbortSignal): Promise<{ status?: number; te
 async function charge(order: string, key: string, call: Call): Promise<string> {
   enter("handler", call);
   tracer.startSpan("charge").end();
-  if (order === "instant") return "";
+  if (order === "instant") return key;
   const { status, text } = await post(`charge/${order}/${key}`, call.signal);
   if (status === 200) return text;
   if (status === 410) process.exit(70);
@@ -105,6 +105,7 @@ async function find(key: string, call: Call<undefined>): Promise<string[] | null
 
 async function markPaid(message: Message<string>, chargeId: string, call: Call): Promise<void> {
   enter("confirmed", call);
+  if (message.data === "instant") return;
   const { status, text } = await post(`paid/${message.data}/${chargeId}`, call.signal);
   if (status === 410) process.exit(70);
   if (status !== 200) throw new Error(text);
