@@ -229,6 +229,8 @@ impl Requirements {
             version: stored.version,
             attempt_seconds: self.window(self.grace().min(spare)).min(window),
             retries_within_window: flag("/retryWithinProviderWindow"),
+            requires_attempt: text("/attempt") == "required",
+            requires_progress: flag("/lease/requireProgress"),
             failure_budget: usize::try_from(number("/terminal/afterAttempts")).unwrap_or(usize::MAX),
             source: self.source.clone(),
             max_value_bytes: usize::try_from(number("/privacy/maxValueBytes")).unwrap_or(usize::MAX),
@@ -264,6 +266,8 @@ pub(crate) struct Terms {
     /// The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract.
     pub(crate) attempt_seconds: u64,
     pub(crate) retries_within_window: bool,
+    pub(crate) requires_attempt: bool,
+    pub(crate) requires_progress: bool,
     pub(crate) failure_budget: usize,
     source: Option<String>,
     max_value_bytes: usize,

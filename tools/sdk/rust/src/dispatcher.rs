@@ -1,63 +1,88 @@
-//! A consumer's loop: pops span partitions, each partition runs on its own, and their acks share requests.
+//! The loop of a consumer or effect: pops span partitions, each runs on its own, and steps and acks share requests.
+//!
+//! See docs/adr/0097-effects-share-requests.md for what differs for effects.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use reqwest::Method;
 use serde::Serialize;
-use tokio::sync::oneshot;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::consumer::Consumer;
+use crate::breaker::Breaker;
 use crate::error::Error;
-use crate::message::{Ack, Delivery, Status};
-use crate::subscription::{Batch, Lease, Response, Session, Tasks, handle_all};
+use crate::intake::Hold;
+use crate::message::{Ack, Delivery, Status, Step};
+use crate::subscription::{
+    Batch, Handler, Lease, REJECTED_DELAY, Response, Session, SharedSteps, Tasks, handle_all, probe_path,
+    wait_to_pop,
+};
 
 /// The daemon's default limit.
 const MAX_PARTITIONS: usize = 64;
-/// Partitions are fetched ahead if they are expected to start within this time.
+/// A consumer's partitions are fetched ahead if they are expected to start within this time.
 const PREFETCH: Duration = Duration::from_millis(25);
 /// A partition that has not started by then goes back to the queue.
 const START_WITHIN: Duration = Duration::from_secs(1);
-/// The longest time that acks wait for others.
+/// The longest time that acks and steps wait for others.
 const ACK_WITHIN: Duration = Duration::from_millis(50);
 
-/// The messages of one partition.
+/// Messages that run in order.
 struct Held {
     messages: Vec<Delivery>,
-    acks: Vec<Ack>,
+    batch: Batch,
     lease: Arc<Lease>,
     /// When it must leave the list that it is in.
     deadline: Instant,
 }
 
+/// What is left of an effect's lease.
+struct Unreported {
+    /// Their names by id.
+    partitions: HashMap<String, String>,
+    /// A report has left a partition leased.
+    needs_release: bool,
+    _effect: Hold,
+}
+
 enum Event {
     Handled(Held, Duration),
-    /// A long poll has `reported` no batches, and has no response if the worker stops.
+    StepsTaken,
+    /// A long poll has `reported` no batches. There is no response if the worker stops, or a shared report fails.
     Responded {
         response: Option<Response>,
-        reported: usize,
+        reported: Vec<Held>,
         partitions: usize,
     },
+    Released,
 }
 
 #[derive(Serialize)]
 struct Report<'a> {
+    steps: Vec<&'a Step>,
     acknowledgments: Vec<&'a Ack>,
     pop: bool,
 }
 
-struct Dispatcher {
-    consumer: Arc<Consumer>,
+struct Dispatcher<H> {
+    handler: Arc<H>,
     session: Session,
     path: String,
     concurrency: usize,
     batch: usize,
     waiting: VecDeque<Held>,
     finished: VecDeque<Held>,
+    steps: Vec<SharedSteps>,
+    share: mpsc::UnboundedSender<SharedSteps>,
+    leases: HashMap<String, Unreported>,
     tasks: JoinSet<Result<Event, Error>>,
     running: usize,
+    step_requests: usize,
     reports: usize,
     is_polling: bool,
     /// What is waiting, running or finished, plus the maximum that the requests in flight can deliver.
@@ -70,18 +95,23 @@ struct Dispatcher {
     fail: Option<oneshot::Sender<Error>>,
 }
 
-pub(crate) fn spawn(consumer: Consumer, session: &Session, tasks: &mut Tasks) -> Result<(), Error> {
-    let (fail, failed) = oneshot::channel();
+pub(crate) fn spawn<H: Handler>(handler: Arc<H>, session: &Session, tasks: &mut Tasks) -> Result<(), Error> {
+    let ((fail, failed), (share, shared)) = (oneshot::channel(), mpsc::unbounded_channel());
+    let subscription = handler.subscription();
     let dispatcher = Dispatcher {
-        path: consumer.subscription.path()? + "&retryPerMessage=true",
-        concurrency: consumer.subscription.options.concurrency,
-        batch: consumer.subscription.options.batch as usize,
-        consumer: Arc::new(consumer),
+        path: subscription.path()? + if H::RESERVES { "&reserve=true" } else { "&retryPerMessage=true" },
+        concurrency: subscription.options.concurrency,
+        batch: subscription.options.batch as usize,
+        handler,
         session: session.clone(),
         waiting: VecDeque::new(),
         finished: VecDeque::new(),
+        steps: Vec::new(),
+        share,
+        leases: HashMap::new(),
         tasks: JoinSet::new(),
         running: 0,
+        step_requests: 0,
         reports: 0,
         is_polling: false,
         partitions: 0,
@@ -90,24 +120,29 @@ pub(crate) fn spawn(consumer: Consumer, session: &Session, tasks: &mut Tasks) ->
         pop_after: Instant::now(),
         fail: Some(fail),
     };
-    tasks.spawn(dispatcher.run());
+    tasks.spawn(dispatcher.run(shared));
     tasks.spawn(async { failed.await.map_or(Ok(()), Err) });
     Ok(())
 }
 
-impl Dispatcher {
-    async fn run(mut self) -> Result<(), Error> {
+impl<H: Handler> Dispatcher<H> {
+    async fn run(mut self, mut shared: mpsc::UnboundedReceiver<SharedSteps>) -> Result<(), Error> {
         loop {
             let (now, is_stopping) = (Instant::now(), self.is_stopping());
             self.start_batches(now);
+            self.steps.extend(std::iter::from_fn(|| shared.try_recv().ok()));
+            self.send_steps(now);
             self.send_reports(now);
             self.keep_polling(now);
             let deadlines =
                 self.waiting.front().into_iter().chain(self.finished.front()).map(|held| held.deadline);
+            let deadlines = deadlines.chain(self.steps.first().map(|first| first.since + ACK_WITHIN));
             let deadline = deadlines.chain((self.pop_after > now).then_some(self.pop_after)).min();
+            let has_tasks = !self.tasks.is_empty();
             let mut ended = tokio::select! {
                 biased;
                 Some(ended) = self.tasks.join_next() => Some(ended),
+                _ = shared.recv_many(&mut self.steps, MAX_PARTITIONS), if has_tasks => None,
                 () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => None,
                 _ = self.session.stopping.wait_for(|stopping| *stopping), if !is_stopping => None,
                 else => return Ok(()),
@@ -131,21 +166,44 @@ impl Dispatcher {
         while let Some(mut held) = self.waiting.pop_front() {
             if self.running < self.concurrency {
                 self.running += 1;
-                let (consumer, session) = (Arc::clone(&self.consumer), self.session.clone());
+                let (handler, session) = (Arc::clone(&self.handler), self.session.clone());
                 self.tasks.spawn(async move {
-                    let (mut batch, started) = (Batch::default(), Instant::now());
-                    handle_all(&*consumer, &session, &held.lease, &mut batch, &held.messages).await?;
-                    held.acks = std::mem::take(&mut batch.acks);
+                    let started = Instant::now();
+                    handle_all(&*handler, &session, &held.lease, &mut held.batch, &held.messages).await?;
                     Ok(Event::Handled(held, started.elapsed()))
                 });
             } else if now >= held.deadline || self.is_stopping() || !self.session.intake.is_open() {
-                held.acks.extend(held.messages.first().map(Delivery::hand_back));
+                held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
                 self.finished.push_back(Held { deadline: now, ..held });
                 self.batch_time = START_WITHIN;
             } else {
                 return self.waiting.push_front(held);
             }
         }
+    }
+
+    fn send_steps(&mut self, now: Instant) {
+        while let Some(first) = self.steps.first() {
+            if self.step_requests > 0 && self.steps.len() < MAX_PARTITIONS && now < first.since + ACK_WITHIN {
+                return;
+            }
+            self.step_requests += 1;
+            let parts: Vec<_> = self.steps.drain(..self.steps.len().min(MAX_PARTITIONS)).collect();
+            let session = self.session.clone();
+            self.tasks.spawn(async move {
+                let steps: Vec<_> = parts.iter().flat_map(|part| &part.steps).collect();
+                if let Ok(mut results) = session.try_steps(steps, Duration::ZERO).await.map(Vec::into_iter) {
+                    for part in parts {
+                        let _ = part.results.send(results.by_ref().take(part.steps.len()).collect());
+                    }
+                }
+                Ok(Event::StepsTaken)
+            });
+        }
+    }
+
+    fn max_partitions(&self) -> usize {
+        if self.handler.shares_leases() { MAX_PARTITIONS } else { 1 }
     }
 
     /// The partitions that a pop may take, if its request reports so many partitions and messages.
@@ -155,8 +213,9 @@ impl Dispatcher {
             return 0;
         }
         let ahead = PREFETCH.subsec_micros() / self.batch_time.as_micros().max(1) as u32;
-        let target = self.concurrency.saturating_mul(1 + ahead as usize);
-        target.saturating_sub(self.partitions - partitions).min(self.batch).min(MAX_PARTITIONS)
+        // A crash costs every leased effect a failure, so none is fetched ahead.
+        let target = self.concurrency.saturating_mul(if H::RESERVES { 1 } else { 1 + ahead as usize });
+        target.saturating_sub(self.partitions - partitions).min(self.batch).min(self.max_partitions())
     }
 
     fn send_reports(&mut self, now: Instant) {
@@ -165,14 +224,17 @@ impl Dispatcher {
             while !is_full && let Some(held) = self.finished.get(count) {
                 (count, messages) = (count + 1, messages + held.messages.len());
                 // The daemon takes several failures in one request for a failed batch, and would allow extra retries.
-                let has_failed = matches!(held.acks.last(), Some(Ack { status: Status::Failed, .. }));
-                is_full = has_failed || messages >= self.batch || count == MAX_PARTITIONS;
+                let has_failed = matches!(held.batch.acks.last(), Some(Ack { status: Status::Failed, .. }));
+                is_full = has_failed || messages >= self.batch || count >= self.max_partitions();
             }
             // A suspect may have sent its acks already, and a pop without acks would be a long poll.
-            let may_pop = self.session.intake.is_open() && !first.acks.is_empty();
+            let may_pop = self.session.intake.is_open()
+                && !(first.batch.acks.is_empty() && first.batch.steps.is_empty())
+                && !self.handler.breaker().is_some_and(Breaker::is_open);
             let partitions = if may_pop { self.capacity(now, count, messages) } else { 0 };
-            let may_grow =
-                self.reports > 0 || !self.waiting.is_empty() || (self.running > 0 && partitions == 0);
+            // The result of an effect never waits for another handler, which may kill the process.
+            let awaits_handlers = !self.waiting.is_empty() || (self.running > 0 && partitions == 0);
+            let may_grow = self.reports > 0 || (awaits_handlers && !H::RESERVES);
             if may_grow && !is_full && now < first.deadline {
                 return;
             }
@@ -196,15 +258,22 @@ impl Dispatcher {
     fn request(&mut self, batches: Vec<Held>, partitions: usize) {
         self.partitions += partitions;
         self.messages += partitions.min(1) * self.batch;
-        let (session, path) =
-            (self.session.clone(), format!("{}&partitions={}", self.path, partitions.max(1)));
+        let (handler, session) = (Arc::clone(&self.handler), self.session.clone());
+        let path = format!("{}&partitions={}", self.path, partitions.max(1));
         self.tasks.spawn(async move {
-            let acknowledgments = batches.iter().flat_map(|held| &held.acks).collect();
-            let response = match batches.is_empty() {
-                true => session.until_stopped(session.intake.poll(&session, &path)).await,
-                false => Some(session.pop(&path, Report { acknowledgments, pop: partitions > 0 }).await),
+            let report = Report {
+                steps: batches.iter().flat_map(|held| &held.batch.steps).collect(),
+                acknowledgments: batches.iter().flat_map(|held| &held.batch.acks).collect(),
+                pop: partitions > 0,
             };
-            Ok(Event::Responded { response: response.transpose()?, reported: batches.len(), partitions })
+            let poll = async { session.intake.poll(&session, &wait_to_pop(&*handler, &path).await).await };
+            let path = probe_path(&*handler, &path);
+            let response = match batches.len() {
+                0 => session.until_stopped(poll).await.transpose()?,
+                2.. if H::RESERVES => session.try_pop(&path, report, Duration::ZERO).await.ok(),
+                _ => Some(session.pop(&path, report).await?),
+            };
+            Ok(Event::Responded { response, reported: batches, partitions })
         });
     }
 
@@ -215,44 +284,132 @@ impl Dispatcher {
                 self.batch_time = (7 * self.batch_time + time.min(START_WITHIN)) / 8;
                 self.finished.push_back(Held { deadline: Instant::now() + ACK_WITHIN, ..held });
             }
+            Event::StepsTaken => self.step_requests -= 1,
+            Event::Released => {}
             Event::Responded { response, reported, partitions } => {
-                match reported {
+                match reported.len() {
                     0 => self.is_polling = false,
                     _ => self.reports -= 1,
                 }
                 self.partitions -= partitions;
                 self.messages -= partitions.min(1) * self.batch;
-                let Some(mut response) = response else { return Ok(()) };
-                let started = self.receive(&mut response);
-                self.session.count_batches(started, reported);
-                self.pop_after =
-                    self.pop_after.max(Instant::now() + response.check(&self.consumer.subscription)?);
+                let Some(mut response) = response else {
+                    self.reports += reported.len();
+                    reported.into_iter().for_each(|held| self.request(vec![held], 0));
+                    return Ok(());
+                };
+                self.receive(&mut response);
+                if H::RESERVES {
+                    self.release(reported, &response);
+                } else {
+                    self.session.count_batches(0, reported.len());
+                }
+                let pause = response.check(self.handler.subscription(), H::RESERVES)?;
+                self.pop_after = self.pop_after.max(Instant::now() + pause);
             }
         }
         Ok(())
     }
 
-    /// Returns the number of partitions.
-    fn receive(&mut self, response: &mut Response) -> usize {
-        let messages = response.take_messages(&self.consumer.subscription);
-        let Some(first) = messages.first() else { return 0 };
-        let lease = Arc::new(Lease::keep(
-            &self.session,
-            &self.consumer.subscription,
-            response,
-            first,
-            Default::default(),
-        ));
-        let (deadline, before) = (Instant::now() + START_WITHIN, self.waiting.len());
-        self.messages += messages.len();
-        // A pop lists its partitions one after another.
-        let mut rest = messages.into_iter().peekable();
-        while let Some(first) = rest.next() {
-            let (partition, mut messages) = (first.partition_id.clone(), vec![first]);
-            messages.extend(std::iter::from_fn(|| rest.next_if(|next| next.partition_id == partition)));
-            self.waiting.push_back(Held { messages, acks: Vec::new(), lease: Arc::clone(&lease), deadline });
+    /// Frees the partitions of effects that no ack has released, as after an unknown outcome.
+    fn release(&mut self, mut reported: Vec<Held>, response: &Response) {
+        let has_unknown = reported.iter().any(|held| held.batch.has_unknown());
+        let (mut steps, mut acks) = (response.steps.iter(), response.acks.iter());
+        let (mut left, mut ended) = (Vec::new(), Vec::new());
+        for Held { batch, messages, .. } in &mut reported {
+            batch.clear_steps(&mut steps);
+            let released = batch.acks.iter().zip(&mut acks).filter(|(_, result)| result.lease_released);
+            let released: HashSet<_> = released.map(|(ack, _)| &ack.partition_id).collect();
+            for Delivery { lease_id, partition_id, .. } in &*messages {
+                let Some(lease) = self.leases.get_mut(lease_id) else { continue };
+                if let Some(name) = lease.partitions.remove(partition_id)
+                    && !released.contains(partition_id)
+                {
+                    lease.needs_release = true;
+                    left.push((lease_id, name));
+                }
+                if lease.partitions.is_empty() {
+                    ended
+                        .extend(lease.needs_release.then(|| json!({"releaseLease": lease_id, "pop": false})));
+                    self.leases.remove(lease_id);
+                }
+            }
         }
-        self.partitions += self.waiting.len() - before;
-        self.waiting.len() - before
+        // A message from the review queue has the name of its original partition, which may be running.
+        left.retain(|(id, name)| {
+            self.leases.get(*id).is_some_and(|lease| lease.partitions.values().all(|other| other != name))
+        });
+        let left: Vec<_> = left
+            .iter()
+            .filter_map(|(id, name)| Some((self.handler.release_path(name)?, json!({"leaseId": id}))))
+            .collect();
+        let was_rejected = response.acks.iter().any(|ack| !ack.success);
+        let (handler, session, path) = (Arc::clone(&self.handler), self.session.clone(), self.path.clone());
+        self.tasks.spawn(async move {
+            if was_rejected {
+                sleep(REJECTED_DELAY).await;
+            }
+            for (path, body) in left {
+                let _: Result<IgnoredAny, _> =
+                    session.transport.request(Method::POST, &path, body, Duration::ZERO).await;
+            }
+            for body in ended {
+                session.pop(&path, body).await?;
+            }
+            if has_unknown {
+                handler.reported_unknown();
+            }
+            session.count_batches(0, reported.len());
+            Ok(Event::Released)
+        });
     }
+
+    fn receive(&mut self, response: &mut Response) {
+        let messages = response.take_messages(self.handler.subscription());
+        self.messages += messages.len();
+        let batches: Vec<_> = divide(messages).into_iter().map(|each| (each, Batch::default())).collect();
+        let messages = || batches.iter().flat_map(|(messages, _)| messages);
+        let Some(first) = messages().next() else { return };
+        if H::RESERVES {
+            let unreported = Unreported {
+                partitions: messages()
+                    .map(|each| (each.partition_id.clone(), each.partition.clone()))
+                    .collect(),
+                needs_release: false,
+                _effect: self.session.intake.held_effects.clone(),
+            };
+            self.leases.insert(first.lease_id.clone(), unreported);
+        }
+        let heartbeats = batches.iter().map(|(_, batch)| batch.heartbeat.clone()).collect();
+        let lease =
+            Arc::new(Lease::keep(&self.session, self.handler.subscription(), response, first, heartbeats));
+        let deadline = Instant::now() + START_WITHIN;
+        self.partitions += batches.len();
+        self.session.count_batches(batches.len(), 0);
+        for (messages, mut batch) in batches {
+            // An attempt that waits for the rate limit delays its whole request.
+            batch.share = (response.limited != Some(true)).then(|| self.share.clone());
+            self.waiting.push_back(Held { messages, batch, lease: Arc::clone(&lease), deadline });
+        }
+    }
+}
+
+/// Divides a pop by partition, but joins those with a common operation, because each has its owner token.
+fn divide(messages: Vec<Delivery>) -> Vec<Vec<Delivery>> {
+    fn operations(messages: &[Delivery]) -> impl Iterator<Item = &String> {
+        messages.iter().filter_map(|message| Some(&message.operation.as_ref()?.id))
+    }
+    let mut batches: Vec<Vec<Delivery>> = Vec::new();
+    // A pop lists its partitions one after another.
+    let mut rest = messages.into_iter().peekable();
+    while let Some(first) = rest.next() {
+        let (partition, mut own) = (first.partition_id.clone(), vec![first]);
+        own.extend(std::iter::from_fn(|| rest.next_if(|next| next.partition_id == partition)));
+        let ids: HashSet<_> = operations(&own).collect();
+        let joined: Vec<_> =
+            batches.extract_if(.., |batch| operations(batch).any(|id| ids.contains(id))).flatten().collect();
+        own.splice(..0, joined);
+        batches.push(own);
+    }
+    batches
 }

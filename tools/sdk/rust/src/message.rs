@@ -207,7 +207,7 @@ pub(crate) enum Status {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Ack {
     transaction_id: String,
-    partition_id: String,
+    pub(crate) partition_id: String,
     lease_id: String,
     pub(crate) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -390,6 +390,8 @@ pub(crate) struct Verdict {
     pub(crate) success: bool,
     #[serde(default)]
     pub(crate) code: String,
+    #[serde(default)]
+    pub(crate) lease_released: bool,
     pub(crate) error: Option<String>,
     pub(crate) transaction_id: Option<String>,
     pub(crate) operation: Option<Operation>,

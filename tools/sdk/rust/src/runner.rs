@@ -11,14 +11,16 @@ use tokio::time::{Instant, sleep};
 use crate::breaker::Breaker;
 use crate::call::Call;
 use crate::contract::Terms;
+use crate::dispatcher;
 use crate::effect::{CallResult, Effect};
 use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
 use crate::ledger::Ledger;
 use crate::message::{Action, Delivery, Operation, Status, time_between};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
-use crate::subscription::{self, Batch, Flow, Handler, Session, Subscription, Tasks};
+use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
 use crate::suspension::suspension;
 use crate::telemetry::Span;
+use crate::transport::segment;
 
 const CONTENTION_DELAY: Duration = Duration::from_millis(500);
 
@@ -36,9 +38,9 @@ pub(crate) struct EffectRunner {
 pub(crate) struct Prepared(Arc<EffectRunner>, mpsc::UnboundedReceiver<Batch>);
 
 impl Prepared {
-    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) {
+    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) -> Result<(), Error> {
         let Prepared(runner, mut late) = self;
-        subscription::spawn(&runner, &session, tasks);
+        dispatcher::spawn(Arc::clone(&runner), &session, tasks)?;
         tasks.spawn(async move {
             let send_late = async {
                 while let Some(mut batch) = late.recv().await {
@@ -59,6 +61,7 @@ impl Prepared {
             let all = futures_util::future::try_join3(send_late, resolve, recheck);
             session.until_stopped(all).await.transpose().map(drop)
         });
+        Ok(())
     }
 }
 
@@ -88,6 +91,11 @@ impl EffectRunner {
             id: &self.lookup_id,
             concurrency: self.subscription().options.concurrency,
         })
+    }
+
+    /// If attempts are optional, releasing a partition would put its waiting messages in doubt.
+    fn can_release(&self) -> bool {
+        self.ledger.is_current() && self.terms.requires_attempt
     }
 
     fn backoff(&self, message: &Delivery) -> Option<Duration> {
@@ -184,7 +192,7 @@ impl EffectRunner {
         work: BoxFuture<'static, CallResult>,
     ) -> Result<Flow, Error> {
         let Some(_admission) = self.breaker.admit(&operation.id, &message.partition) else {
-            return Ok(Flow::EndBatch);
+            return Ok(batch.end_with(message.hand_back()));
         };
         let Some(mut call) = self.open_attempt(session, batch, message, operation).await? else {
             return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
@@ -415,12 +423,23 @@ impl Handler for EffectRunner {
         })
     }
 
-    fn reported(&self, batch: &Batch) {
+    fn shares_leases(&self) -> bool {
+        // A probe chooses only the first partition of a pop, and progress counts for a whole lease.
+        !(self.breaker.is_open() || self.breaker.position() > 0 || self.terms.requires_progress)
+            && (self.effect.requirements.repeatable || self.can_release())
+    }
+
+    fn release_path(&self, partition: &str) -> Option<String> {
+        let Subscription { queue, group, .. } = self.subscription();
+        let (group, queue, partition) =
+            (segment(group).ok()?, segment(queue).ok()?, segment(partition).ok()?);
+        self.can_release()
+            .then(|| format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/release"))
+    }
+
+    fn reported_unknown(&self) {
         // A search has many unknown outcomes, and each wake-up lists all of them.
-        if self.breaker.is_open() {
-            return;
-        }
-        if batch.has_crashed || batch.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. })) {
+        if !self.breaker.is_open() {
             self.unknown_recorded.notify_one();
         }
     }

@@ -1,15 +1,16 @@
-//! What consumers and effects share: handling a batch and renewing its lease. Also the loop of an effect.
+//! What consumers and effects share: handling a batch and renewing its lease.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +24,8 @@ use crate::transport::{Rejection, Transport, escape, segment};
 const POLL_MS: u32 = 20_000;
 /// Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT: Duration = Duration::from_millis(250);
+/// The delay after a rejected ack, because the same batch may be rejected again.
+pub(crate) const REJECTED_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 pub(crate) type Tasks = JoinSet<Result<(), Error>>;
@@ -137,8 +140,17 @@ impl Session {
 
     /// Sends an ack-and-pop request.
     pub(crate) async fn pop(&self, path: &str, body: impl Serialize) -> Result<Response, Error> {
+        self.try_pop(path, body, Duration::MAX).await
+    }
+
+    pub(crate) async fn try_pop(
+        &self,
+        path: &str,
+        body: impl Serialize,
+        retry_for: Duration,
+    ) -> Result<Response, Error> {
         let hold = Some(self.intake.hold());
-        Ok(Response { hold, ..self.request(Method::POST, path, body).await? })
+        Ok(Response { hold, ..self.transport.request(Method::POST, path, body, retry_for).await? })
     }
 
     pub(crate) fn takes_messages(&self) -> bool {
@@ -146,12 +158,22 @@ impl Session {
     }
 
     pub(crate) async fn steps(&self, steps: &[Step]) -> Result<Vec<Verdict>, Error> {
+        self.try_steps(steps, Duration::MAX).await
+    }
+
+    pub(crate) async fn try_steps(
+        &self,
+        steps: impl Serialize,
+        retry_for: Duration,
+    ) -> Result<Vec<Verdict>, Error> {
         #[derive(Deserialize)]
         struct Results {
             results: Vec<Verdict>,
         }
         let body = json!({"steps": steps});
-        Ok(self.request::<Results>(Method::POST, "/api/v1/operations/batch", body).await?.results)
+        let Results { results } =
+            self.transport.request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
+        Ok(results)
     }
 
     /// The fault that a test wants in the next call of a handler.
@@ -184,7 +206,14 @@ impl Session {
     }
 }
 
-/// What has not been reported yet about the messages of one partition under one lease.
+/// The steps that a running batch is waiting for. If this is dropped, the batch sends them itself.
+pub(crate) struct SharedSteps {
+    pub(crate) steps: Vec<Step>,
+    pub(crate) results: oneshot::Sender<Vec<Verdict>>,
+    pub(crate) since: Instant,
+}
+
+/// What has not been reported yet about messages that run in order under one lease.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) steps: Vec<Step>,
@@ -192,6 +221,8 @@ pub(crate) struct Batch {
     pub(crate) confirmed: HashSet<String>,
     /// Progress to report with the next lease renewal.
     pub(crate) heartbeat: watch::Sender<Option<Step>>,
+    /// Sends steps with those of other batches.
+    pub(crate) share: Option<mpsc::UnboundedSender<SharedSteps>>,
     /// A test simulates a crash, so nothing is reported.
     pub(crate) has_crashed: bool,
     /// From when a call needs a permit. An older daemon has none.
@@ -210,13 +241,29 @@ pub(crate) fn log_rejected(operation: &str, result: &Verdict) {
 
 impl Batch {
     /// Forgets the steps after the daemon has decided them.
-    fn clear_steps(&mut self, results: &[Verdict]) {
+    pub(crate) fn clear_steps<'a>(&mut self, results: impl IntoIterator<Item = &'a Verdict>) {
         self.steps.drain(..).zip(results).for_each(|(step, result)| log_rejected(&step.operation_id, result));
+    }
+
+    pub(crate) fn has_unknown(&self) -> bool {
+        self.has_crashed || self.steps.iter().any(|step| matches!(step.action, Action::Unknown { .. }))
+    }
+
+    async fn send_shared(&self) -> Option<Vec<Verdict>> {
+        let (results, received) = oneshot::channel();
+        self.share
+            .as_ref()?
+            .send(SharedSteps { steps: self.steps.clone(), results, since: Instant::now() })
+            .ok()?;
+        received.await.ok()
     }
 
     /// Sends the steps now instead of with the acks.
     pub(crate) async fn flush(&mut self, session: &Session) -> Result<Vec<Verdict>, Error> {
-        let results = session.steps(&self.steps).await?;
+        let results = match self.send_shared().await {
+            Some(results) => results,
+            None => session.steps(&self.steps).await?,
+        };
         self.clear_steps(&results);
         Ok(results)
     }
@@ -285,20 +332,30 @@ pub(crate) trait Handler: Send + Sync + 'static {
         message: &Delivery,
     ) -> impl Future<Output = Result<Flow, Error>> + Send;
 
-    /// Runs when the outcomes of a batch are durable.
-    fn reported(&self, _: &Batch) {}
+    /// Whether the next pop may take several partitions.
+    fn shares_leases(&self) -> bool {
+        true
+    }
+
+    /// The route that ends a shared lease in this partition only, if that is possible.
+    fn release_path(&self, _partition: &str) -> Option<String> {
+        None
+    }
+
+    /// Runs when an unknown outcome is durable.
+    fn reported_unknown(&self) {}
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Response {
-    steps: Vec<Verdict>,
-    acks: Vec<Verdict>,
+    pub(crate) steps: Vec<Verdict>,
+    pub(crate) acks: Vec<Verdict>,
     pop: Option<Popped>,
     pop_error: Option<Rejection>,
     #[serde(default)]
     alone: bool,
-    limited: Option<bool>,
+    pub(crate) limited: Option<bool>,
     #[serde(skip)]
     hold: Option<Hold>,
 }
@@ -311,11 +368,14 @@ impl Response {
     }
 
     /// Logs its temporary failures, and returns the time to wait.
-    pub(crate) fn check(&mut self, subscription: &Subscription) -> Result<Duration, Error> {
+    pub(crate) fn check(&mut self, subscription: &Subscription, reserves: bool) -> Result<Duration, Error> {
         let mut pause = Duration::ZERO;
         if let Some(ack) = self.acks.iter().find(|ack| !ack.success) {
             tracing::warn!(transaction_id = ack.transaction_id, error = ack.error, "an ack was rejected");
-            pause = Duration::from_millis(100); // the same batch may be rejected again
+            // An effect delays only the release.
+            if !reserves {
+                pause = REJECTED_DELAY;
+            }
         }
         if let Some(error) = self.pop_error.take().map(Error::from) {
             if !error.is_transient() {
@@ -333,41 +393,17 @@ struct Popped {
     messages: Vec<Delivery>,
 }
 
-pub(crate) fn spawn<H: Handler>(handler: &Arc<H>, session: &Session, tasks: &mut Tasks) {
-    for _ in 0..handler.subscription().options.concurrency {
-        tasks.spawn(serve(Arc::clone(handler), session.clone()));
-    }
-}
-
-/// Processes one partition at a time, under a lease of its own.
-async fn serve<H: Handler>(handler: Arc<H>, session: Session) -> Result<(), Error> {
-    let path = format!("{}&reserve={}", handler.subscription().path()?, H::RESERVES);
-    let poll = || async {
-        if let Some(breaker) = handler.breaker()
-            && let Some(partition) = breaker.wait().await
-        {
-            return session.intake.poll(&session, &partition_path(&path, &partition)).await;
-        }
-        session.intake.poll(&session, &probe_path(&*handler, &path)).await
-    };
-    while !session.is_stopping()
-        && let Some(response) = session.until_stopped(poll()).await
+/// Delays the next poll while the subscription is paused, and returns its path.
+pub(crate) async fn wait_to_pop(handler: &impl Handler, path: &str) -> String {
+    if let Some(breaker) = handler.breaker()
+        && let Some(partition) = breaker.wait().await
     {
-        let mut response: Response = response?;
-        while let messages @ [first, ..] = response.take_messages(handler.subscription()).as_slice() {
-            session.count_batches(1, 0);
-            response = process(&*handler, &session, &path, &mut response, first, messages).await?;
-            session.count_batches(0, 1);
-            let pause = response.check(handler.subscription())?;
-            if !pause.is_zero() {
-                session.until_stopped(sleep(pause)).await;
-            }
-        }
+        return partition_path(path, &partition);
     }
-    Ok(())
+    probe_path(handler, path)
 }
 
-fn probe_path(handler: &impl Handler, path: &str) -> String {
+pub(crate) fn probe_path(handler: &impl Handler, path: &str) -> String {
     format!("{path}&probe={}", handler.breaker().map_or(0, Breaker::position))
 }
 
@@ -447,8 +483,7 @@ async fn handle_in_empty_worker(
             session.pop(&partition_path(&subscription.path()?, &first.partition), json!({})).await?;
         let messages = popped.take_messages(subscription);
         let Some(first) = messages.first() else { return Ok(()) };
-        again =
-            Some((Lease::keep(session, subscription, &mut popped, first, batch.heartbeat.clone()), messages));
+        again = Some((Lease::keep(session, subscription, &mut popped, first, Vec::new()), messages));
     }
     let (lease, messages) = again.as_ref().map_or((lease, messages), |(lease, all)| (lease, all.as_slice()));
     batch.permit_due = lease.permit_due;
@@ -459,7 +494,7 @@ async fn handle_in_empty_worker(
 async fn send_acks(session: &Session, subscription: &Subscription, batch: &mut Batch) -> Result<(), Error> {
     let body = json!({"acknowledgments": std::mem::take(&mut batch.acks), "pop": false});
     let path = format!("{}&retryPerMessage=true", subscription.path()?);
-    Box::pin(session.pop(&path, body)).await?.check(subscription).map(drop)
+    Box::pin(session.pop(&path, body)).await?.check(subscription, false).map(drop)
 }
 
 async fn handle_each<H: Handler>(
@@ -496,29 +531,6 @@ async fn handle_each<H: Handler>(
     Ok(())
 }
 
-async fn process<H: Handler>(
-    handler: &H,
-    session: &Session,
-    path: &str,
-    popped: &mut Response,
-    first: &Delivery,
-    messages: &[Delivery],
-) -> Result<Response, Error> {
-    let (mut batch, _effect) = (Batch::default(), session.intake.held_effects.clone());
-    let lease = Lease::keep(session, handler.subscription(), popped, first, batch.heartbeat.clone());
-    handle_all(handler, session, &lease, &mut batch, messages).await?;
-    let body = json!({
-        "steps": batch.steps,
-        "acknowledgments": batch.acks,
-        "releaseLease": first.lease_id,
-        "pop": session.takes_messages() && !handler.breaker().is_some_and(Breaker::is_open),
-    });
-    let response = session.pop(&probe_path(handler, path), body).await?;
-    handler.reported(&batch);
-    batch.clear_steps(&response.steps);
-    Ok(response)
-}
-
 /// The lease of one pop. It is renewed until it is dropped.
 pub(crate) struct Lease {
     renewal: AbortHandle,
@@ -533,9 +545,10 @@ impl Lease {
         subscription: &Subscription,
         popped: &mut Response,
         message: &Delivery,
-        heartbeat: watch::Sender<Option<Step>>,
+        heartbeats: Vec<watch::Sender<Option<Step>>>,
     ) -> Lease {
-        let renewal = renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeat);
+        let renewal =
+            renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeats);
         Lease {
             renewal: tokio::spawn(renewal).abort_handle(),
             is_suspect: popped.alone,
@@ -556,14 +569,13 @@ async fn renew(
     session: Session,
     lease: String,
     duration: Duration,
-    heartbeat: watch::Sender<Option<Step>>,
+    heartbeats: Vec<watch::Sender<Option<Step>>>,
 ) -> Result<(), Error> {
     let mut stalled = false;
     loop {
         sleep(duration / if stalled { 12 } else { 3 }).await;
-        if let Some(step) = heartbeat.send_replace(None) {
-            session.steps(&[step]).await?;
-        }
+        let steps: Vec<_> = heartbeats.iter().filter_map(|heartbeat| heartbeat.send_replace(None)).collect();
+        try_join_all(steps.chunks(1).map(|step| session.steps(step))).await?;
         let path = format!("/api/v1/lease/{lease}/extend");
         let result: Verdict =
             session.request(Method::POST, &path, json!({"seconds": duration.as_secs()})).await?;

@@ -104,10 +104,10 @@ impl Worker {
         };
         let mut tasks = Tasks::new();
         for runner in runners {
-            runner.spawn(session.clone(), &mut tasks);
+            runner.spawn(session.clone(), &mut tasks)?;
         }
         for consumer in self.consumers {
-            dispatcher::spawn(consumer, &session, &mut tasks)?;
+            dispatcher::spawn(Arc::new(consumer), &session, &mut tasks)?;
         }
         if let Some(test) = &session.test {
             test.has_started.store(true, Ordering::SeqCst);
