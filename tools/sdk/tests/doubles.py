@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -149,6 +150,12 @@ class Proxy:
         """Once per transaction id, the response to its push is lost."""
         self.hold: str | None = None
         """A push with this transaction id is forwarded only after `released`."""
+        self.hold_step: str | None = None
+        """So is the next request with this step."""
+        self.max_operations = math.inf
+        """A request with the steps of more operations is too large."""
+        self.failing_result: str | None = None
+        """Requests with this result id get 500 until `released`."""
         self.released = asyncio.Event()
         self.renewals = 0
         self.holds_polls = False
@@ -175,6 +182,13 @@ class Proxy:
             path = path.replace("awaiting=", "unknown=")
         steps = [step["step"] for step in fields.get("steps", [])]
         self.steps.update(steps)
+        if len({step["operationId"] for step in fields.get("steps", [])}) > self.max_operations:
+            return web.Response(status=413)
+        if self.failing_result and self.failing_result.encode() in body and not self.released.is_set():
+            return web.Response(status=500)
+        if self.hold_step in steps:
+            self.hold_step = None
+            await self.released.wait()
         ids = {item.get("transactionId", "") for item in fields.get("items", [])}
         if self.hold in ids:
             await self.released.wait()

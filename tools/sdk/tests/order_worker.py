@@ -27,7 +27,7 @@ async def main(settings: Settings) -> None:
 
     async def charge(order_id: str, key: str) -> str:
         settings.enter("handler")
-        return "" if order_id == "instant" else settings.outcome(*await post(f"charge/{order_id}/{key}"))
+        return key if order_id == "instant" else settings.outcome(*await post(f"charge/{order_id}/{key}"))
 
     async def charge_in_background(order_id: str, key: str) -> str:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -47,7 +47,8 @@ async def main(settings: Settings) -> None:
 
     async def mark_paid(message: Message, charge_id: str) -> None:
         settings.enter("confirmed")
-        checked(*await post(f"paid/{message.data}/{charge_id}"))
+        if message.data != "instant":
+            checked(*await post(f"paid/{message.data}/{charge_id}"))
 
     async def handle(message: Message) -> None:
         await charge(message.data["id"], message.id)

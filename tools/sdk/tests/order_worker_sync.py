@@ -23,7 +23,7 @@ def post(path: str) -> tuple[int, str]:
 
 def charge(order_id: str, key: str) -> str:
     settings.enter("handler")
-    return "" if order_id == "instant" else settings.outcome(*post(f"charge/{order_id}/{key}"))
+    return key if order_id == "instant" else settings.outcome(*post(f"charge/{order_id}/{key}"))
 
 
 def charge_in_background(order_id: str, key: str) -> str:
@@ -46,7 +46,8 @@ def find(key: str) -> list[str] | None:
 
 def mark_paid(message: Message, charge_id: str) -> None:
     settings.enter("confirmed")
-    checked(*post(f"paid/{message.data}/{charge_id}"))
+    if message.data != "instant":
+        checked(*post(f"paid/{message.data}/{charge_id}"))
 
 
 def handle(message: Message) -> None:

@@ -176,6 +176,9 @@ class Steps(ProducerSteps):
         vars(self._proxy).update(copy.deepcopy(fields))
         self._shop.url = self._proxy.url
 
+    def lose_responses(self, steps: list[str]) -> None:
+        self._proxy.faults = dict.fromkeys(steps)
+
     def proxy_responds(self, responses: list[tuple[int, str]]) -> None:
         self._proxy.own_responses = list(responses)
 
@@ -209,7 +212,7 @@ class Steps(ProducerSteps):
         await self._shop.client.request("PUT", "/api/v1/policies/shop", policy)
 
     async def push_instant(self, count: int) -> None:
-        """Pushes orders that a consumer completes without the provider, each to its own partition."""
+        """Pushes orders that a worker completes without the provider, each to its own partition."""
         await self._shop.client.push_many(Push(QUEUE, {"id": "instant"}, partition=f"i{n}") for n in range(count))
 
     async def cluster(self, action: str) -> None:
@@ -248,6 +251,9 @@ class Steps(ProducerSteps):
 
     async def requests(self, count: int) -> None:
         await until(lambda: self._proxy.writes >= count)
+
+    async def step_held(self, _: bool) -> None:
+        await until(lambda: not self._proxy.hold_step)
 
     async def renewed(self, _: bool) -> None:
         before = self._proxy.renewals
@@ -304,6 +310,9 @@ class Steps(ProducerSteps):
     def calls(self, orders: str) -> None:
         assert self._provider.calls == list(orders)
 
+    def not_called(self, order: str) -> None:
+        assert order not in self._provider.calls
+
     def call_count(self, count: int) -> None:
         assert len(self._provider.calls) == count
 
@@ -316,6 +325,9 @@ class Steps(ProducerSteps):
     def max_requests(self, limit: int) -> None:
         print("requests:", self._proxy.writes)
         assert self._proxy.writes <= limit
+
+    def sent_steps(self, counts: dict[str, int]) -> None:
+        assert self._proxy.steps == counts
 
     def handled(self, partitions: int) -> None:
         """The handler ran once in each of so many partitions."""
