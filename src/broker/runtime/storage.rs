@@ -235,6 +235,8 @@ impl<R: Ring> Storage<R> {
             self.timeout = Some(CLOSING_WAIT);
             return self.core.journal.close().then_some(Ended::Cleanly);
         }
+        let are_forwarded = self.channels.forward(&self.status.tasks);
+        self.tasks.count();
         self.core.now = self.core.journal.log_time();
         self.core.observe_clocks();
         if self.core.time_passed() {
@@ -259,7 +261,7 @@ impl<R: Ring> Storage<R> {
         self.retry_remote();
         self.go_on();
         self.start_spawned();
-        let drained = self.take_tasks();
+        let drained = self.take_tasks() && are_forwarded;
         if self.has_turn(Work::Yielded)
             && let Some(job) = self.yielded.pop_front()
         {
@@ -393,11 +395,10 @@ impl<R: Ring> Storage<R> {
 
     /// Takes tasks while the open group has room; whether all that came were taken.
     fn take_tasks(&mut self) -> bool {
-        let are_forwarded = self.channels.forward(&self.status.tasks);
         if !self.has_turn(Work::NewTasks) || !self.take_for_a_while(Arrivals::take) {
             self.take_for_a_while(Arrivals::take_quick);
         }
-        are_forwarded && self.tasks.is_empty()
+        self.tasks.is_empty()
     }
 
     /// Returns whether the tasks or the room ran out before the time.

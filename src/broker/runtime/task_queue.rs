@@ -1,6 +1,9 @@
 //! The bounded queues that carry tasks to the storage thread.
 //!
 //! Pushes of one message have a queue of their own, so that they do not wait behind other clients' batches.
+//!
+//! A step reads the clock once, and takes only those tasks of the main queue that arrived before that. Otherwise a lease or a
+//! delay could begin before its request, and end early by as long as the thread was preempted.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -40,7 +43,7 @@ impl TaskQueue {
     pub(super) fn open(&self, capacity: usize) -> Arrivals {
         let (main, quick) = (mpsc::channel(capacity), mpsc::channel(capacity));
         *self.senders.lock() = Some(Senders { main: main.0, quick: quick.0 });
-        Arrivals { main: main.1, quick: quick.1, was_quick: false }
+        Arrivals { main: main.1, quick: quick.1, counted: 0, was_quick: false }
     }
 
     pub(super) fn senders(&self) -> Option<Senders> {
@@ -58,10 +61,17 @@ pub(super) struct Senders {
 pub(super) struct Arrivals<T = Queued> {
     main: mpsc::Receiver<T>,
     quick: mpsc::Receiver<T>,
+    /// The entries of `main` that may be taken.
+    counted: usize,
     was_quick: bool,
 }
 
 impl<T> Arrivals<T> {
+    /// Makes the entries that have arrived so far available.
+    pub(super) fn count(&mut self) {
+        self.counted = self.main.len();
+    }
+
     /// The queues take turns, so that neither can fill every commit.
     pub(super) fn take(&mut self) -> Option<T> {
         match self.was_quick {
@@ -75,6 +85,7 @@ impl<T> Arrivals<T> {
     }
 
     fn take_main(&mut self) -> Option<T> {
+        self.counted = self.counted.checked_sub(1)?;
         self.main.try_recv().ok().inspect(|_| self.was_quick = false)
     }
 
@@ -85,6 +96,7 @@ impl<T> Arrivals<T> {
     pub(super) fn close(&mut self) {
         self.main.close();
         self.quick.close();
+        self.counted = usize::MAX;
     }
 }
 
@@ -111,7 +123,8 @@ mod tests {
             assert!(tasks.all(|task| enqueue(&sender, task).is_ok()));
             receiver
         });
-        let mut arrivals = Arrivals { main, quick, was_quick: false };
+        let mut arrivals = Arrivals { main, quick, counted: 0, was_quick: false };
+        arrivals.count();
         assert_eq!(arrivals.take_quick(), Some(11));
         assert_eq!(std::iter::from_fn(|| arrivals.take()).collect::<Vec<_>>(), [1, 12, 2, 13, 3, 4]);
     }

@@ -3,3 +3,4 @@
 mod access;
 mod clocks;
 mod dispatch;
+mod steps;
