@@ -18,7 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,8 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
 PAGE = ROOT / "docs" / "internals" / "PERFORMANCE.md"
 RELEASE = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist"
+# In cgroups v1 and v2. They exist only if the kernel accounts for swap.
+SWAP_LIMITS = ("memory.memsw.limit_in_bytes", "memory.swap.max")
 
 Json = dict[str, Any]
 Options = argparse.Namespace
@@ -253,30 +255,50 @@ def running(options: Options, settings: Mapping[str, str] | None = None) -> Iter
 
 
 @contextmanager
-def memory_cgroup(limit: int) -> Iterator[Path]:
-    """A new cgroup that limits memory, including the page cache. Its processes must exit before the block ends."""
-    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    if "memory" in own:
-        parent = Path("/sys/fs/cgroup/memory" + own["memory"])
-        memory, swap, swap_limit = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", limit
+def new_cgroup(controller: str, v1: Json, v2: Json) -> Iterator[Path]:
+    """A new cgroup with the limits for this host's version of cgroups. Its processes must exit before the block ends."""
+    lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
+    own = {name: path for _, names, path in lines for name in names.split(",")}
+    if controller in own:
+        parent, limits = Path(f"/sys/fs/cgroup/{controller}{own[controller]}"), v1
     else:
         # A v2 cgroup that has processes cannot delegate controllers, so the new one is a sibling.
-        parent = Path("/sys/fs/cgroup" + os.path.dirname(own[""]))
-        memory, swap, swap_limit = "memory.max", "memory.swap.max", 0
-    group = parent / f"comb-bench-{os.getpid()}"
+        parent, limits = Path("/sys/fs/cgroup" + os.path.dirname(own[""])), v2
+    group = parent / f"comb-bench-{os.getpid()}-{time.monotonic_ns()}"
     try:
         try:
             group.mkdir()
-            (group / memory).write_text(str(limit))
-            if (group / swap).exists():
-                (group / swap).write_text(str(swap_limit))
+            for name, limit in limits.items():
+                if name not in SWAP_LIMITS or (group / name).exists():
+                    (group / name).write_text(str(limit))
         except OSError as error:
-            remedy = "run as root, with the memory controller enabled"
-            raise BenchmarkError(f"cannot create a memory cgroup; {remedy}\n{error}") from error
+            remedy = f"run as root, with the {controller} controller enabled"
+            raise BenchmarkError(f"cannot create a {controller} cgroup; {remedy}\n{error}") from error
         yield group
     finally:
         if group.exists():
             group.rmdir()
+
+
+def memory_cgroup(limit: int) -> AbstractContextManager[Path]:
+    """Limits memory, including the page cache."""
+    v1, v2 = SWAP_LIMITS
+    return new_cgroup("memory", {"memory.limit_in_bytes": limit, v1: limit}, {"memory.max": limit, v2: 0})
+
+
+def block_device(path: Path) -> Path:
+    """The directory in /sys of the whole disk that holds the path."""
+    number = path.stat().st_dev
+    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    if not device.exists():
+        raise BenchmarkError(f"{path} is not on a block device; choose another disk with --data")
+    return device.parent if (device / "partition").exists() else device
+
+
+def device_counts(path: Path) -> Json:
+    """What all processes together have sent to that disk."""
+    fields = (block_device(path) / "stat").read_text().split()
+    return {"device_bytes": int(fields[6]) * 512, "flushes": int(fields[15])}
 
 
 def await_quiet_disk(directory: Path, seconds: float, timeout: float = 120) -> None:

@@ -39,10 +39,10 @@ TITLES = {
     "partitions-out": "drain one message from each of 100,000 partitions",
     "restart": "restart after SIGKILL, at least 1,000,000 messages",
 }
-# The README shows these whoever is ahead.
+# The README shows these first.
 HEADLINES = ("push-100x16", "drain-100x16", "push-shared", "push-1x64", "drain-1x16-combined")
 CHARTED = (*HEADLINES, "push-1x1")
-# The offered rate is fixed, so these are ranked by latency.
+# The offered rate is fixed, so these have no ratio of rates.
 PACED = ("pipeline-20k", "fan-out")
 
 
@@ -71,27 +71,16 @@ class Comparison:
         keys = [key for key in ("messages_per_s", "p50_ms", "p99_ms", "seconds") if lines and key in lines[0]]
         return {key: statistics.median(line[key] for line in lines) for key in keys}
 
-    def cell(self, peer: str, shape: str, latency: bool = True) -> str:
+    def cell(self, peer: str, shape: str) -> str:
         figures = self.medians(peer, shape)
         if not figures:
             return "–" if peer in self.present else "absent"
         if "seconds" in figures:
             return f"{figures['seconds']:.2f} s"
-        rate, percentiles = f"{figures['messages_per_s']:,.0f}", f"{figures['p50_ms']:.1f} / {figures['p99_ms']:.1f}"
-        if latency:
-            return f"{rate}; {percentiles}"
-        return f"p50 / p99 {percentiles} ms" if shape in PACED else f"{rate}/s"
+        return f"{figures['messages_per_s']:,.0f}; {figures['p50_ms']:.1f} / {figures['p99_ms']:.1f}"
 
-    def is_ahead(self, peer: str, shape: str) -> bool:
-        ours, theirs = self.medians(COMB, shape), self.medians(peer, usual_form(shape))
-        if not ours or not theirs:
-            return False
-        if "seconds" in ours:
-            return theirs["seconds"] < ours["seconds"]
-        if shape in PACED:
-            return any(theirs[key] < ours[key] for key in ("p50_ms", "p99_ms"))
-        loses_rounds = statistics.median(self.ratios(peer, shape) or [1]) < 1
-        return loses_rounds or theirs["messages_per_s"] > ours["messages_per_s"]
+    def rate(self, peer: str, shape: str) -> str:
+        return f"{self.medians(peer, shape)['messages_per_s']:,.0f}/s"
 
     def table(self) -> str:
         peers = (COMB, *self.present & {HTTP}, *QUEUES)
@@ -136,16 +125,15 @@ class Comparison:
         return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
     def headline(self) -> str:
-        """The main figures, and every load on which another queue is ahead."""
+        """Every compared rate, with the peer against which Comb's ratio is lowest."""
         rows = []
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
-            usual = usual_form(shape)
-            ahead = [f"{peer} ({self.cell(peer, usual, False)})" for peer in QUEUES if self.is_ahead(peer, shape)]
-            if self.medians(COMB, shape) and (ahead or shape in HEADLINES):
-                is_compared = any(self.medians(peer, usual) for peer in QUEUES)
-                verdict = ", ".join(ahead) or ("none" if is_compared else "not compared")
-                rows.append([TITLES[shape], self.cell(COMB, shape, False), verdict])
-        text = f"{markdown(['load', 'Comb', 'ahead of Comb'], rows)}\n\n{caption(self.lines[0]['build'])}"
+            ratios = {peer: values for peer in QUEUES if (values := self.ratios(peer, shape))}
+            if ratios and shape not in PACED:
+                _, best = min((statistics.median(values), peer) for peer, values in ratios.items())
+                theirs = f"{self.rate(best, usual_form(shape))}, {best}"
+                rows.append([TITLES[shape], self.rate(COMB, shape), theirs, median_range(ratios[best])])
+        text = f"{markdown(['load', 'Comb', 'best peer', 'ratio (range)'], rows)}\n\n{caption(self.lines[0]['build'])}"
         for label, present in (("Compared with", True), ("Absent from this run", False)):
             if peers := [peer for peer in QUEUES if (peer in self.present) == present]:
                 text += f"\n{label}: {', '.join(peers)}."

@@ -6,16 +6,7 @@ Needs about 400 bytes of disk space per message: 25 GB at a million messages per
 import os
 from pathlib import Path
 
-from harness import Benchmark, BenchmarkError, Daemon, Json, Options, median_range, running
-
-
-def device_bytes(path: Path) -> int:
-    """Bytes that any process has written to the device that holds the path."""
-    device = path.stat().st_dev
-    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
-    if not counters.exists():
-        raise BenchmarkError(f"{path} is not on a block device; choose another disk with --data")
-    return int(counters.read_text().split()[6]) * 512
+from harness import Benchmark, Daemon, Json, Options, device_counts, median_range, running
 
 
 def storage_cpu_seconds(daemon: Daemon) -> float:
@@ -30,11 +21,11 @@ def storage_cpu_seconds(daemon: Daemon) -> float:
 def measure(options: Options) -> Json:
     os.sync()
     with running(options) as daemon:
-        written = device_bytes(daemon.home)
+        written = device_counts(daemon.home)["device_bytes"]
         sample = daemon.push(batch=100, connections=16)
         return {
             **sample,
-            "device_bytes": (device_bytes(daemon.home) - written) / sample["messages"],
+            "device_bytes": (device_counts(daemon.home)["device_bytes"] - written) / sample["messages"],
             "storage_us": storage_cpu_seconds(daemon) * 1e6 / sample["messages"],
         }
 

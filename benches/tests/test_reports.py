@@ -33,22 +33,17 @@ class Reports(unittest.TestCase):
     def test_absent_peers_are_shown_as_absent(self) -> None:
         comparison = Comparison([line("comb", "push-1x64")])
         self.assertIn("| 100; 1.0 / 5.0 | absent |", comparison.table())
-        self.assertIn("| 100/s | not compared |", comparison.headline())
+        self.assertIn("Absent from this run: queen on PostgreSQL,", comparison.headline())
 
-    def test_the_headline_names_every_peer_that_is_ahead(self) -> None:
-        lines = [line("comb", "push-1x1"), line("comb", "pipeline-20k"), line("comb", "restart", seconds=2)]
-        rates = {"redis streams": 101, "nats jetstream": 99, "postgresql table": 200, "HTTP alone": 900}
-        lines += [line(peer, "push-1x1", messages_per_s=rate) for peer, rate in rates.items()]
-        lines += [line("queen on PostgreSQL", "pipeline-20k", p99_ms=4), line("redis streams", "restart", seconds=1)]
-        headline = Comparison(lines).headline()
-        self.assertIn("| redis streams (101/s), postgresql table (200/s) |", headline)
-        self.assertIn("| queen on PostgreSQL (p50 / p99 1.0 / 4.0 ms) |", headline)
-        self.assertIn("| redis streams (1.00 s) |", headline)
+    def test_the_headline_names_the_best_queue(self) -> None:
+        rates = {"comb": 100, "redis streams": 101, "nats jetstream": 99, "postgresql table": 200, "HTTP alone": 900}
+        lines = [line(peer, "push-1x1", messages_per_s=rate) for peer, rate in rates.items()]
+        self.assertIn("| 100/s | 200/s, postgresql table | 0.50 (0.50–0.50) |", Comparison(lines).headline())
 
-    def test_a_peer_that_wins_most_rounds_is_ahead(self) -> None:
+    def test_the_headline_ratio_pairs_rounds(self) -> None:
         rates = {"comb": (10, 20, 30), "redis streams": (11, 19, 31)}
         lines = [line(peer, "push-1x1", round=n, messages_per_s=rates[peer][n]) for peer in rates for n in range(3)]
-        self.assertIn("| 20/s | redis streams (19/s) |", Comparison(lines).headline())
+        self.assertIn("| 20/s | 19/s, redis streams | 0.97 (0.91–1.05) |", Comparison(lines).headline())
 
     def test_ratios_are_formed_within_rounds(self) -> None:
         rest = {"p99_ms": 1, "resident_mib": 1, "anonymous_mib": 1}
