@@ -7,6 +7,7 @@ pub use crate::archive::tiering::offline::{
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
+pub use crate::engine::recovery::redo::Redo;
 pub use crate::format::headers::split_headers;
 pub use crate::log::content::{Content, compress_segment};
 

@@ -113,7 +113,12 @@ fn spawn(shared: &Arc<Shared>, pin: Pin) -> std::io::Result<()> {
     let (fs, layout) = (OsFs::uncached(), Layout::new(&shared.options.data));
     let block = superblock::read(&fs, &layout).map_err(std::io::Error::other)?;
     let log = block.ok_or_else(|| std::io::Error::other("the superblock is missing"))?.0.log;
-    let files = || super::tail::LogFiles { fs: fs.clone(), layout: layout.clone(), log };
+    let files = || super::tail::LogFiles {
+        fs: fs.clone(),
+        layout: layout.clone(),
+        log,
+        pins: shared.status.pins().clone(),
+    };
     let (running, log_files) = (Running::new(shared), files());
     crate::io::spawn("archive", move || Shipper::new(&running.0, log_files, pin).run())?;
     let (running, log_files) = (Running::new(shared), files());

@@ -68,7 +68,7 @@ impl Image<'_> {
     }
 
     fn index_info(&self, segment: FileNumber) -> Option<IndexInfo> {
-        let LogFiles { fs, layout, log } = self.files;
+        let LogFiles { fs, layout, log, .. } = self.files;
         Some(*Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, *log, segment).ok()?.info())
     }
 }

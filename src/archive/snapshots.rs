@@ -319,7 +319,7 @@ impl<'a> Snapshots<'a> {
     /// With tiering, uploads a finished segment in the form that offloading needs, so that it is stored once. Returns the
     /// name of its receipt, or `None` if the segment has to be archived in parts.
     fn tiered_copy(&self, stores: &Stores, export: &Export, segment: FileNumber) -> Result<Option<String>> {
-        let (Shared { options, status, .. }, LogFiles { fs, layout, log }) = (self.shared, &self.files);
+        let (Shared { options, status, .. }, LogFiles { fs, layout, log, .. }) = (self.shared, &self.files);
         let Some(url) = stores.own().filter(|_| options.offloads && export.format >= SINCE_FORMAT) else {
             return Ok(None);
         };

@@ -8,9 +8,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::batch::Batch;
-use crate::cursor::read_body;
 use crate::engine::Layout;
-use crate::engine::export::{invalid, open_walk};
+use crate::engine::export::{Pins, invalid, open_walk};
 use crate::engine::rebuild::{Group, Messages};
 use crate::format::attribute::timeline::Timeline;
 use crate::format::delta::Deltas;
@@ -33,6 +32,8 @@ pub(super) struct LogFiles {
     pub(super) fs: OsFs,
     pub(super) layout: Layout,
     pub(super) log: LogId,
+    /// Those of the engine, if one is running.
+    pub(super) pins: Pins,
 }
 
 /// The place after a commit.
@@ -81,6 +82,7 @@ impl LogFiles {
 
     /// Finds the place after a durable commit. If that commit is no longer in the files, it returns their start.
     pub(super) fn seek(&self, seq: Seq) -> io::Result<Position> {
+        self.pins.unwritten().wait(seq)?;
         let mut start = Position { seq, cursor_file: FileNumber(1), resume: None, digest: None };
         for cursor_file in self.layout.numbers(&self.fs, FileKind::Cursor)?.0.into_iter().rev() {
             let mut walk = match self.open(FileKind::Cursor, cursor_file) {
@@ -106,6 +108,7 @@ impl LogFiles {
         if at.seq >= watermark {
             return Some(at);
         }
+        self.pins.unwritten().wait(watermark).ok()?;
         let mut walk = self.open(FileKind::Cursor, at.cursor_file).ok()?;
         walk.rewind(at.resume.unwrap_or(walk.beginning()));
         while at.seq < watermark {
@@ -123,6 +126,7 @@ impl LogFiles {
 
     /// Reads the next commits, at least one and up to `watermark`. Returns them and the place after them.
     pub(super) fn read(&self, from: Position, watermark: Seq) -> io::Result<(Batch, Position)> {
+        self.pins.unwritten().wait(watermark)?;
         let (commits, after) = self.read_commits(from, watermark)?;
         let mut batch = Batch::default();
         batch.changed =
@@ -221,8 +225,10 @@ impl LogFiles {
 fn next_commit(walk: &mut Walk<DirectFile>) -> io::Result<Option<Commit>> {
     while let Some(Found { header, body, .. }) = walk.next_frame()? {
         if header.kind == FrameKind::Commit {
-            let (messages, _) = read_body(&body).map_err(|error| invalid(walk.file().path(), error))?;
-            return Ok(Some(Commit { header, messages, records: body.slice(MessageRef::BYTES..) }));
+            let mut records = &*body;
+            let messages = MessageRef::decode_option(&mut records)
+                .map_err(|error| invalid(walk.file().path(), error))?;
+            return Ok(Some(Commit { header, messages, records: body.slice_ref(records) }));
         }
     }
     Ok(None)

@@ -11,10 +11,25 @@ use crate::io::AlignedBuf;
 
 /// Appends the body of a cursor frame to its buffer.
 pub fn write_body(data: &mut AlignedBuf, messages: Option<&MessageRef>, deltas: &[u8]) {
-    let mut head = Vec::with_capacity(64);
-    MessageRef::encode_option(messages, &mut head);
-    data.extend_from_slice(&head);
-    data.extend_from_slice(deltas);
+    write_parts(data, messages, &[], deltas);
+}
+
+/// The same with a copy of the message frame, unless that is empty.
+///
+/// The copied header must never start a block, where it could pass for a frame of the cursor file with the same number.
+/// It is always at byte 160 of its block.
+pub(crate) fn write_parts(data: &mut AlignedBuf, messages: Option<&MessageRef>, copy: &[u8], deltas: &[u8]) {
+    for part in [&MessageRef::encoded(messages, !copy.is_empty()), copy, deltas] {
+        data.extend_from_slice(part);
+    }
+}
+
+/// The copy of a message frame in a body, and where it belongs.
+pub(crate) fn read_copy(body: &[u8]) -> Option<(MessageRef, &[u8])> {
+    let mut records = body;
+    let reference = MessageRef::decode_option(&mut records).ok()??;
+    let copy = body.get(MessageRef::BYTES..body.len() - records.len())?;
+    (!copy.is_empty()).then_some((reference, copy))
 }
 
 /// Takes a body apart.

@@ -249,9 +249,9 @@ impl<R: Ring> Engine<R> {
             }
             stage => self.checkpointing.stage = stage,
         }
-        // It is named only when the watermark covers it, and every record in it is durable then.
+        // It is named only when both files have every commit that it includes.
         if let Stage::Scanned { until, .. } = &self.checkpointing.stage
-            && *until <= self.watermark()
+            && *until <= self.written()
             && let Stage::Scanned { info, ending, .. } =
                 std::mem::replace(&mut self.checkpointing.stage, Stage::Ending)
         {
@@ -349,6 +349,7 @@ impl<R: Ring> Engine<R> {
         let Scanning { info, encoder, copier, .. } = *scanning;
         self.checkpointing.copied = copier.finish();
         let until = self.staged();
+        self.behind.hurry(until);
         let info = CheckpointInfo { until, last_stamp, ..info };
         let ending = Box::new(encoder.finish(info, self.epoch()));
         Stage::Scanned { until, info, ending }

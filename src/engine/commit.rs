@@ -5,6 +5,7 @@
 //! watermark. Positions in the segment are assigned while a group is open, so a group that has messages stays in the
 //! segment it began in.
 
+pub(super) mod behind;
 mod member_space;
 mod memory;
 mod outcomes;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use self::behind::Behind;
 use self::renewal::Renewal;
 use crate::cursor;
 use crate::engine::EngineSettings;
@@ -162,6 +164,7 @@ pub struct Engine<R: Ring> {
     resident_bytes_max: u64,
     pub(super) open: Group,
     pub(super) flights: VecDeque<Flight>,
+    pub(super) behind: Behind<R::File>,
     pub(super) next_ticket: u64,
     submitted: Seq,
     watermark: Seq,
@@ -209,7 +212,7 @@ pub struct Engine<R: Ring> {
     /// Where group commits are counted.
     pub meters: Arc<Meters>,
     pub(super) compression: super::compression::Link,
-    pub(crate) frame_sizes: FrameSizes,
+    pub(super) frame_sizes: FrameSizes,
     pub(crate) id_maps: Arc<super::id_maps::Link>,
     pub(crate) extractions: super::extraction::Extractions,
     pub(crate) table_queues: super::tables::work::TableQueues,
@@ -245,6 +248,7 @@ impl<R: Ring> Engine<R> {
             tier: Default::default(),
             tail: TailCache::new(settings.tail_cache_bytes),
             resident_bytes_max: settings.resident_index_bytes,
+            behind: Behind::new(&settings),
             settings,
             open: Group::default(),
             flights: VecDeque::new(),
@@ -347,7 +351,8 @@ impl<R: Ring> Engine<R> {
     /// When the oldest group was handed over that did not come back yet, in microseconds of boot time.
     #[must_use]
     pub fn oldest_commit_us(&self) -> Option<u64> {
-        self.flights.iter().find_map(|flight| flight.began_us)
+        let flight = self.flights.iter().find_map(|flight| flight.began_us);
+        flight.into_iter().chain(self.behind.writing_since_us()).min()
     }
 
     /// Whether the open group takes more work, or should go out first.
@@ -364,19 +369,37 @@ impl<R: Ring> Engine<R> {
     }
 
     fn stamp(&self) -> Stamp {
-        Stamp { log: self.log, epoch: self.epoch, watermark: self.watermark, log_time: self.frame_time() }
+        Stamp { log: self.log, epoch: self.epoch, watermark: self.written(), log_time: self.frame_time() }
     }
 
     fn write(&mut self, file: &Arc<R::File>, frame: &Frame, ticket: u64) {
         self.ring.write_sync(file, frame.position, Arc::clone(&frame.data), ticket << 1 | WRITE);
     }
 
-    /// A leader's group reaches its own files only after the cluster has committed it.
-    fn write_group(&mut self, file: Arc<R::File>, frame: Frame, ticket: u64) {
-        match self.replication.as_mut().filter(|replication| replication.leads()) {
-            Some(replication) => replication.hold(self.submitted, file, frame, ticket),
-            None => self.write(&file, &frame, ticket),
+    /// A write is durable, or its flight no longer waits for it.
+    fn finish_write(&mut self, ticket: u64) {
+        match self.flights.iter_mut().find(|flight| flight.ticket == ticket) {
+            Some(flight) => flight.unfinished -= 1,
+            None => self.finish_batch(ticket),
         }
+    }
+
+    /// Raises the watermark over the leading flights that wait for nothing.
+    fn land_flights(&mut self) {
+        while self.poison.is_none() && self.flights.front().is_some_and(|flight| flight.unfinished == 0) {
+            if let Some(flight) = self.flights.pop_front() {
+                self.watermark = self.watermark.max(flight.seq);
+                self.sealed.extend(flight.seals);
+                if let Some(began_us) = flight.began_us {
+                    self.meters.commits.sync_us.note(self.clock.boot_us().saturating_sub(began_us));
+                }
+            }
+        }
+    }
+
+    /// Whether everything that was staged is in its file.
+    fn is_written(&self) -> bool {
+        self.open.is_empty() && self.flights.is_empty() && self.behind.is_empty()
     }
 
     fn begin_flight(&mut self, seq: Seq, unfinished: u32) -> u64 {
@@ -399,7 +422,7 @@ impl<R: Ring> Engine<R> {
         let depth = (self.settings.pipeline_depth as usize)
             .min(self.segments.active.depth())
             .min(self.cursors.active.depth());
-        self.flights.len() < depth
+        self.flights.len() < depth && !self.is_far_behind()
     }
 
     /// Hands the open group to the kernel if a pipeline slot is free and its cursor frame has room; likewise a noop
@@ -410,20 +433,25 @@ impl<R: Ring> Engine<R> {
             return false;
         }
         self.ask_for_files();
-        self.tail.forget_before(self.clock.boot_us().saturating_sub(TAIL_US));
+        let now_us = self.clock.boot_us();
+        self.tail.forget_before(now_us.saturating_sub(TAIL_US));
         let mut made_room = false;
         if !self.open.is_empty() && self.slot_is_free() && self.cursor_file_has_room() {
             self.submit_group();
             made_room = true;
         }
         made_room |= self.roll_if_wanted();
-        if self.noop_due_us().is_some_and(|due_us| due_us <= self.clock.boot_us())
+        if self.noop_due_us().is_some_and(|due_us| due_us <= now_us)
             && self.slot_is_free()
             && self.cursor_file_has_room()
         {
             self.submit_noop();
         }
-        self.submit_seals();
+        if self.segments.awaits_seal() || self.cursors.awaits_seal() {
+            self.behind.hurry(self.submitted);
+            self.submit_seals();
+        }
+        self.submit_batches(now_us);
         if let Err(error) = self.ring.submit() {
             self.poisoned(format!("cannot submit writes to the kernel: {error}"));
         }
@@ -466,11 +494,10 @@ impl<R: Ring> Engine<R> {
         self.advance_frame_time();
         let stamp = self.stamp();
         let mut proposal = self.begin_proposal(&group);
-        // One slot per flight keeps two syncs in flight off one open file description.
-        let slot = usize::try_from(seq.0 % u64::from(self.settings.pipeline_depth.max(1))).unwrap_or(0);
         let files = 1 + u32::from(group.runs > 0);
         let ticket = self.begin_flight(seq, files);
-        let messages = group.messages.take().map(|data| {
+        let mut body = empty_body();
+        if let Some(data) = group.messages.take() {
             let frame = self.segments.active.commit(seq, group.runs, stamp, data);
             self.checkpointing.message_bytes += frame.data.len() as u64;
             self.frame_sizes.note(frame.data.len() as u64);
@@ -486,21 +513,26 @@ impl<R: Ring> Engine<R> {
                 flight.messages = Some((segment, frame.position, Arc::clone(&frame.data)));
             }
             let Frame { position, body_bytes, body_hash, .. } = frame;
-            self.write_group(Arc::clone(self.segments.active.slot(slot)), frame, ticket);
-            MessageRef { segment, position, body_bytes, body_hash }
-        });
-        let mut data = empty_body();
-        cursor::write_body(&mut data, messages.as_ref(), &group.deltas);
-        let frame = self.cursors.active.commit(seq, group.records, stamp, data);
+            let copy = frame.data.as_slice().get(..used).filter(|_| self.copies(&frame, group.deltas.len()));
+            let (reference, is_copied) =
+                (MessageRef { segment, position, body_bytes, body_hash }, copy.is_some());
+            cursor::write_parts(&mut body, Some(&reference), copy.unwrap_or_default(), &group.deltas);
+            self.write_frame(FileKind::Segment, frame, ticket, is_copied);
+        } else {
+            cursor::write_body(&mut body, None, &group.deltas);
+        }
+        let stamp = Stamp { watermark: self.recoverable(), ..stamp };
+        let frame = self.cursors.active.commit(seq, group.records, stamp, body);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
         self.reasons.note_frame(seq, self.cursors.active.number(), &frame, &group.deltas);
-        self.write_group(Arc::clone(self.cursors.active.slot(slot)), frame, ticket);
+        self.write_frame(FileKind::Cursor, frame, ticket, false);
         if let Some((replication, proposal)) = self.replication.as_mut().zip(proposal) {
             replication.propose(proposal);
         }
         self.group_at_us = self.active_at_us;
-        if let Some(flight) = self.flights.back_mut() {
-            flight.began_us = Some(self.active_at_us);
+        match self.flights.back_mut().filter(|flight| flight.unfinished > 0) {
+            Some(flight) => flight.began_us = Some(self.active_at_us),
+            None => self.land_flights(),
         }
         self.meters.commits.entries.note(u64::from(group.runs + group.records));
         self.meters.commits.bytes.note(self.checkpointing.bytes() - written);
@@ -528,8 +560,7 @@ impl<R: Ring> Engine<R> {
 
     /// When a noop is due, if nothing happens before.
     fn noop_due_us(&self) -> Option<u64> {
-        let idle =
-            self.open.is_empty() && self.flights.is_empty() && self.submitted > Seq(0) && !self.close_sent;
+        let idle = self.is_written() && self.submitted > Seq(0) && !self.close_sent;
         let rested_us = self.active_at_us.saturating_sub(self.group_at_us);
         let wait_us = match self.is_told() {
             false => self.settings.noop_idle_us,
@@ -586,7 +617,7 @@ impl<R: Ring> Engine<R> {
         }
         let follows = self.follows();
         for lane in [&mut self.segments, &mut self.cursors] {
-            if self.clock.boot_us() >= lane.again_at_us
+            if (lane.again_at_us == 0 || self.clock.boot_us() >= lane.again_at_us)
                 && let Some(number) = lane.request(self.settings.prepared_files.max(1))
             {
                 let relief = lane.kind == FileKind::Segment && self.relief == Relief::Wanted;
@@ -637,24 +668,12 @@ impl<R: Ring> Engine<R> {
                 continue;
             }
             match completion.result {
-                Ok(_) => {
-                    if let Some(flight) = self.flights.iter_mut().find(|flight| flight.ticket == ticket) {
-                        flight.unfinished -= 1;
-                    }
-                }
+                Ok(_) => self.finish_write(ticket),
                 Err(error) => self.poisoned(error.to_string()),
             }
         }
         self.completions = completions;
-        while self.poison.is_none() && self.flights.front().is_some_and(|flight| flight.unfinished == 0) {
-            if let Some(flight) = self.flights.pop_front() {
-                self.watermark = self.watermark.max(flight.seq);
-                self.sealed.extend(flight.seals);
-                if let Some(began_us) = flight.began_us {
-                    self.meters.commits.sync_us.note(self.clock.boot_us().saturating_sub(began_us));
-                }
-            }
-        }
+        self.land_flights();
         self.take_outcomes();
     }
 
@@ -667,7 +686,7 @@ impl<R: Ring> Engine<R> {
     /// How long `poll` may wait when nothing else is to be done.
     #[must_use]
     pub fn idle_timeout(&self) -> Option<Duration> {
-        if self.checkpointing.can_go_on() || self.reasons.is_due(self.watermark) {
+        if self.checkpointing.can_go_on() || self.reasons.is_due(self.recoverable()) {
             return Some(Duration::ZERO);
         }
         let now = self.clock.boot_us();
@@ -675,7 +694,7 @@ impl<R: Ring> Engine<R> {
         let again = [self.segments.again_at_us, self.cursors.again_at_us, self.checkpointing.hurries_at_us];
         let again = again.into_iter().filter(|again_us| *again_us > now);
         let tail = self.tail.oldest_us().map(|came_us| came_us + TAIL_US + 1);
-        let due = noop.into_iter().chain(again).chain(tail).min()?;
+        let due = noop.into_iter().chain(again).chain(tail).chain(self.batch_due_us()).min()?;
         Some(Duration::from_micros(due.saturating_sub(now)))
     }
 
@@ -690,10 +709,10 @@ impl<R: Ring> Engine<R> {
     pub fn close(&mut self) -> bool {
         if !self.is_told() {
             self.active_at_us = 0; // the noop is due now
+            self.behind.hurry(self.submitted);
         }
         // Without room for it the superblock alone vouches for the last groups.
-        let is_quiet =
-            self.open.is_empty() && self.flights.is_empty() && (self.is_told() || !self.noop_has_room());
+        let is_quiet = self.is_written() && (self.is_told() || !self.noop_has_room());
         if is_quiet && !self.close_sent {
             self.close_sent = true;
             // Without maintenance there is nobody to write it: then the noops alone do.

@@ -126,6 +126,7 @@ impl Export {
         // A segment with an index no longer changes, and its seal cannot vouch for more than a watermark read afterwards.
         let finished = layout.indexes(fs)?;
         let mut source = Source { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
+        pins.unwritten().wait(source.seq)?;
         let start = source.add_checkpoint(&block)?;
         let end = source.add_cursor_files(&start.info)?;
         source.add_segments(&start, &end, &finished)?;

@@ -21,7 +21,7 @@ pub struct Prepared<File> {
 }
 
 impl<File> Prepared<File> {
-    /// Opens a file that is on disk, with a description per pipeline slot.
+    /// Opens a file that is on disk, with a description per pipeline slot and one for batches.
     ///
     /// # Errors
     /// What the operating system said.
@@ -42,7 +42,8 @@ impl<File> Prepared<File> {
             frames: 0,
             last_seq: Seq(0),
         });
-        let appender = Appender::new(header, slots, resume);
+        let mut appender = Appender::new(header, slots, resume);
+        appender.batch_slot = Some(Arc::new(fs.open(&path, OpenMode::Write)?));
         Ok(Prepared { number: header.number, appender })
     }
 }
@@ -118,6 +119,10 @@ impl<File> Lane<File> {
         let old = std::mem::replace(&mut self.active, next.appender);
         self.unsealed.push_back(old);
         Some(next.number)
+    }
+
+    pub(super) fn awaits_seal(&self) -> bool {
+        !self.unsealed.is_empty()
     }
 
     /// The seal that is due, with the number of the file and the file to write it to: the watermark covers the file's last seq.

@@ -3,7 +3,8 @@
 //! Purpose: make what the broker stages durable, in order, and bring it back at start.
 //!
 //! Invariants:
-//! - A group is durable when both of its frames were written in full and both data syncs succeeded.
+//! - A group is durable when both of its frames were written in full and both data syncs succeeded. A frame that
+//!   has a durable copy in the cursor frame or the Raft log can follow later (`commit::behind`).
 //! - The watermark is the highest seq such that every group up to it is durable. Noops count as groups here.
 //! - A first failed write or sync poisons: nothing is claimed after it.
 //!
@@ -97,7 +98,7 @@ impl EngineSettings {
         const WRITTEN_OR_LEFT: u64 = 3;
         const REST: u64 = 48;
         let written =
-            (self.prepared_files.max(1) as u64 + WRITTEN_OR_LEFT) * u64::from(self.pipeline_depth.max(1));
+            (self.prepared_files.max(1) as u64 + WRITTEN_OR_LEFT) * u64::from(self.pipeline_depth.max(1) + 1);
         2 * written + 2 * crate::io::page_cache::open_files_max() as u64 + REST
     }
 

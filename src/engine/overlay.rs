@@ -103,6 +103,13 @@ impl View {
         View { disk: OsFs::buffered(), shared }
     }
 
+    /// Whether a file was written to in this view.
+    #[cfg(feature = "unstable")]
+    #[must_use]
+    pub fn is_changed(&self, path: &Path) -> bool {
+        self.node(path).flatten().is_some_and(|node| !node.changes.lock().blocks.is_empty())
+    }
+
     fn node(&self, path: &Path) -> Option<Option<Arc<Node>>> {
         self.shared.nodes.lock().get(path).cloned()
     }

@@ -5,8 +5,10 @@
 //! - Pins never keep the log from growing. Maintenance revokes a pin that exceeds its budget, or when disk space is short.
 //! - A pin is revoked before any of its files is removed or recycled.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, MutexGuard, Weak};
+use std::time::Duration;
 
 use crate::format::file_header::FileKind;
 use crate::sync::Mutex;
@@ -22,6 +24,44 @@ struct Shared {
     pins: Mutex<Vec<Weak<State>>>,
     held_bytes: AtomicU64,
     closer: Mutex<Option<Weak<Closer>>>,
+    /// The engine has the only other reference.
+    unwritten: Arc<Unwritten>,
+}
+
+/// The commits whose frames wait for a batch. A thread that reads the files does not find them yet.
+#[derive(Debug, Default)]
+pub(crate) struct Unwritten {
+    /// 0 for none.
+    first: AtomicU64,
+    last: AtomicU64,
+}
+
+impl Unwritten {
+    pub(super) fn add(&self, seq: Seq) {
+        self.last.store(seq.0, SeqCst);
+        _ = self.first.compare_exchange(0, seq.0, SeqCst, SeqCst);
+    }
+
+    pub(super) fn set_first(&self, first: Option<Seq>) {
+        self.first.store(first.map_or(0, |first| first.0), SeqCst);
+    }
+
+    /// The last commit up to `watermark` that the files have.
+    pub(crate) fn written_of(&self, watermark: Seq) -> Seq {
+        watermark.min(Seq(self.first.load(SeqCst).wrapping_sub(1)))
+    }
+
+    /// Waits until the files have the commits up to `seq` that are durable now. The storage thread must not call it.
+    pub(crate) fn wait(self: &Arc<Self>, seq: Seq) -> io::Result<()> {
+        let seq = seq.min(Seq(self.last.load(SeqCst)));
+        while Arc::strong_count(self) > 1 && self.written_of(seq) < seq {
+            crate::io::background::sleep(Duration::from_millis(5));
+        }
+        match self.written_of(seq) < seq {
+            true => Err(io::Error::other("storage stopped before it had written its last commits")),
+            false => Ok(()),
+        }
+    }
 }
 
 /// Closes the engine's descriptors of a segment and its index.
@@ -90,6 +130,10 @@ impl Pins {
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.0.held_bytes.load(SeqCst)
+    }
+
+    pub(crate) fn unwritten(&self) -> &Arc<Unwritten> {
+        &self.0.unwritten
     }
 
     /// Runs `work` while no file is removed or recycled.

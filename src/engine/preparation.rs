@@ -1,20 +1,20 @@
 //! Chooses how the next segment gets its space (`docs/adr/0003`).
 //!
 //! A commit into allocated space costs a metadata write that a commit into zero-filled space avoids. Filling writes the
-//! whole file a second time. Filling therefore pays only while a segment takes many small frames.
+//! whole file a second time. Filling therefore pays only while a segment takes many small writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::log::files::Blank;
 
-/// Mean frame size from which on segments are allocated instead of filled.
+/// Mean write size from which on segments are allocated instead of filled.
 const BULK_BYTES: u64 = 24 << 10;
 
 /// Number of frames that the mean follows.
 const FRAMES: u64 = 16;
 
-/// A moving mean of the size of message frames. The storage thread updates it and the maintenance thread reads it.
+/// A moving mean of the size of message frames, or of the writes that store them. Only the storage thread updates it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FrameSizes(Arc<AtomicU64>);
 

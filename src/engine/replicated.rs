@@ -1,7 +1,6 @@
 //! A group commit as it travels between nodes, and what the engine of a cluster member remembers (`docs/adr/0043`).
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -11,9 +10,9 @@ use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::record::Record;
 use crate::format::run::Runs;
 use crate::index::runs::Place;
-use crate::log::appender::Frame;
 use crate::types::{FileNumber, LogTime, Seq};
 
+use super::commit::behind::Write;
 use super::machine::{Impossible, Machine};
 
 /// Where the log stands after a commit. It is the same on every node.
@@ -101,15 +100,6 @@ impl Commit {
     }
 }
 
-/// A frame that waits for the cluster to commit its group.
-#[derive(Debug)]
-pub(super) struct Held<File> {
-    seq: Seq,
-    pub(super) file: Arc<File>,
-    pub(super) frame: Frame,
-    pub(super) ticket: u64,
-}
-
 /// The engine's state as a cluster member.
 #[derive(Debug)]
 pub(super) struct Replication<File> {
@@ -121,7 +111,8 @@ pub(super) struct Replication<File> {
     pub(super) demanded: FileNumber,
     /// The last committed seq, while this node leads.
     committed: Option<Seq>,
-    held: VecDeque<Held<File>>,
+    /// Frames that wait for the cluster to commit their groups.
+    held: VecDeque<Write<File>>,
     proposals: Vec<Commit>,
 }
 
@@ -150,8 +141,8 @@ impl<File> Replication<File> {
         self.committed = self.committed.max(Some(seq));
     }
 
-    pub(super) fn hold(&mut self, seq: Seq, file: Arc<File>, frame: Frame, ticket: u64) {
-        self.held.push_back(Held { seq, file, frame, ticket });
+    pub(super) fn hold(&mut self, write: Write<File>) {
+        self.held.push_back(write);
     }
 
     pub(super) fn held_frames(&self) -> usize {
@@ -159,7 +150,7 @@ impl<File> Replication<File> {
     }
 
     /// The next frame that may be written.
-    pub(super) fn release(&mut self) -> Option<Held<File>> {
+    pub(super) fn release(&mut self) -> Option<Write<File>> {
         let is_committed = self.held.front().is_some_and(|held| Some(held.seq) <= self.committed);
         is_committed.then(|| self.held.pop_front()).flatten()
     }

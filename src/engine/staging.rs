@@ -209,10 +209,11 @@ impl<R: Ring> Engine<R> {
     /// the copy is in the file.
     fn in_flight(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
         let mut frames = self.flights.iter().filter_map(|flight| flight.messages.as_ref());
-        frames.find_map(|(file, begin, frame)| match *file == segment {
+        let found = frames.find_map(|(file, begin, frame)| match *file == segment {
             true => part(frame, *begin, position, bytes),
             false => None,
-        })
+        });
+        found.or_else(|| self.behind.read(segment, position, bytes))
     }
 
     /// Reads a run's entries from its file; the result comes through `take_loaded` under `key`.

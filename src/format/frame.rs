@@ -1,8 +1,8 @@
 //! Frames: one group commit's bytes in one file.
 //!
 //! A frame starts at a block boundary: header, body, zero padding to the next block. A message frame's body is a
-//! sequence of runs (`run`), a cursor frame's body is a message reference followed by deltas (`delta`), a seal's
-//! body names the successor, a noop has no body.
+//! sequence of runs (`run`), a cursor frame's body is a message reference, perhaps a copy of that message frame, and
+//! deltas (`delta`), a seal's body names the successor, a noop has no body.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -18,6 +18,9 @@ const MESSAGE_REF: &str = "message reference";
 
 /// Bytes of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 128;
+
+/// The first format version in which frames can reach their files after their commit.
+pub(crate) const WRITE_BEHIND_VERSION: u16 = 5;
 
 enum_table! {
     /// What a frame is.
@@ -203,22 +206,27 @@ impl MessageRef {
 
     /// Appends a reference, or none: `BYTES` bytes either way.
     pub fn encode_option(reference: Option<&MessageRef>, out: &mut Vec<u8>) {
+        out.extend_from_slice(&MessageRef::encoded(reference, false));
+    }
+
+    /// `has_copy` announces that the message frame follows, with its header and without padding.
+    pub(crate) fn encoded(reference: Option<&MessageRef>, has_copy: bool) -> [u8; MessageRef::BYTES] {
         let mut bytes = [0; MessageRef::BYTES];
         if let Some(reference) = reference {
             let mut cells = Cells::new(&mut bytes);
-            cells.put([1, 0, 0, 0]);
+            cells.put([1 + u8::from(has_copy), 0, 0, 0]);
             cells.put(reference.body_bytes.to_le_bytes());
             cells.put(reference.segment.0.to_le_bytes());
             cells.put(reference.position.to_le_bytes());
             cells.put(reference.body_hash.to_le_bytes());
         }
-        out.extend_from_slice(&bytes);
+        bytes
     }
 
-    /// Reads what `encode_option` wrote and moves `bytes` behind it.
+    /// Reads what `encode_option` wrote and moves `bytes` to the records, past any copy of the message frame.
     ///
     /// # Errors
-    /// When bytes are missing, the marker is neither 0 nor 1, a reserved byte or a byte of an absent reference is
+    /// When bytes are missing, the marker is invalid, a reserved byte or a byte of an absent reference is
     /// not zero, or the position is not a block after the file header. `bytes` is then left alone.
     pub fn decode_option(bytes: &mut &[u8]) -> Result<Option<MessageRef>, DecodeError> {
         let mut reader = Reader::new(MESSAGE_REF, bytes);
@@ -228,7 +236,7 @@ impl MessageRef {
                 own.zeros("byte of an absent reference")?;
                 None
             }
-            1 => {
+            marker @ (1 | 2) => {
                 Reader::new(MESSAGE_REF, &own.take::<3>()?).zeros("reserved")?;
                 let body_bytes = own.u32()?;
                 let segment = FileNumber(own.u64()?);
@@ -236,6 +244,9 @@ impl MessageRef {
                 let block = BLOCK_BYTES as u64;
                 if position < block || !position.is_multiple_of(block) {
                     return Err(own.field("position", position));
+                }
+                if marker == 2 && reader.bytes(FRAME_HEADER_BYTES + body_bytes as usize).is_err() {
+                    return Err(own.field("marker", 2));
                 }
                 Some(MessageRef { segment, position, body_bytes, body_hash: own.u64()? })
             }

@@ -29,6 +29,8 @@ pub struct Appender<File> {
     /// One open file description per pipeline slot: Linux reports a write-back error once per description, so two
     /// syncs in flight must not share one.
     slots: Vec<Arc<File>>,
+    /// The description for frames that are written behind.
+    pub(crate) batch_slot: Option<Arc<File>>,
     position: u64,
     chain: u64,
     frames: u64,
@@ -73,6 +75,7 @@ impl<File> Appender<File> {
         Appender {
             number: header.number,
             slots,
+            batch_slot: None,
             position: resume.position,
             chain: resume.chain,
             frames: resume.frames,
@@ -219,6 +222,7 @@ mod tests {
             number: FileNumber(1),
             last_commit: Seq(0),
             slots: Vec::new(),
+            batch_slot: None,
             position: BLOCK_BYTES as u64,
             chain: 0,
             frames: 1,

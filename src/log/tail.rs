@@ -6,6 +6,9 @@
 
 use crate::types::Seq;
 
+/// The number of commits whose frames can wait for a batch. For a cluster member, it replaces the pipeline depth.
+pub(crate) const UNWRITTEN_COMMITS_MAX: u32 = 512;
+
 /// What was collected behind the first group that is not whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Findings {

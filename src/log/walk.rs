@@ -194,15 +194,30 @@ impl<File: FsFile> Walk<File> {
     /// The file cannot be read.
     pub fn next_frame(&mut self) -> io::Result<Option<Found>> {
         let position = self.resume.position;
-        let Some(bytes) = self.window.get(position, FRAME_HEADER_BYTES)? else { return Ok(None) };
+        self.next_from(|window, from, bytes| window.get(position + from as u64, bytes))
+    }
+
+    /// Takes a copy for the next frame, if it is valid and continues the chain.
+    pub(crate) fn next_copy(&mut self, copy: &[u8]) -> io::Result<Option<Found>> {
+        self.next_from(|_, from, bytes| Ok(copy.get(from..from + bytes).map(Bytes::copy_from_slice)))
+    }
+
+    /// `read` returns bytes of the frame, by their offset in it and their number.
+    fn next_from(
+        &mut self,
+        read: impl Fn(&mut Window<File>, usize, usize) -> io::Result<Option<Bytes>>,
+    ) -> io::Result<Option<Found>> {
+        let position = self.resume.position;
+        let Some(bytes) = read(&mut self.window, 0, FRAME_HEADER_BYTES)? else { return Ok(None) };
         let Some(header) = self.header_in(&bytes) else { return Ok(None) };
         let frame = frame_bytes(header.body_bytes as usize);
         if header.chain != self.resume.chain || frame > self.header.max_frame_bytes {
             return Ok(None);
         }
         let chain = chain_after(&bytes);
-        let body_at = position + FRAME_HEADER_BYTES as u64;
-        let Some(body) = self.window.get(body_at, header.body_bytes as usize)? else { return Ok(None) };
+        let Some(body) = read(&mut self.window, FRAME_HEADER_BYTES, header.body_bytes as usize)? else {
+            return Ok(None);
+        };
         if body_hash(self.log, self.header.number, header.seq, &body) != header.body_hash {
             return Ok(None);
         }

@@ -197,7 +197,7 @@ impl OpenData {
 
     /// The last seq that is durable in the data directory.
     pub(super) fn durable(&self) -> Seq {
-        Seq(self.status.positions().1)
+        self.status.pins().unwritten().written_of(Seq(self.status.positions().1))
     }
 
     pub(super) fn facts(&self) -> MutexGuard<'_, Facts> {

@@ -141,6 +141,7 @@ impl Files {
     pub(super) fn first_from(&self, FileId { kind, number }: FileId) -> io::Result<Option<LiveFile>> {
         let segment = (self.find)(FileNumber(number))?;
         let watermark = Seq(self.status.positions().1);
+        self.status.pins().unwritten().wait(Seq(u64::MAX))?;
         let live = |number| LiveFile {
             id: FileId { kind, number },
             runs: 0,

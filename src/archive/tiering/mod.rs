@@ -131,7 +131,7 @@ fn offload(
     let node = Node { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
     let directory = inode(layout.root()).unwrap_or_default();
     let mut keeper = Keeper::new(node, policy, Arc::clone(status.meters()), interval_us, directory);
-    let files = LogFiles { fs, layout, log };
+    let files = LogFiles { fs, layout, log, pins: status.pins().clone() };
     let mut follower =
         options.filter(|_| is_member).map(|options| Follower::new(Home { options, status, files: &files }));
     let compress = |segment| options.iter().for_each(|options| compress(options, status, log, segment));

@@ -85,7 +85,7 @@ struct Source {
 
 impl Source {
     fn all(stores: &Stores, layout: &Layout, log: LogId) -> io::Result<Vec<io::Result<Source>>> {
-        let files = LogFiles { fs: OsFs::buffered(), layout: layout.clone(), log };
+        let files = LogFiles { fs: OsFs::buffered(), layout: layout.clone(), log, pins: Default::default() };
         let mut urls: BTreeMap<_, _> =
             stores.own().map(|url| (url.to_owned(), FileNumber(0))).into_iter().collect();
         for copy in stubs_in(&files.fs, layout)? {

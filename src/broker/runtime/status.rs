@@ -156,7 +156,7 @@ impl Status {
 
     /// Sets the positions of the log.
     pub fn set_positions(&self, watermark: u64, staged: u64) {
-        self.watermark.store(watermark, Ordering::Relaxed);
+        self.watermark.store(watermark, Ordering::Release);
         self.staged.store(staged, Ordering::Relaxed);
     }
 
@@ -177,7 +177,7 @@ impl Status {
     pub fn positions(&self) -> (u64, u64, u64) {
         (
             self.epoch.load(Ordering::Relaxed),
-            self.watermark.load(Ordering::Relaxed),
+            self.watermark.load(Ordering::Acquire),
             self.staged.load(Ordering::Relaxed),
         )
     }

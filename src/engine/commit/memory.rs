@@ -8,7 +8,10 @@ impl<R: Ring> Engine<R> {
     pub(crate) fn commit_bytes(&self) -> u64 {
         let frames = self.flights.iter().filter_map(|flight| flight.messages.as_ref());
         let in_flight: u64 = frames.map(|(_, _, frame)| frame.len() as u64).sum();
-        in_flight + self.open.message_bytes() + self.open.deltas.capacity() as u64
+        in_flight
+            + self.behind.memory_bytes()
+            + self.open.message_bytes()
+            + self.open.deltas.capacity() as u64
     }
 
     pub(crate) fn tail_bytes(&self) -> u64 {

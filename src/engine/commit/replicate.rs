@@ -49,21 +49,25 @@ impl<R: Ring> Engine<R> {
         self.replication.as_mut().map(|replication| replication.take_proposals()).unwrap_or_default()
     }
 
-    /// The cluster has committed the leader's groups up to `seq`. The next `submit` writes them.
+    /// The cluster has committed the leader's groups up to `seq`. They may be written now.
     pub(crate) fn set_committed(&mut self, seq: Seq) {
         self.replication.iter_mut().for_each(|replication| replication.commit(seq));
         while let Some(held) = self.replication.as_mut().and_then(|replication| replication.release()) {
-            self.write(&held.file, &held.frame, held.ticket);
+            self.begin_write(held);
         }
+        self.land_flights();
     }
 
     /// Whether the kernel may still change a file. An engine is replaced only when this is false.
     pub(crate) fn is_writing(&mut self) -> bool {
+        self.behind.hurry(self.submitted);
+        self.submit_batches(self.clock.boot_us());
         if let Err(error) = self.ring.submit() {
             self.poisoned(format!("the kernel took no writes: {error}"));
         }
         let held = self.replication.as_ref().map_or(0, |replication| replication.held_frames());
         self.flights.iter().map(|flight| flight.unfinished as usize).sum::<usize>() > held
+            || !self.behind.is_empty()
     }
 
     /// Rolls a follower to the leader's active segment. Returns `false` while a file for that is being prepared.
@@ -167,6 +171,6 @@ impl<R: Ring> Engine<R> {
     }
 
     pub(super) fn is_roll_durable(&self) -> bool {
-        self.replication.as_ref().is_none_or(|replication| replication.rolled_at <= self.watermark)
+        self.replication.as_ref().is_none_or(|replication| replication.rolled_at <= self.written())
     }
 }

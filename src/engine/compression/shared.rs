@@ -97,7 +97,7 @@ impl<R: Ring> Engine<R> {
         if shared.has_question.load(SeqCst) {
             let Inner { question, answer, .. } = &mut *shared.inner.lock();
             let (seq, _) = answer.get_or_insert_with(|| (self.staged(), outlooks(question)));
-            shared.has_question.store(self.watermark() < *seq, SeqCst);
+            shared.has_question.store(self.written() < *seq, SeqCst);
         }
     }
 

@@ -175,7 +175,7 @@ impl<R: Ring> Engine<R> {
     /// Tells the state a bounded number of new locations.
     pub(crate) fn place_reasons(&mut self, machine: &mut impl Machine, totals: ReasonTotals) {
         self.reasons.totals = totals;
-        let watermark = self.watermark();
+        let watermark = self.recoverable();
         for _ in 0..PLACED_PER_STEP {
             let Some(next) = self.reasons.written.front_mut().filter(|next| next.seq <= watermark) else {
                 return;

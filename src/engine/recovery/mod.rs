@@ -1,7 +1,7 @@
 //! Bringing the state back at start.
 //!
 //! lock → superblock → newest checkpoint → segments up to it → cursor frames after it, each with the message frame
-//! that it names → the tail rule (`log::tail`) → repair → epoch. The state changes through the same `apply` that runs
+//! that it names → the tail rule (`log::tail`) → repair → redo → epoch. The state changes through the same `apply` that runs
 //! live. Nothing is destroyed before its copy is in quarantine; every step may be interrupted and begun again.
 //!
 //! `repair` holds the end of it, `error` why it may refuse.
@@ -15,6 +15,7 @@ mod error;
 mod listed;
 pub mod marks;
 mod rebuilt;
+pub(crate) mod redo;
 mod repair;
 
 use std::collections::VecDeque;
@@ -47,6 +48,7 @@ pub use error::RecoveryError;
 use error::{impossible, undecodable};
 use listed::Listed;
 use marks::{Mark, hit};
+use redo::Redo;
 
 use crate::types::{Epoch, FileNumber, IdHash, LogId, LogTime, MessageId, Seq, WallTime};
 
@@ -123,6 +125,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     recovery.check_numbers(FileKind::Segment, FileNumber(1), &segments)?;
     recovery.index_segments()?;
     recovery.replay()?;
+    recovery.check_written()?;
     let is_complete = recovery
         .check_caught_up()
         .and_then(|()| recovery.machine.verify().map_err(|error| recovery.incomplete(error)))
@@ -132,6 +135,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     }
     recovery.checks.complete(&mut recovery.machine)?;
     recovery.judge_tail(version, &replayable)?;
+    recovery.redo.write(fs, layout)?;
     recovery.finish(version)
 }
 
@@ -191,6 +195,7 @@ struct Recovery<'a, M, F: Fs> {
     log_time: LogTime,
     epoch: Epoch,
     vouched: Seq,
+    redo: Redo,
     /// Where the lanes go on after the last whole group: index of the file and place in it.
     segment_end: Option<(usize, Resume)>,
     cursor_end: Option<(usize, Resume)>,
@@ -244,6 +249,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             log_time: LogTime(0),
             epoch: superblock.0.epoch,
             vouched: superblock.0.clean_seq.max(superblock.0.checkpoint),
+            redo: Redo::new(&superblock.0),
             segment_end: None,
             cursor_end: None,
             torn_messages: None,
@@ -549,6 +555,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     /// Replays cursor frames until one group is not whole.
     fn replay(&mut self) -> Result<(), RecoveryError> {
         self.end_catching_up();
+        self.redo.note_written(self.checkpoint.map_or(Seq(0), |info| info.until));
         let first = self.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
         let Some(at) = self.cursors.iter().position(|open| open.number == first) else {
             if self.cursors.is_empty() {
@@ -577,11 +584,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             self.count(found.body.len() as u64);
             self.vouched = self.vouched.max(found.header.watermark);
             self.epoch = self.epoch.max(found.header.epoch);
+            self.redo.note(&found);
+            self.check_written()?;
             match found.header.kind {
                 FrameKind::Commit if found.header.seq <= self.last_seq => hit(Mark::GroupCovered),
                 FrameKind::Commit => {
                     if !self.replay_group(&path, &found)? {
                         hit(Mark::MessagesTorn);
+                        self.redo.discard(found.header.seq);
                         self.cursor_end = Some((self.cursor_at, before));
                         return Ok(());
                     }
@@ -689,6 +699,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 let walk = open.walk(self.fs)?;
                 while let Some(found) = walk.next_frame()? {
                     self.vouched = self.vouched.max(found.header.watermark);
+                    self.redo.note_written(found.header.watermark);
                     if found.header.kind == FrameKind::Commit {
                         return Ok(None);
                     }
@@ -701,11 +712,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             if open.number > reference.segment {
                 return Ok(None);
             }
+            if open.was_compressed {
+                self.redo.discard(seq);
+            }
             let walk = open.walk(self.fs)?;
             if walk.resume().position > reference.position {
                 return Ok(None);
             }
-            let Some(found) = walk.next_frame()? else { return Ok(None) };
+            let Some(found) = self.redo.next_frame(walk, seq, reference)? else { return Ok(None) };
             self.vouched = self.vouched.max(found.header.watermark);
             self.epoch = self.epoch.max(found.header.epoch);
             if found.position < reference.position && found.header.kind == FrameKind::Noop {

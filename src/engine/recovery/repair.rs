@@ -17,7 +17,7 @@ use crate::format::frame::FrameKind;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
 use crate::log::content::expand;
 use crate::log::files::{prepare, scrub};
-use crate::log::tail::{Findings, Verdict, decide};
+use crate::log::tail::{Findings, UNWRITTEN_COMMITS_MAX, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
@@ -34,6 +34,18 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok([(segment_at, segment_from), (cursor_at, cursor_from)])
     }
 
+    /// Fails if replay used a copy for a frame that its segment is now known to have had.
+    pub(super) fn check_written(&self) -> Result<(), RecoveryError> {
+        let Some((seq, at)) = self.redo.corrupt() else { return Ok(()) };
+        Err(RecoveryError::Refused {
+            path: self.layout.path(FileKind::Segment, at.segment),
+            position: at.position,
+            seq,
+            verdict: Verdict::Corruption,
+            detail: format!("commits up to seq {} are known to be durable", self.vouched.max(seq)),
+        })
+    }
+
     /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
     pub(super) fn judge_tail(
         &mut self,
@@ -43,7 +55,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
         let mut found = Findings { vouched: self.vouched, ..Findings::default() };
-        let mut depth = self.settings.pipeline_depth;
+        // A member writes both files in batches, and Raft applies again what a torn batch has lost.
+        let is_member = !self.layout.raft_files(self.fs)?.is_empty();
+        let batched = if is_member { UNWRITTEN_COMMITS_MAX } else { 0 };
+        let mut depth = self.settings.pipeline_depth.max(batched);
         let mut dirty = Vec::new();
         for (kind, at, from) in
             [(FileKind::Segment, segment_at, segment_from), (FileKind::Cursor, cursor_at, cursor_from)]
@@ -59,8 +74,11 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 let later = open.walk(self.fs)?.later_frames(from)?;
                 open.close()?;
                 found.vouched = found.vouched.max(later.watermark);
+                if kind == FileKind::Segment {
+                    self.redo.note_written(later.watermark);
+                }
                 found.highest_seq = found.highest_seq.max(later.highest_seq.filter(|seq| *seq >= stop));
-                let window = header.max_frame_bytes * u64::from(header.pipeline_depth + 1);
+                let window = header.max_frame_bytes * u64::from(header.pipeline_depth.max(batched) + 1);
                 found.too_wide |= later.count > 0 && later.last_position > from + window;
                 found.damage |= later.dirty_end > from;
                 if later.dirty_end > from {
@@ -68,6 +86,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 }
             }
         }
+        self.check_written()?;
         let verdict = decide(stop, depth, &found);
         hit(match verdict {
             Verdict::Corruption => Mark::Corruption,
@@ -119,6 +138,14 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                         found.highest_seq.map_or_else(|| "none".to_owned(), |seq| seq.to_string()),
                     ),
                 });
+            }
+            Verdict::CutInFlight | Verdict::TornTail if is_member => {
+                tracing::warn!(
+                    "recovering from an interrupted write: discarding seq {stop} and later commits at {} \
+                     byte {cursor_from}; the Raft log or another member supplies them again",
+                    cursor.display()
+                );
+                self.report.cut = Some(stop);
             }
             Verdict::CutInFlight => {
                 tracing::warn!(
@@ -198,6 +225,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             match found.header.kind {
                 FrameKind::Noop => {
                     self.vouched = self.vouched.max(found.header.watermark);
+                    self.redo.note_written(found.header.watermark);
                     resume = walk.resume();
                 }
                 FrameKind::Commit | FrameKind::Seal | FrameKind::Rewrite => break,

@@ -29,6 +29,9 @@ const PREFIX_BYTES: usize = 8;
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 
+/// Maximum zeros that are written ahead.
+const FILL_BYTES: u64 = 512 << 10;
+
 /// Why the Raft log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::replication) enum LogError {
@@ -200,7 +203,7 @@ pub(super) struct LogFile<File> {
     pub(super) salt: u64,
     /// Where the next batch goes.
     pub(super) end: u64,
-    /// The size on disk, which exceeds `end` in a recycled file.
+    /// The size on disk, which exceeds `end` in a recycled or zero-filled file.
     pub(super) file_bytes: u64,
 }
 
@@ -209,11 +212,13 @@ impl<File: FsFile> LogFile<File> {
         self.salt.wrapping_add(position)
     }
 
-    /// Writes and fsyncs a batch.
+    /// Writes and fsyncs a batch. A small one that extends the file is followed by zeros, up to `fill_limit` at most, so that
+    /// the next ones overwrite blocks and need no metadata write.
     pub(super) fn append(
         &mut self,
         hard: Hard,
         entries: &[Entry],
+        fill_limit: u64,
         out: &mut AlignedBuf,
     ) -> io::Result<Vec<Extent>> {
         out.clear();
@@ -226,10 +231,16 @@ impl<File: FsFile> LogFile<File> {
         });
         let extents = extents.collect();
         out.pad_to_block();
+        let end = self.end + out.len() as u64;
+        if end > self.file_bytes && end - self.end <= FILL_BYTES / 8 {
+            // The file at most doubles, so that an idle member's files stay small.
+            let filled = (end + FILL_BYTES.min(self.end)).min(fill_limit / BLOCK * BLOCK).max(end);
+            out.resize_zeroed((filled - self.end) as usize);
+        }
         self.file.write_at(self.end, out)?;
         self.file.sync_data()?;
-        self.end += out.len() as u64;
-        self.file_bytes = self.file_bytes.max(self.end);
+        self.file_bytes = self.file_bytes.max(self.end + out.len() as u64);
+        self.end = end;
         Ok(extents)
     }
 

@@ -192,15 +192,16 @@ impl<F: Fs> RaftLog<F> {
         }
         let replaces = entries.first().is_some_and(|first| first.index <= self.entries.last_index());
         let must_confirm = replaces || (hard.term, hard.vote) != (self.hard.term, self.hard.vote);
+        let mut fill_limit = if self.is_short() { 0 } else { self.file_limit() };
         let Some(file) = self.files.back_mut() else { unreachable!("a log has a file") };
         let size = file.file_bytes;
         let mut attempts = 0;
         let extents = self.place.write(|| {
             attempts += 1;
-            file.append(hard, &entries, &mut self.buffer)
+            file.append(hard, &entries, std::mem::take(&mut fill_limit), &mut self.buffer)
         })?;
         if must_confirm {
-            self.place.write(|| file.append(hard, &[], &mut self.buffer))?;
+            self.place.write(|| file.append(hard, &[], 0, &mut self.buffer))?;
         }
         self.budget.free_bytes = self.budget.free_bytes.saturating_sub(file.file_bytes - size);
         if self.buffer.capacity() > BUFFER_BYTES {

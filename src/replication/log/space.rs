@@ -128,7 +128,7 @@ impl<F: Fs> RaftLog<F> {
         Ok(())
     }
 
-    fn is_short(&self) -> bool {
+    pub(super) fn is_short(&self) -> bool {
         self.budget.free_bytes < self.budget.ample_bytes
     }
 

@@ -157,6 +157,9 @@ impl Dump<'_> {
                 root.display()
             )));
         };
+        if kind == FileKind::Segment {
+            crate::scan::redo(&view, &layout, &superblock)?;
+        }
         let path = layout.path(kind, number);
         let file = view.open(&path, OpenMode::Read)?;
         let walk =

@@ -97,7 +97,10 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     let active = directory.segment_end.0;
     let all = layout.numbers(&disk, FileKind::Segment)?.0;
     let sealed = all.into_iter().filter(|number| *number < active && !directory.state.is_dropped(*number));
-    let sealed: Vec<FileNumber> = sealed.collect();
+    // After a crash, the next start can have to complete a segment before it indexes it.
+    let is_complete =
+        |number: &FileNumber| !directory.view.is_changed(&layout.path(FileKind::Segment, *number));
+    let sealed: Vec<FileNumber> = sealed.filter(is_complete).collect();
     let progress = Progress::new("building indexes");
     let mut built: Vec<u64> = repaired.iter().map(|segment| segment.0).collect();
     let mut offloaded = Vec::new();

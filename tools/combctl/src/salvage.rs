@@ -110,6 +110,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     let (restored, damaged) = restored.unzip();
     let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
     let mut rest = Rest::new(&layout, &block, made_up, spools);
+    crate::scan::redo(&rest.view, &layout, &block)?;
     for Mended { path, lost: (from, to), why, .. } in &mended {
         rest.lose(path, *from, *to, why);
     }

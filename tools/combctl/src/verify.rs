@@ -86,6 +86,9 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     let superblock = directory.as_ref().map_or(superblock, |known| known.superblock);
     let view = directory.as_ref().map_or_else(|| View::new(Horizon::default()), |known| known.view.clone());
     let is_live = live.is_some();
+    if directory.is_none() {
+        crate::scan::redo(&view, &layout, &superblock)?;
+    }
     let messages = Messages::new(&layout, &view, superblock.log);
     let mut check = Check {
         layout,

@@ -38,8 +38,15 @@ pub fn audit(disk: &SimDisk, layout: &Layout, log: LogId, watermark: Seq) -> Res
     if newest < promised.0 {
         return Err(format!("{} vouches for seq {}, and frames end at seq {newest}", promised.1, promised.0));
     }
+    // A copy stands in for a message frame until a frame says that the segment has it.
+    let written =
+        frames.iter().filter(|frame| !frame.is_commit_record).map(|frame| frame.header.watermark).max();
+    let copies = frames.iter().filter(|frame| frame.has_copy && frame.durable.is_ok());
+    let copies: BTreeSet<_> =
+        copies.map(|frame| frame.header.seq).filter(|seq| Some(*seq) > written).collect();
     for frame in frames.iter().filter(|frame| frame.header.kind == FrameKind::Commit) {
         if frame.header.seq <= promised.0
+            && !copies.contains(&frame.header.seq)
             && let Err(error) = &frame.durable
         {
             let (seq, who) = (frame.header.seq, &promised.1);
@@ -69,6 +76,8 @@ pub fn audit(disk: &SimDisk, layout: &Layout, log: LogId, watermark: Seq) -> Res
 struct Frame {
     header: FrameHeader,
     durable: Result<(), String>,
+    is_commit_record: bool,
+    has_copy: bool,
 }
 
 fn frames(disk: &SimDisk, log: LogId, kinds: &mut Kinds) -> Vec<Frame> {
@@ -96,7 +105,9 @@ fn frames(disk: &SimDisk, log: LogId, kinds: &mut Kinds) -> Vec<Frame> {
             if body_hash(log, file.number, header.seq, body) == header.body_hash {
                 note_kinds(file.kind, header.kind, body, kinds);
             }
-            frames.push(Frame { header, durable });
+            let is_commit_record = (file.kind, header.kind) == (FileKind::Cursor, FrameKind::Commit);
+            let has_copy = is_commit_record && body.first() == Some(&2);
+            frames.push(Frame { header, durable, is_commit_record, has_copy });
             position += usize::try_from(length).unwrap_or(usize::MAX);
         }
     }

@@ -27,7 +27,8 @@ pub fn check(input: &[u8]) -> bool {
         [REFERENCE, bytes @ ..] => MessageRef::decode_option(&mut &*bytes).ok().map(|reference| {
             let mut encoded = Vec::new();
             MessageRef::encode_option(reference.as_ref(), &mut encoded);
-            assert_eq!(encoded, bytes[..MessageRef::BYTES]);
+            // The marker also says whether a copy follows.
+            assert_eq!((encoded[0], &encoded[1..]), (bytes[0].min(1), &bytes[1..MessageRef::BYTES]));
         }),
         [SEAL, bytes @ ..] => SealBody::decode(bytes).ok().map(|seal| {
             let mut encoded = Vec::new();

@@ -1,5 +1,6 @@
 //! Simulated clusters: random histories, and scenarios that they would rarely reach.
 
+mod behind;
 mod compression;
 mod counterexamples;
 mod disks;

@@ -1,6 +1,7 @@
 //! The daemon's core over a simulated disk, in situations of which each needs a history of its own.
 
 mod backlog;
+mod behind;
 mod compression;
 mod migration;
 mod padding;
