@@ -65,9 +65,10 @@ struct Batches<File> {
 }
 
 impl<File> Batches<File> {
-    /// Small files get small batches, which limits the number of open files that wait for a seal.
-    fn new(file_bytes: u64) -> Batches<File> {
-        let batch_bytes = crate::memory::buffer_bytes(BATCH_BYTES).max(BATCH_BYTES / 4).min(file_bytes / 4);
+    /// Small files get small batches, which limits the number of open files that wait for a seal. A low memory limit
+    /// shrinks batches through `group_bytes`.
+    fn new(file_bytes: u64, group_bytes: u64) -> Batches<File> {
+        let batch_bytes = (group_bytes / 8).clamp(BATCH_BYTES / 4, BATCH_BYTES).min(file_bytes / 4);
         Batches { queue: VecDeque::new(), bytes: 0, batch_bytes: batch_bytes as usize }
     }
 
@@ -117,8 +118,8 @@ impl<File> Behind<File> {
     pub(super) fn new(settings: &crate::engine::EngineSettings) -> Behind<File> {
         Behind {
             is_enabled: false,
-            segments: Batches::new(settings.segment_bytes),
-            cursors: Batches::new(settings.cursor_file_bytes),
+            segments: Batches::new(settings.segment_bytes, settings.group_bytes),
+            cursors: Batches::new(settings.cursor_file_bytes, settings.group_bytes),
             hurried: Seq(0),
             shared: Arc::default(),
             write_sizes: FrameSizes::default(),

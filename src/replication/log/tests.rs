@@ -146,7 +146,8 @@ fn version_1_is_written_and_read_as_in_its_fixture() {
     let hard = Hard { term: 1, vote: 0, commit: 3 };
     log.append(hard, entries.clone()).unwrap();
     let written = disk.contents(&log.place.path(FileNumber(1))).unwrap();
-    assert!(written == FIXTURE, "the format changed; raise its version");
+    let filling = written.strip_prefix(FIXTURE).expect("the format changed; raise its version");
+    assert!(filling.iter().all(|byte| *byte == 0));
     let node = log.node();
     let mut log = reopen(&disk, Crash::Power, 2).unwrap();
     assert_eq!((log.hard(), log.entries.base()), (hard, &base(node)));

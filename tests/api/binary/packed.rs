@@ -37,7 +37,9 @@ fn frame_of(group: &Group<'_>) -> Vec<u8> {
 
 /// The segment and the position at which these bytes stand.
 fn stored_at(daemon: &Daemon, bytes: &[u8]) -> Option<(PathBuf, usize)> {
-    std::fs::read_dir(daemon.data().join("segments")).unwrap().find_map(|file| {
+    // Until a small frame reaches its segment, only a cursor file has it.
+    let folders = ["segments", "cursors"].map(|name| std::fs::read_dir(daemon.data().join(name)).unwrap());
+    folders.into_iter().flatten().find_map(|file| {
         let path = file.unwrap().path();
         let contents = std::fs::read(&path).ok()?;
         let at = contents.windows(bytes.len()).position(|window| window == bytes)?;

@@ -4,23 +4,29 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use comb::format::frame::{FrameHeader, FrameKind};
+use comb::io::BLOCK_BYTES;
+use comb::types::FileNumber;
 use serde_json::json;
 use testkit::Daemon;
 use testkit::api::Message;
 use testkit::lane::{Lane, all_succeed};
 
-/// Changes a byte of the first place where a segment holds this text.
-fn damage(data: &Path, text: &str) {
-    for entry in std::fs::read_dir(data.join("segments")).unwrap() {
-        let path = entry.unwrap().path();
+/// Changes a byte of the first place where the first segment holds this text.
+async fn damage(data: &Path, text: &str) {
+    let path = data.join("segments/0000000000000001.seg");
+    // A later no-op frame shows that the daemon has written the message and reads it from the file.
+    let at = testkit::wait::eventually(async || {
         let bytes = std::fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(text.len()).position(|window| window == text.as_bytes()) {
-            let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
-            file.write_all_at(b"#", at as u64).unwrap();
-            return file.sync_all().unwrap();
-        }
-    }
-    panic!("no segment holds {text:?}");
+        let at = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
+        let blocks = bytes.chunks(BLOCK_BYTES).skip(at / BLOCK_BYTES);
+        let mut headers = blocks.filter_map(|block| FrameHeader::decode(block, FileNumber(1)).ok());
+        headers.any(|header| header.kind == FrameKind::Noop).then_some(at)
+    })
+    .await;
+    let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
+    file.write_all_at(b"#", at as u64).unwrap();
+    file.sync_all().unwrap();
 }
 
 #[tokio::test]
@@ -34,7 +40,7 @@ async fn a_damaged_message_keeps_nobody_from_others() {
         lane.partition(name).push(&[&format!("{name}-third"), &format!("{name}-fourth")]).await;
     }
     for text in ["b-fourth", "c-first"] {
-        damage(&daemon.data(), text);
+        damage(&daemon.data(), text).await;
     }
     let ask = async |group: &str, more: &[(&str, &str)]| {
         let query =
@@ -79,7 +85,7 @@ async fn a_corrupt_message_is_reported_immediately_and_can_be_skipped_alone() {
     let daemon = Arc::new(Daemon::start(&["--log-tail-cache-bytes=0", "--log-segment-bytes=1048576"]));
     let lane = Lane::on(Arc::clone(&daemon), "skipped");
     lane.push(&["first", "second", "the-third", "fourth", "fifth"]).await;
-    damage(&daemon.data(), "the-third");
+    damage(&daemon.data(), "the-third").await;
     let popped = lane.pop(10).await;
     assert_eq!(popped.ids(), ["first", "second"]);
     assert!(lane.complete(&popped).await[1].lease_released);

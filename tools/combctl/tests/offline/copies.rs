@@ -118,13 +118,13 @@ async fn a_restore_passes_by_damage_that_came_later_and_goes_by_time() {
     let made = ctl_still(damaged.path(), &["restore", path, "--to-seq", &(seq - 1).to_string()]);
     assert_eq!(made.status, 0, "{made:?}");
     assert_eq!(ctl(path.as_ref(), &["export", &lane.queue]).out.lines().count(), 2);
-    // Only a message in front of the damage tells where a time is.
-    for (line, status) in [(1, 0), (3, 2)] {
+    // The third message is restored from its copy in the cursor file.
+    for line in [1, 3] {
         let message: Value = serde_json::from_str(all.lines().nth(line).unwrap()).unwrap();
         let (time, path) = (message["createdAt"].as_str().unwrap(), format!("{path}-to-{line}"));
         let made = ctl_still(damaged.path(), &["restore", &path, "--to-time", time]);
-        assert_eq!(made.status, status, "{made:?}");
-        assert!(status == 2 || ctl(path.as_ref(), &["export", &lane.queue]).out.lines().count() == line);
+        assert_eq!(made.status, 0, "{made:?}");
+        assert!(ctl(path.as_ref(), &["export", &lane.queue]).out.lines().eq(all.lines().take(line)));
     }
     let beyond = ctl_still(&daemon.data(), &["restore", &format!("{path}-2"), "--to-seq", "1000000"]);
     assert!(beyond.status == 2 && beyond.error.contains("they end with seq"), "{beyond:?}");

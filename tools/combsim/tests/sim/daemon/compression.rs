@@ -19,6 +19,8 @@ fn filled(seed: u64) -> Bench {
             (first..first + 10).map(|number| bench.message("q", &format!("p{}", number % 10), number, 1200));
         assert!(matches!(bench.call(Command::Push(groups.collect())), Reply::Push(_)));
     }
+    // Compression waits until the last frames have reached their segment.
+    bench.hands.advance_us(200_000);
     (0..20).for_each(|_| bench.turn());
     bench.disk.set_chance(SimDisk::new(seed, Faults::none()).chance());
     bench
