@@ -37,6 +37,9 @@ const TRIES: u32 = 10;
 /// Time for the daemon to finish what it was doing with its files.
 const BETWEEN_TRIES: Duration = Duration::from_millis(100);
 
+/// A running member writes a confirmed commit to its data files within this time (`docs/adr/0096`).
+const MEMBER_WRITE_DELAY: Duration = Duration::from_millis(250);
+
 /// So many files are held open at most, the oldest ones, which go first. Processes often have no more than 1024 descriptors.
 const HELD_MAX: usize = 256;
 
@@ -408,6 +411,9 @@ fn hold(layout: &Layout) -> Result<(Superblock, Horizon), Failure> {
 /// Where the log ends for whoever asks now: behind all groups that were written when this was called, once a later
 /// frame vouches for them, which a daemon writes soon even if nothing happens. With the superblock that goes with it.
 fn horizon(layout: &Layout) -> Result<(Superblock, Horizon), Failure> {
+    if comb::replication::is_member(layout.root()) {
+        thread::sleep(MEMBER_WRITE_DELAY);
+    }
     let mut wanted = None;
     let mut tries = 1;
     loop {

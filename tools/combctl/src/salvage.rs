@@ -78,6 +78,10 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         Err(why) => Ok(Err(why)),
     };
     let mut found = find()?;
+    // Not before the Raft log is read: a member's first commits may be only there.
+    if found.as_ref().is_ok_and(|directory| directory.last_seq == Seq(0)) {
+        found = Err("nothing was ever written to this log".to_owned());
+    }
     if found.is_err()
         && [block.checkpoint, block.previous_checkpoint]
             .iter()
@@ -325,8 +329,7 @@ fn newest(
     // With a horizon, even if nothing is behind it, this superblock is the one that is seen.
     let known = Horizon { made_up: made_up.clone(), ..Horizon::default() };
     let (mut damaged, mut why) = match Directory::recover(layout.clone(), *block, None, Some(known.clone())) {
-        Ok(directory) if directory.last_seq > Seq(0) => return Ok(Ok(directory)),
-        Ok(_) => return Ok(Err("nothing was ever written to this log".to_owned())),
+        Ok(directory) => return Ok(Ok(directory)),
         Err(Failure::Refused { seq, why }) => (seq, why),
         Err(other) => return Err(other),
     };

@@ -33,8 +33,17 @@ async fn copies_include_the_commits_of_the_raft_log() {
     let node = &cluster.nodes[0];
     let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
     lane.api.push_items(hundred(&lane)).await;
+    let committed = node.status().await["commitIndex"].as_u64();
+    node.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
     node.daemon.kill();
     let behind = copy(&node.daemon.data());
+    // A kill before the first batch leaves the data files empty.
+    let empty = copy(behind.path());
+    for file in [FIRST_SEGMENT, "cursors/0000000000000001.wal"] {
+        let bytes = fs::metadata(empty.path().join(file)).unwrap().len() as usize;
+        write(empty.path(), file, 4096, &vec![0; bytes - 4096]);
+    }
+    assert_eq!(copied(empty.path(), "salvage", &[], &lane.queue).lines().count(), 100);
     node.rejoin().await;
     lane.api = node.api();
     lane.push(&["a", "b"]).await;
@@ -65,6 +74,7 @@ async fn copies_include_the_commits_of_the_raft_log() {
     for (command, flags) in [("backup", &[][..]), ("salvage", &[]), ("restore", &["--to-seq", &last])] {
         assert!(copied(behind, command, flags, &lane.queue) == expected, "{command}");
     }
+    assert!(ctl(behind, &["export", &lane.queue]).out == expected);
     assert_eq!(copied(behind, "restore", &["--to-time", &time], &lane.queue).lines().count(), 102);
     let (_home, restored) = target();
     assert!(ctl(behind, &["restore", restored.to_str().unwrap()]).out.contains("from the member's Raft log"));
