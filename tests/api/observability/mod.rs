@@ -119,7 +119,9 @@ async fn every_counter_moves_by_what_happened() {
 
     // Of three messages a conflating group gets the newest.
     let news = Lane::on(daemon.clone(), "news");
-    news.push(&["m1", "m2", "m3"]).await;
+    // They are too large to be written behind, so the pop reads the segment.
+    let item = |id| json!({"queue": news.queue, "partition": news.partition, "transactionId": id, "payload": "x".repeat(8000)});
+    api.push_items(json!(["m1", "m2", "m3"].map(item))).await;
     let newest = news.pop_with(&[("conflation", "true")]).await;
     assert_eq!(newest.ids(), ["m3"]);
     news.complete(&newest).await;
