@@ -92,13 +92,7 @@ impl MessageSource {
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let Some(remote) = self.source.open()? else {
-            // A member that was killed has its last confirmed commits only in the Raft log.
-            let is_running = comb::io::lock_holder(data)?.is_some();
-            return command(&mut if is_running {
-                Directory::open(data)
-            } else {
-                Directory::open_whole(data)
-            }?);
+            return command(&mut Directory::open_confirmed(data)?);
         };
         let work = remote.temporary_dir()?;
         let point = self.as_of.map_or(Point::Latest, Point::Time);

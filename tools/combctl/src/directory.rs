@@ -130,18 +130,24 @@ impl Directory {
         }
     }
 
+    /// Like `open`, with the last confirmed commits of a member that was killed, which only its Raft log holds.
+    pub(crate) fn open_confirmed(path: &Path) -> Result<Directory, Failure> {
+        let directory = Directory::open(path)?;
+        if directory.live.is_some() { Ok(directory) } else { member::extend(directory, Until::End) }
+    }
+
     /// Finds something out that takes a second look at the files. All of it is done anew where a daemon took one of them away
     /// meanwhile, so it must say nothing before it is done.
     ///
     /// # Errors
     /// As `open`, and whatever `work` says.
     pub(crate) fn look<T>(
-        path: &Path,
+        open: impl Fn() -> Result<Directory, Failure>,
         mut work: impl FnMut(&mut Directory) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let mut tries = 1;
         loop {
-            let mut directory = Directory::open(path)?;
+            let mut directory = open()?;
             match work(&mut directory) {
                 Err(Failure::Io(_) | Failure::File { .. }) if directory.live.is_some() && tries < TRIES => {
                     tries += 1;

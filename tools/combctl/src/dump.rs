@@ -116,6 +116,7 @@ impl Dump<'_> {
     /// Groups from the cursor files that are kept, each with its messages.
     fn groups(&mut self, path: &Path) -> Result<(), Failure> {
         let mut directory = Directory::open(path)?;
+        crate::member::warn_of_omitted(&directory)?;
         let mut messages = directory.messages();
         self.state = std::mem::take(&mut directory.state);
         let (after, first) = directory.checkpoints.first().copied().unwrap_or((Seq(0), FileNumber(1)));

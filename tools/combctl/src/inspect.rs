@@ -30,16 +30,19 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
     let files = files(&layout)?;
     let mut document = json!({"superblock": described(&superblock), "files": files, "liveProcess": live});
     let has_objects = archives(&layout, &mut document)?;
-    let looked = Directory::look(path, |directory| {
-        add(&mut document, "superblock", described(&directory.superblock));
-        add(&mut document, "log", output.about(directory));
-        add(&mut document, "checkpoints", checkpoints(directory));
-        add(&mut document, "recovery", recovery(directory)?);
-        add(&mut document, "member", crate::member::describe(directory)?);
-        let used = DiskUse::measure(&mut directory.messages(), &mut directory.state)?;
-        add(&mut document, "segments", segments(directory, &used));
-        state(directory, &used, queue, &mut document)
-    });
+    let looked = Directory::look(
+        || Directory::open(path),
+        |directory| {
+            add(&mut document, "superblock", described(&directory.superblock));
+            add(&mut document, "log", output.about(directory));
+            add(&mut document, "checkpoints", checkpoints(directory));
+            add(&mut document, "recovery", recovery(directory)?);
+            add(&mut document, "member", crate::member::describe(directory)?);
+            let used = DiskUse::measure(&mut directory.messages(), &mut directory.state)?;
+            add(&mut document, "segments", segments(directory, &used));
+            state(directory, &used, queue, &mut document)
+        },
+    );
     let is_sound = match looked {
         Ok(()) => true,
         Err(Failure::Refused { why, .. }) => {

@@ -401,9 +401,10 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
         Command::Cluster(command) => command.run(&args.data, has_data, &args.connection, output),
         Command::Completions { shell } => manual::completions(Args::command(), *shell),
         Command::Man { directory } => manual::man(Args::command(), directory.as_deref()),
-        Command::Evidence { operation } => {
-            Directory::look(&args.data, |directory| evidence::run(directory, operation, &output))
-        }
+        Command::Evidence { operation } => Directory::look(
+            || Directory::open_confirmed(&args.data),
+            |directory| evidence::run(directory, operation, &output),
+        ),
         Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
         Command::Export { selection, file, archive } => {
             let (printer, selection) = file.open(selection)?;

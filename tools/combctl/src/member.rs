@@ -76,9 +76,22 @@ fn last_by(directory: &Directory, tail: &RaftTail, time: WallTime) -> Seq {
     earlier.last().unwrap_or(directory.last_seq)
 }
 
+/// For commands that show only the data files: warns if a stopped member has later commits, and returns its Raft log.
+pub(crate) fn warn_of_omitted(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
+    let (tail, shown) = (tail(directory)?, directory.last_seq);
+    if let Some(tail) = tail.as_ref().filter(|tail| directory.live.is_none() && tail.last_seq > shown) {
+        warn(&format!(
+            "seq {} to {} are only in the Raft log and are not shown; to include them, run this on a copy from `combctl backup`",
+            shown.next(),
+            tail.last_seq
+        ));
+    }
+    Ok(tail)
+}
+
 /// What `inspect` shows of a member; null for a single node.
 pub(crate) fn describe(directory: &Directory) -> Result<Value, Failure> {
-    Ok(tail(directory)?.map_or(Value::Null, |tail| {
+    Ok(warn_of_omitted(directory)?.map_or(Value::Null, |tail| {
         json!({
             "nodeId": tail.node.map(|node| node.to_string()),
             "restorableTerm": tail.last_term,

@@ -72,7 +72,16 @@ struct Base {
 pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure> {
     with_history(path, |layout, block, live, horizon| {
         let log = Log { layout: &layout, block: &block, view: View::new(horizon.clone()) };
-        let (seq, is_last) = log.commit_at(time)?;
+        let (seq, is_last) = match log.commit_at(time) {
+            Ok(found) => found,
+            // A member's first commits may be only in its Raft log.
+            Err(error) => {
+                let data = comb::replication::is_member(path).then(|| Directory::open(path).ok()).flatten();
+                let empty = data.filter(|data| data.last_seq == Seq(0));
+                let whole = empty.map(|empty| member::extend(empty, Until::Time(time))).transpose()?;
+                return whole.filter(|whole| whole.last_seq > Seq(0)).ok_or(error);
+            }
+        };
         if !is_last {
             return Directory::at(layout, block, live, seq, &horizon);
         }
@@ -91,7 +100,8 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
             )));
         }
         drop(whole);
-        Directory::at(layout, block, live, seq, &horizon)
+        // A running member can have confirmed more commits before that time than its files had when they were searched.
+        member::extend(Directory::at(layout, block, live, seq, &horizon)?, Until::Time(time))
     })
 }
 

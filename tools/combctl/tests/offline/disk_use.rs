@@ -203,8 +203,7 @@ async fn a_follower_that_becomes_leader_has_the_sizes_after_partial_expiry() {
     }
     mixed.configure(json!({"retentionEnabled": true, "completedRetentionSeconds": 1})).await;
     eventually(async || (shown(&mixed).await["retainedBytes"] == kept).then_some(())).await;
-    let committed = leader.status().await["commitIndex"].as_u64();
-    leader.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
+    eventually(async || (inspected(&leader.daemon, "mixed")["bytes"] == kept).then_some(())).await;
     leader.daemon.kill();
     assert_eq!(shown(&lane(&cluster.leader().await.daemon, "mixed")).await["retainedBytes"], kept);
     assert_eq!(inspected(&leader.daemon, "mixed")["bytes"], kept);

@@ -52,6 +52,16 @@ async fn done(desk: &Desk, id: &str) -> Job {
 }
 
 #[tokio::test]
+async fn a_killed_member_shows_the_steps_that_only_its_raft_log_has() {
+    let cluster = crate::setups::cluster(1, &["--log-noop-idle-ms=400"]).await;
+    let daemon = &cluster.nodes[0].daemon;
+    let job = done(&Desk::on(Arc::clone(daemon), "member", json!({})).await, "order-1").await;
+    daemon.kill();
+    let said = ctl_still(&daemon.data(), &["--json", "evidence", job.id()]);
+    assert!(said.status == 0 && said.json()["completion"]["complete"] == true, "{said:?}");
+}
+
+#[tokio::test]
 async fn every_step_is_proven_after_a_kill_and_in_the_daemons_words() {
     let daemon = Arc::new(Daemon::start(SHARED));
     let desk = Desk::on(Arc::clone(&daemon), "proven", json!({})).await;

@@ -33,8 +33,7 @@ async fn copies_include_the_commits_of_the_raft_log() {
     let node = &cluster.nodes[0];
     let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
     lane.api.push_items(hundred(&lane)).await;
-    let committed = node.status().await["commitIndex"].as_u64();
-    node.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
+    let first_time = now().await;
     node.daemon.kill();
     let behind = copy(&node.daemon.data());
     // A kill before the first batch leaves the data files empty.
@@ -43,7 +42,9 @@ async fn copies_include_the_commits_of_the_raft_log() {
         let bytes = fs::metadata(empty.path().join(file)).unwrap().len() as usize;
         write(empty.path(), file, 4096, &vec![0; bytes - 4096]);
     }
-    assert_eq!(copied(empty.path(), "salvage", &[], &lane.queue).lines().count(), 100);
+    for (command, flags) in [("salvage", &[][..]), ("restore", &["--to-time", &first_time])] {
+        assert_eq!(copied(empty.path(), command, flags, &lane.queue).lines().count(), 100, "{command}");
+    }
     node.rejoin().await;
     lane.api = node.api();
     lane.push(&["a", "b"]).await;
@@ -75,6 +76,9 @@ async fn copies_include_the_commits_of_the_raft_log() {
         assert!(copied(behind, command, flags, &lane.queue) == expected, "{command}");
     }
     assert!(ctl(behind, &["export", &lane.queue]).out == expected);
+    for command in ["inspect", "dump"] {
+        assert!(ctl(behind, &[command]).error.contains(&format!("to {last} are only in the Raft log")));
+    }
     assert_eq!(copied(behind, "restore", &["--to-time", &time], &lane.queue).lines().count(), 102);
     let (_home, restored) = target();
     assert!(ctl(behind, &["restore", restored.to_str().unwrap()]).out.contains("from the member's Raft log"));
@@ -84,6 +88,27 @@ async fn copies_include_the_commits_of_the_raft_log() {
     write(current.path(), FIRST_SEGMENT, SECOND_PAYLOAD + 300_000, &[7; 8192]);
     assert_eq!(ctl(current.path(), &["inspect"]).status, 1);
     assert!(copied(current.path(), "salvage", &[], &lane.queue) == expected);
+}
+
+#[tokio::test]
+async fn a_running_member_is_restored_up_to_a_time_that_its_files_have_not_reached() {
+    let cluster = cluster(1, &["--log-noop-idle-ms=400"]).await;
+    let lane = Lane::on(Arc::clone(&cluster.nodes[0].daemon), "running");
+    lane.push(&["first"]).await;
+    testkit::wait::until(async || {
+        ctl(&lane.api.daemon.data(), &["export", &lane.queue]).out.contains("first")
+    })
+    .await;
+    for count in 2..=4 {
+        lane.push(&[&count.to_string()]).await;
+        let (time, (_home, path)) = (now().await, target());
+        let said = ctl(&lane.api.daemon.data(), &["restore", path.to_str().unwrap(), "--to-time", &time]);
+        assert_eq!(
+            (said.status, ctl(&path, &["export", &lane.queue]).out.lines().count()),
+            (0, count),
+            "{said:?}"
+        );
+    }
 }
 
 #[test]
