@@ -35,6 +35,7 @@ pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
 /// Whether I/O is in progress, or the storage thread has work that is due within `horizon`.
 pub fn is_busy(storage: &Storage<impl Ring>, horizon: Duration) -> bool {
     !storage.core.journal.is_idle()
+        || storage.core.journal.oldest_commit_us().is_some()
         || storage.core.state.store.is_loading()
         || storage.timeout.is_some_and(|timeout| timeout <= horizon)
 }
