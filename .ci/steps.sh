@@ -14,7 +14,7 @@ prepare() {
     local entry missing=()
     for entry in cc:build-essential curl:curl dpkg-shlibdeps:dpkg-dev ip:iproute2 jq:jq mkfs.btrfs:btrfs-progs \
         mkfs.ext4:e2fsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl script:bsdutils strace:strace \
-        strip:binutils systemd-analyze:systemd xz:xz-utils; do
+        strip:binutils systemd-analyze:systemd valgrind:valgrind xz:xz-utils; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
@@ -131,6 +131,9 @@ step_faults() {
 
 step equivalence main build "a broker in memory against one on disk"
 step_equivalence() { "$target/debug/combsim" equivalence --seeds 0..300; }
+
+step instructions main build "instructions per request, against the recorded counts"
+step_instructions() { benches/run.py instructions --check "$target/debug/combd"; }
 
 step power main build "power cuts under load"
 step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }

@@ -1,7 +1,8 @@
-"""Instructions per message of two builds of combd, counted by Callgrind.
+"""Instructions per message of one or two builds of combd, counted by Callgrind.
 
 Each build gets the same requests in the same order from one client, with messages of 256 bytes. The storage thread is also counted alone.
-Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind and optimized builds.
+Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind.
+CI runs --check on target/debug/combd, which is only partly optimized, so the recorded counts exceed the published ones.
 """
 
 import argparse
@@ -12,11 +13,16 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from harness import RESULTS
+
 PAYLOAD = "x" * 254
+RECORD = RESULTS / "instructions.json"
+TOLERANCE = 0.05
+CHECKED = ("push 1", "pop and ack 1")
 
 
 class Client:
@@ -84,8 +90,8 @@ def total(profile: Path) -> int:
     return next(int(line.split()[1]) for line in profile.read_text().splitlines() if line.startswith("totals:"))
 
 
-def measure(combd: Path, keep: Path | None) -> dict[str, tuple[float, float]]:
-    """Run every load against one daemon, and return the counts of all threads and of the storage thread."""
+def measure(combd: Path, loads: Iterable[str], keep: Path | None) -> dict[str, tuple[float, float]]:
+    """Run the loads against one daemon, and return the counts of all threads and of the storage thread."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with tempfile.TemporaryDirectory() as home:
@@ -106,37 +112,74 @@ def measure(combd: Path, keep: Path | None) -> dict[str, tuple[float, float]]:
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
                 client, results = connect(port, daemon), {}
-                for number, (name, load) in enumerate(LOADS.items(), start=1):
+                for number, name in enumerate(loads, start=1):
                     subprocess.run(["callgrind_control", "--zero", str(daemon.pid)], check=True, capture_output=True)
-                    messages = load(client)
+                    messages = LOADS[name](client)
                     subprocess.run(["callgrind_control", "--dump", str(daemon.pid)], check=True, capture_output=True)
                     threads = list(Path(home).glob(f"count.{number}-*"))
                     storage = max(threads, key=lambda profile: profile.read_text().count("comb::broker::state"))
                     results[name] = sum(map(total, threads)) / messages, total(storage) / messages
                     if keep:
                         keep.mkdir(parents=True, exist_ok=True)
-                        shutil.copy(storage, keep / f"callgrind.out.{number}")
+                        for profile in threads:
+                            shutil.copy(profile, keep / profile.name.replace("count", "callgrind.out"))
                 return results
             finally:
                 daemon.kill()
 
 
-def main() -> None:
-    """Print a Markdown table."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("before", type=Path)
-    parser.add_argument("after", type=Path)
-    parser.add_argument("--profiles", type=Path, help="keep the profiles of AFTER's storage thread in this directory")
-    arguments = parser.parse_args()
-    before, after = measure(arguments.before, None), measure(arguments.after, arguments.profiles)
-    print(
-        "| load | all threads, before | after | ratio | storage thread, before | after | ratio |\n|---|" + "---:|" * 6
-    )
-    for name in LOADS:
-        cells = (
-            f"{old:,.0f} | {new:,.0f} | {new / old:.2f}" for old, new in zip(before[name], after[name], strict=True)
+def increases(recorded: dict[str, int], counts: dict[str, int]) -> list[str]:
+    """The loads whose count exceeds the recorded one by more than the tolerance."""
+    return [name for name, count in counts.items() if count > recorded[name] * (1 + TOLERANCE)]
+
+
+def check(counts: dict[str, int]) -> None:
+    """Exit with an error if a count has risen."""
+    record = json.loads(RECORD.read_text())
+    for name, count in counts.items():
+        print(f"{name}: {count:,}, which is {count / record['counts'][name]:.3f} of the recorded count")
+    if risen := increases(record["counts"], counts):
+        raise SystemExit(
+            f"the instruction count rose by more than {TOLERANCE:.0%} for: {'; '.join(risen)}\n"
+            f"Find the cause with --profiles. If it is a compiler other than {record['compiler']}, use --record."
         )
+
+
+def print_table(builds: list[dict[str, tuple[float, float]]]) -> None:
+    """Print the counts of one build, or of two with their ratios."""
+    columns = " | after | ratio" * (len(builds) - 1)
+    print(f"| load | all threads{columns} | storage thread{columns} |\n|---|" + "---:|" * (4 * len(builds) - 2))
+    for name in builds[0]:
+        cells = [
+            f"{first:,.0f}" + "".join(f" | {other:,.0f} | {other / first:.2f}" for other in others)
+            for first, *others in zip(*(build[name] for build in builds), strict=True)
+        ]
         print(f"| {name} | {' | '.join(cells)} |")
+
+
+def main() -> None:
+    """Count, and print, check or record the result."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("combd", type=Path)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("after", type=Path, nargs="?", help="a second build to compare with the first")
+    mode.add_argument("--check", action="store_true", help="fail if the build of the tests exceeds the recorded counts")
+    mode.add_argument("--record", action="store_true", help="record the counts of the build of the tests")
+    parser.add_argument("--profiles", type=Path, help="keep the last build's profiles in this directory")
+    arguments = parser.parse_args()
+    if not shutil.which("valgrind"):
+        parser.error("valgrind was not found; install it")
+    if not (arguments.check or arguments.record):
+        programs = filter(None, (arguments.combd, arguments.after))
+        print_table([measure(program, LOADS, arguments.profiles) for program in programs])
+        return
+    measured = measure(arguments.combd, CHECKED, arguments.profiles)
+    counts = {name: round(count) for name, (count, _) in measured.items()}
+    if arguments.check:
+        check(counts)
+    else:
+        compiler = subprocess.check_output(["rustc", "--version"], text=True).strip()
+        RECORD.write_text(json.dumps({"compiler": compiler, "counts": counts}, indent=2) + "\n")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from builds.instructions import increases
 from compare.comparison import Comparison
 from harness import Json, paired_cells, resume, update_block
 from scale.stalls import Sample, window
@@ -44,6 +45,10 @@ class Reports(unittest.TestCase):
         rates = {"comb": (10, 20, 30), "redis streams": (11, 19, 31)}
         lines = [line(peer, "push-1x1", round=n, messages_per_s=rates[peer][n]) for peer in rates for n in range(3)]
         self.assertIn("| 20/s | 19/s, redis streams | 0.97 (0.91–1.05) |", Comparison(lines).headline())
+
+    def test_an_instruction_count_may_rise_by_five_percent(self) -> None:
+        counts = {"lower": 900, "tolerated": 1050, "risen": 1051}
+        self.assertEqual(increases(dict.fromkeys(counts, 1000), counts), ["risen"])
 
     def test_ratios_are_formed_within_rounds(self) -> None:
         rest = {"p99_ms": 1, "resident_mib": 1, "anonymous_mib": 1}
