@@ -25,6 +25,7 @@ use self::behind::Behind;
 use self::renewal::Renewal;
 use crate::cursor;
 use crate::engine::EngineSettings;
+use crate::engine::buffers::FrameBuffers;
 use crate::engine::checkpoint::Checkpointing;
 use crate::engine::lane::Lane;
 use crate::engine::lookup::{Answer, Lookups};
@@ -39,7 +40,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, MessageRef, frame_bytes};
 use crate::index::Lookup;
 use crate::index::tiers::Tiers;
 use crate::io::{AlignedBuf, Clock, Completion, Ring, Waker, shared_bytes};
-use crate::log::appender::{Frame, Stamp, empty_body};
+use crate::log::appender::{Frame, Stamp};
 use crate::log::cache::TailCache;
 use crate::meters::Meters;
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
@@ -213,6 +214,7 @@ pub struct Engine<R: Ring> {
     pub meters: Arc<Meters>,
     pub(super) compression: super::compression::Link,
     pub(super) frame_sizes: FrameSizes,
+    pub(super) buffers: FrameBuffers,
     pub(crate) id_maps: Arc<super::id_maps::Link>,
     pub(crate) extractions: super::extraction::Extractions,
     pub(crate) table_queues: super::tables::work::TableQueues,
@@ -289,6 +291,7 @@ impl<R: Ring> Engine<R> {
             meters: Arc::default(),
             compression: Default::default(),
             frame_sizes: FrameSizes::default(),
+            buffers: FrameBuffers::default(),
             id_maps: Arc::default(),
             unindexed: Vec::new(),
             extractions: Default::default(),
@@ -496,7 +499,7 @@ impl<R: Ring> Engine<R> {
         let mut proposal = self.begin_proposal(&group);
         let files = 1 + u32::from(group.runs > 0);
         let ticket = self.begin_flight(seq, files);
-        let mut body = empty_body();
+        let mut body = self.buffers.take(FRAME_HEADER_BYTES + MessageRef::BYTES + group.deltas.len());
         if let Some(data) = group.messages.take() {
             let frame = self.segments.active.commit(seq, group.runs, stamp, data);
             self.checkpointing.message_bytes += frame.data.len() as u64;
@@ -702,6 +705,14 @@ impl<R: Ring> Engine<R> {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.flights.is_empty() && self.loads.is_empty() && self.lookups.is_idle()
+    }
+
+    /// Whether no work in progress needs `submit` or a checkpoint step after the last commit.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.is_idle()
+            && self.poison.is_none()
+            && !self.is_checkpointing()
+            && !(self.roll_asked || self.segments.awaits_seal() || self.cursors.awaits_seal())
     }
 
     /// Ends, step by step between calls of `submit` and `poll`: everything staged is made durable, a noop carries the

@@ -10,6 +10,7 @@
 //!
 //! Must not: decide commands, know HTTP.
 
+mod buffers;
 pub mod checkpoint;
 pub mod commit;
 pub(crate) mod compression;

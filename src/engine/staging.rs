@@ -154,11 +154,7 @@ impl<R: Ring> Engine<R> {
 
     /// Stages one run and says where it will be.
     pub fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {
-        let data = self.open.messages.get_or_insert_with(|| {
-            let mut data = AlignedBuf::with_capacity(self.frame_sizes.capacity());
-            data.resize_zeroed(FRAME_HEADER_BYTES);
-            data
-        });
+        let data = self.open.messages.get_or_insert_with(|| self.buffers.take(self.frame_sizes.capacity()));
         let place = Place {
             segment: self.segments.active.number(),
             position: self.segments.active.position() + data.len() as u64,

@@ -13,6 +13,7 @@
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fmt;
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
@@ -32,6 +33,9 @@ pub struct AlignedBuf {
     capacity: usize,
     /// Bytes between the start of the allocation and `start`.
     padding: usize,
+    /// Memory that is known to hold zeros, so that a reused buffer need not write its padding again. Every write into this
+    /// range shortens it from the start. It can extend beyond `length`, and is empty if its start is not before its end.
+    zeros: Range<usize>,
 }
 
 /// Gives an unallocated buffer an address that is aligned like an allocated one.
@@ -49,7 +53,13 @@ impl AlignedBuf {
     /// An empty buffer without memory.
     #[must_use]
     pub fn new() -> AlignedBuf {
-        AlignedBuf { start: NonNull::<Block>::dangling().cast(), length: 0, capacity: 0, padding: 0 }
+        AlignedBuf {
+            start: NonNull::<Block>::dangling().cast(),
+            length: 0,
+            capacity: 0,
+            padding: 0,
+            zeros: 0..0,
+        }
     }
 
     /// An empty buffer with room for at least `bytes` bytes.
@@ -100,13 +110,25 @@ impl AlignedBuf {
             self.start.as_ptr().add(self.length).copy_from_nonoverlapping(data.as_ptr(), data.len());
         }
         self.length += data.len();
+        self.zeros.start = self.zeros.start.max(self.length);
     }
 
     /// Makes the length `bytes`: cuts, or appends zeroes.
     pub fn resize_zeroed(&mut self, bytes: usize) {
         if let Some(more) = bytes.checked_sub(self.length) {
             self.reserve(more);
-            // SAFETY: `reserve` made room for `more` bytes after `length`.
+            let more = if (self.zeros.start..=self.zeros.end).contains(&bytes) {
+                let unknown = self.zeros.start.saturating_sub(self.length);
+                self.zeros.start -= unknown;
+                unknown
+            } else {
+                if bytes > self.zeros.end {
+                    self.zeros = self.length..bytes;
+                }
+                more
+            };
+            // SAFETY: `reserve` made room for at least `more` bytes after `length`. The rest, up to `bytes`, is in `zeros`
+            // and therefore initialised.
             unsafe {
                 self.start.as_ptr().add(self.length).write_bytes(0, more);
             }
@@ -140,12 +162,14 @@ impl AlignedBuf {
     /// The bytes, to change them in place.
     #[must_use]
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
+        self.zeros.start = self.zeros.start.max(self.length);
         // SAFETY: as in `as_slice`, and `self` is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.length) }
     }
 
     /// The room after the bytes, for a read to fill.
     pub(super) fn spare(&mut self) -> &mut [MaybeUninit<u8>] {
+        self.zeros = 0..0;
         // SAFETY: the memory from `length` to `capacity` is allocated, and `MaybeUninit` promises no content.
         unsafe {
             std::slice::from_raw_parts_mut(
@@ -164,7 +188,7 @@ impl AlignedBuf {
         self.length += bytes;
     }
 
-    fn reserve(&mut self, more: usize) {
+    pub(crate) fn reserve(&mut self, more: usize) {
         let needed = self.length.checked_add(more).expect("a buffer is shorter than the address space");
         if needed > self.capacity {
             self.grow_to(needed.max(self.capacity.saturating_mul(2)));
@@ -201,6 +225,7 @@ impl AlignedBuf {
         self.start = start;
         self.padding = padding;
         self.capacity = capacity;
+        self.zeros = 0..0;
     }
 
     /// Gives the memory back; the caller replaces `start` and `capacity` or never uses them again.
@@ -298,6 +323,24 @@ mod tests {
         buf.clear();
         buf.pad_to_block();
         assert!(buf.is_empty());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_sequence_of_changes_matches_a_vector(
+            changes in proptest::collection::vec((0..5_u8, 0..20_usize), 0..60),
+        ) {
+            let (mut buf, mut expected) = (AlignedBuf::new(), Vec::new());
+            for (change, bytes) in changes.into_iter().map(|(change, size)| (change, size * 300)) {
+                match change {
+                    0 => _ = (buf.extend_from_slice(&vec![1; bytes / 4]), expected.extend(vec![1; bytes / 4])),
+                    1 => _ = (buf.as_mut_slice().fill(2), expected.fill(2)),
+                    2 => _ = (buf.truncate(bytes / 4), expected.truncate(bytes / 4)),
+                    _ => _ = (buf.resize_zeroed(bytes), expected.resize(bytes, 0)),
+                }
+                assert_eq!(buf.as_slice(), expected);
+            }
+        }
     }
 
     #[test]

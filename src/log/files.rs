@@ -232,14 +232,11 @@ pub(crate) fn prepare_as<F: Fs>(
 /// What the operating system said.
 pub fn fill<F: FsFile>(file: &F, header: &FileHeader) -> io::Result<()> {
     let first = AlignedBuf::from(&header.encode()[..]);
-    let mut zeros = AlignedBuf::zeroed(FILL_BYTES);
+    let mut zeros = AlignedBuf::zeroed(header.file_bytes.min(FILL_BYTES as u64) as usize);
     file.write_at(0, &first)?;
     let mut position = BLOCK_BYTES as u64;
     while position < header.file_bytes {
-        let left = header.file_bytes - position;
-        if left < FILL_BYTES as u64 {
-            zeros = AlignedBuf::zeroed(usize::try_from(left).unwrap_or(FILL_BYTES));
-        }
+        zeros.truncate(usize::try_from(header.file_bytes - position).unwrap_or(FILL_BYTES));
         file.write_at(position, &zeros)?;
         position += zeros.len() as u64;
     }

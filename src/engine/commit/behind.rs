@@ -80,7 +80,11 @@ impl<File> Batches<File> {
             last.ticket.is_none() && end == (number, frame.position) && last.data.len() < self.batch_bytes
         });
         match open.and_then(|last| Arc::get_mut(&mut last.data)) {
-            Some(data) => data.extend_from_slice(frame.data.as_slice()),
+            Some(data) => {
+                // Growing in steps would copy every frame a second time.
+                data.reserve(self.batch_bytes + COPY_BYTES_MAX - data.len());
+                data.extend_from_slice(frame.data.as_slice());
+            }
             None => {
                 let (position, data) = (frame.position, Arc::new(AlignedBuf::from(frame.data.as_slice())));
                 self.queue.push_back(Batch {
@@ -201,6 +205,7 @@ impl<R: Ring> Engine<R> {
 
     /// Writes a frame of the commit that is being submitted. A leader's frame waits until the cluster has committed it.
     pub(super) fn write_frame(&mut self, kind: FileKind, frame: Frame, ticket: u64, is_copied: bool) {
+        self.buffers.offer(&frame.data);
         let (seq, lane) =
             (self.submitted, if kind == FileKind::Segment { &self.segments } else { &self.cursors });
         let is_logged = self.behind.is_enabled && self.replication.is_some();
