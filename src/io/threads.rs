@@ -107,16 +107,21 @@ impl Ring for ThreadsRing {
     }
 
     fn wait(&mut self, timeout: Option<Duration>, out: &mut Vec<Completion>) -> io::Result<()> {
-        let started = Instant::now();
+        let mut started: Option<Instant> = None;
         let had = out.len();
         self.submit()?;
         let mut woken = self.waker.disarm();
         loop {
             self.take_done(out);
-            let left = timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
-            if woken || out.len() > had || left == Some(Duration::ZERO) {
+            if woken || out.len() > had {
                 return Ok(());
             }
+            let left =
+                timeout.map(|timeout| started.map_or(timeout, |at| timeout.saturating_sub(at.elapsed())));
+            if left == Some(Duration::ZERO) {
+                return Ok(());
+            }
+            started.get_or_insert_with(Instant::now);
             if self.waker.arm() {
                 let slept = self.sleep(left);
                 woken = self.waker.disarm();

@@ -139,6 +139,7 @@ impl AckWork {
                         Some(last) if (last.partition, last.lease) == (partition, item.lease) => {
                             groups.len() - 1
                         }
+                        _ if call.items.len() == 1 => 0,
                         _ => *known.entry((partition, item.lease)).or_insert(groups.len()),
                     };
                     match groups.get_mut(at) {

@@ -206,7 +206,9 @@ impl Dispatcher {
         fetches: &mut Waiting,
     ) {
         loop {
-            self.follow_touched(cx, keeper, retention, fetches);
+            if !cx.state.touched.is_empty() {
+                self.follow_touched(cx, keeper, retention, fetches);
+            }
             self.reopen_lists(cx);
             if keeper.end_lapsed(cx).is_err()
                 || self.register_parked(cx, keeper).is_err()
@@ -229,10 +231,12 @@ impl Dispatcher {
         retention: &mut Retention,
         fetches: &mut Waiting,
     ) {
-        let mut postponed = std::mem::take(&mut self.ready.postponed);
-        postponed.sort_unstable();
-        postponed.dedup();
-        self.ready.fresh.extend(postponed);
+        if !self.ready.postponed.is_empty() {
+            let mut postponed = std::mem::take(&mut self.ready.postponed);
+            postponed.sort_unstable();
+            postponed.dedup();
+            self.ready.fresh.extend(postponed);
+        }
         self.advance_deferred(cx, keeper);
         self.handle_deadlines(cx, keeper, retention, fetches, SLICE);
     }

@@ -136,6 +136,10 @@ impl Space {
         Debt { amount: self.debt, is_being_paid, ..NO_DEBT }
     }
 
+    pub(in crate::broker) fn is_idle(&self) -> bool {
+        matches!(self.task, Task::Idle)
+    }
+
     /// When there is something to do, if nothing else happens before.
     pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
         match &self.task {

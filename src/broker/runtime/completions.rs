@@ -56,10 +56,9 @@ impl Completions {
             "commit {durable} counts as durable, but only {submitted} was submitted"
         );
         self.newest = self.newest.max(durable);
-        let count = self.waiting.partition_point(|(barrier, _)| *barrier <= reached);
-        self.waiting.drain(..count).map(move |(barrier, task)| {
-            assert!(barrier <= reached, "a response would precede its commit {}", barrier.commit);
-            task
+        std::iter::from_fn(move || {
+            self.waiting.front().filter(|(barrier, _)| *barrier <= reached)?;
+            self.waiting.pop_front().map(|(_, task)| task)
         })
     }
 

@@ -43,12 +43,17 @@ macro_rules! features {
                 Features { $($name: Feature::open(cx),)* }
             }
 
+            #[inline(always)]
             pub(super) fn slots(&mut self) -> [Option<&mut dyn Any>; Slot::Count as usize] {
                 [$(Some(&mut self.$name),)*]
             }
 
             pub(super) fn due(&self, cx: View<'_>) -> Option<LogTime> {
-                [$(Feature::due(&self.$name, cx),)*].into_iter().flatten().min()
+                let mut first = None;
+                $(if let Some(due) = Feature::due(&self.$name, cx) {
+                    first = Some(first.map_or(due, |first| due.min(first)));
+                })*
+                first
             }
 
             pub(super) fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {

@@ -52,13 +52,14 @@ impl Accountant {
 
     /// Whether this step measures. If it does not, a later one will.
     fn is_due(&mut self, now: LogTime) -> bool {
-        self.is_behind = self.budget.limit().is_some();
+        self.is_behind = self.is_behind || self.budget.limit().is_some();
         self.is_behind && self.due <= now
     }
 
     /// The step that measured may have gone on to change or reject something.
     pub(super) fn note_step(&mut self, seq: Seq, has_rejections: bool) {
-        self.is_behind |= (seq != self.seq || has_rejections) && self.budget.limit().is_some();
+        self.is_behind =
+            self.is_behind || ((seq != self.seq || has_rejections) && self.budget.limit().is_some());
     }
 
     /// One step of a follower, which has no ready lists. It reserves their memory, because it may have to lead.

@@ -37,6 +37,7 @@ pub fn is_busy(storage: &Storage<impl Ring>, horizon: Duration) -> bool {
     !storage.core.journal.is_idle()
         || storage.core.journal.oldest_commit_us().is_some()
         || storage.core.state.store.is_loading()
+        || storage.is_postponed
         || storage.timeout.is_some_and(|timeout| timeout <= horizon)
 }
 

@@ -66,6 +66,9 @@ const PAUSE_US_MAX: u64 = 100;
 /// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
 const RESUMED_PER_STEP: usize = 512;
 
+/// Maximum time from a step that only responds to the next full step.
+const POSTPONED_US: u64 = 5000;
+
 /// Longest wait of a step while the engine is being closed.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
 
@@ -154,6 +157,10 @@ pub struct Storage<R: Ring> {
     next_id: u64,
     /// How long the next step may wait when nothing happens before.
     pub(super) timeout: Option<Duration>,
+    /// Until when the last full step found nothing due.
+    quiet_until: LogTime,
+    /// The last step only responded, so a full one is owed.
+    pub(super) is_postponed: bool,
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
     last_step_us: u64,
@@ -199,6 +206,8 @@ impl<R: Ring> Storage<R> {
             load_bytes: 0,
             next_id: 0,
             timeout: Some(Duration::ZERO),
+            quiet_until: LogTime(0),
+            is_postponed: false,
             closing: false,
             last_step_us: 0,
             hold: Hold::default(),
@@ -221,7 +230,35 @@ impl<R: Ring> Storage<R> {
     /// it must not be called again then.
     pub fn step(&mut self) -> Option<Ended> {
         self.core.journal.poll(self.timeout);
-        self.work()
+        self.is_postponed = self.only_respond();
+        if self.is_postponed { None } else { self.work() }
+    }
+
+    /// Sends the responses of a finished commit if nothing else is in progress or due. Returns whether it did.
+    ///
+    /// No task has run since the last full step, so its deadlines still hold. Another thread may have woken this one at the
+    /// same moment, which is why a full step follows with the next request, or after `POSTPONED_US`. No response is left
+    /// waiting, so this cannot happen twice in a row.
+    fn only_respond(&mut self) -> bool {
+        let (engine, waiting) = (&self.core.journal, self.completions.len());
+        let is_quiet = waiting > 0
+            && engine.is_at_rest()
+            && self.unfinished() == waiting
+            && self.tasks.is_empty()
+            && self.channels.requests.is_empty()
+            && self.status.phase() == Phase::Ready
+            && self.space.is_idle()
+            && self.looking.is_none()
+            && !self.core.state.store.is_loading()
+            && !self.waits_for_room();
+        let Some(now) = is_quiet.then(|| engine.log_time()).filter(|now| *now < self.quiet_until) else {
+            return false;
+        };
+        self.timeout = Some(Duration::from_micros(POSTPONED_US.min(self.quiet_until.0 - now.0)));
+        self.publish();
+        self.report();
+        self.send_batch();
+        true
     }
 
     /// A turn without the wait.
@@ -279,7 +316,6 @@ impl<R: Ring> Storage<R> {
             }
         }
         self.core.tick();
-        self.core.settle();
         self.handle_signals();
         self.look_up_wanted();
         self.core.with(|cx, _| {
@@ -312,6 +348,9 @@ impl<R: Ring> Storage<R> {
         }
         self.timeout =
             if self.closing { Some(Duration::ZERO) } else { self.next_timeout(drained, made_room, stopping) };
+        self.quiet_until = self
+            .timeout
+            .map_or(LogTime(u64::MAX), |timeout| self.core.now.plus_us(timeout.as_micros() as u64));
         None
     }
 
@@ -356,13 +395,15 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    fn waits_for_room(&self) -> bool {
+        !self.blocked.is_empty() || self.core.wants_room() || self.core.sweep_wants_room()
+    }
+
     /// `None`: only a completion, a message or the waker brings something to do.
     fn next_timeout(&self, drained: bool, made_room: bool, stopping: bool) -> Option<Duration> {
         let engine = &self.core.journal;
-        let waits_for_room =
-            !self.blocked.is_empty() || self.core.wants_room() || self.core.sweep_wants_room();
-        let can_go_on =
-            (made_room && waits_for_room) || (!drained && self.blocked.is_empty() && engine.takes_more());
+        let can_go_on = (made_room && self.waits_for_room())
+            || (!drained && self.blocked.is_empty() && engine.takes_more());
         let can_retry = !self.blocked.is_empty() && !engine.has_open() && engine.is_idle();
         let has_more = !self.yielded.is_empty() || !self.resumed.is_empty() || self.core.has_spawned();
         if can_go_on {
@@ -740,15 +781,14 @@ impl<R: Ring> Storage<R> {
     fn publish(&mut self) {
         let engine = &self.core.journal;
         let submitted = Seq(engine.staged().0 - u64::from(engine.has_open()));
-        for task in self.completions.release(self.reads.reached(engine), submitted) {
-            self.ready.push(task);
-        }
+        self.ready.extend(self.completions.release(self.reads.reached(engine), submitted));
     }
 
     fn send_batch(&mut self) {
         if !self.ready.is_empty() {
             self.status.note_contracts(&self.core.state);
-            self.channels.send(&mut self.ready, &self.status.tasks.relay);
+            let has_others = self.completions.len() > 0;
+            self.channels.send(&mut self.ready, &self.status.tasks.relay, has_others);
         }
     }
 

@@ -52,6 +52,7 @@ impl<'a> Uses<'a> for () {
 }
 
 impl<'a, F: Registered> Uses<'a> for &'a mut F {
+    #[inline(always)]
     fn take(slots: &mut Slots<'a>) -> Self {
         let feature = slots.get_mut(F::SLOT).and_then(Option::take);
         feature.and_then(<dyn Any>::downcast_mut).expect("`Uses` names each feature at most once")
@@ -59,18 +60,21 @@ impl<'a, F: Registered> Uses<'a> for &'a mut F {
 }
 
 impl<'a, A: Uses<'a>, B: Uses<'a>> Uses<'a> for (A, B) {
+    #[inline(always)]
     fn take(slots: &mut Slots<'a>) -> Self {
         (A::take(slots), B::take(slots))
     }
 }
 
 impl<'a, A: Uses<'a>, B: Uses<'a>, C: Uses<'a>> Uses<'a> for (A, B, C) {
+    #[inline(always)]
     fn take(slots: &mut Slots<'a>) -> Self {
         (A::take(slots), B::take(slots), C::take(slots))
     }
 }
 
 impl<'a, A: Uses<'a>, B: Uses<'a>, C: Uses<'a>, D: Uses<'a>> Uses<'a> for (A, B, C, D) {
+    #[inline(always)]
     fn take(slots: &mut Slots<'a>) -> Self {
         (A::take(slots), B::take(slots), C::take(slots), D::take(slots))
     }

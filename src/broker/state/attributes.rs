@@ -28,6 +28,8 @@ pub struct Attributes {
     pub(super) text_bytes: u64,
     /// One bit for each kind that a partition or cursor has had.
     of_partitions: u64,
+    /// The same for any owner. Every pop and ack asks for kinds that most logs never use.
+    kinds: u64,
 }
 
 fn encoded_bytes(value: Option<&Arc<dyn Value>>) -> u64 {
@@ -50,8 +52,16 @@ fn partition_keys(id: PartitionId) -> [RangeInclusive<Key>; 2] {
 impl Attributes {
     /// The attribute of type `A` with this key.
     #[must_use]
+    #[inline]
     pub fn get<A: Attribute>(&self, key: impl Into<Key>) -> Option<&A> {
-        (&**self.tables.get(&A::KIND)?.get(&key.into())? as &dyn Any).downcast_ref()
+        if self.kinds >> (A::KIND % 64) & 1 == 0 {
+            return None;
+        }
+        self.value(A::KIND, key.into())?.downcast_ref()
+    }
+
+    fn value(&self, kind: u8, key: Key) -> Option<&dyn Any> {
+        Some(&**self.tables.get(&kind)?.get(&key)?)
     }
 
     /// The attributes of type `A` in a key range. This can include those of an owner that was just deleted.
@@ -97,6 +107,7 @@ impl Attributes {
         };
         self.text_bytes =
             self.text_bytes + encoded_bytes(record.value.as_ref()) - encoded_bytes(old.as_ref());
+        self.kinds |= 1 << (record.kind % 64);
         self.of_partitions |= u64::from(record.key.owner.partition().is_some()) << (record.kind % 64);
     }
 

@@ -173,7 +173,8 @@ pub(super) fn spend(units: &mut usize) -> bool {
 
 /// The key after `last`, wrapping around.
 fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
-    *last = *map.range((Excluded(*last), Unbounded)).next().or_else(|| map.first_key_value())?.0;
+    let first = map.first_key_value()?;
+    *last = *map.range((Excluded(*last), Unbounded)).next().unwrap_or(first).0;
     Some(*last)
 }
 

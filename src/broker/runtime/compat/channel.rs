@@ -123,7 +123,12 @@ impl Channels {
     }
 
     /// Passes finished tasks to the relay, and wakes it with a batch that holds the replies of the commands among them.
-    pub(in crate::broker::runtime) fn send(&self, finished: &mut Vec<AnyTask>, relay: &Relay) {
+    pub(in crate::broker::runtime) fn send(
+        &self,
+        finished: &mut Vec<AnyTask>,
+        relay: &Relay,
+        has_others: bool,
+    ) {
         let mut batch = Answers::default();
         for task in finished.iter_mut() {
             if let Some(CommandCall { slot, result, .. }) = (&mut **task as &mut dyn Any).downcast_mut() {
@@ -133,9 +138,10 @@ impl Channels {
                 batch.replies.extend(slot.take().zip(reply));
             }
         }
-        relay.complete(finished);
-        // The embedded API has no receiver.
-        let _ = self.answers.send(batch);
+        if relay.complete(finished, has_others) || !batch.replies.is_empty() {
+            // The embedded API has no receiver.
+            let _ = self.answers.send(batch);
+        }
     }
 }
 

@@ -24,9 +24,9 @@ impl Handle {
         self.run_as(None, PushWork::independent(groups))
     }
 
-    /// Whether `push_combined` is available.
+    /// Whether `push_combined` is available, and other pushes are likely to arrive.
     pub(crate) fn combines_pushes(&self) -> bool {
-        self.relay().is_running() && self.runs_tasks()
+        self.relay().is_batching() && self.runs_tasks()
     }
 
     /// Like `store`, for several requests. It wakes the storage thread now.

@@ -2,8 +2,11 @@
 //!
 //! A wake-up costs more than a small request. Requests that the runtime reads together therefore share a wake-up of the
 //! storage thread and a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
+//!
+//! A request that is alone has nothing to share, and the detour only delays it. After several such requests in a row, both
+//! wake-ups are immediate too, until two requests overlap. A wrong guess costs time, but never changes a result.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
 use tokio::sync::{Notify, mpsc};
 
@@ -17,6 +20,9 @@ use crate::sync::Mutex;
 /// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
 const BATCH: u32 = 32;
 
+/// Requests in a row that must have been alone before the next one is expected to be.
+const ALONE_AFTER: u8 = 8;
+
 #[derive(Default)]
 pub(in crate::broker::runtime) struct Relay {
     is_running: AtomicBool,
@@ -25,7 +31,17 @@ pub(in crate::broker::runtime) struct Relay {
     has_work: Notify,
     /// Requests that share their task with another one. `SpinPolicy` must not take them for a single client.
     combined: AtomicU32,
-    completions: Mutex<Vec<AnyTask>>,
+    /// Requests in a row that were alone. It wraps around, so that sharing is tried again: on a very fast disk, the requests
+    /// of many clients may never overlap while each is submitted at once.
+    alone: AtomicU8,
+    completions: Mutex<Option<Outbox>>,
+}
+
+/// What the storage thread uses while the relay runs.
+struct Outbox {
+    tasks: Vec<AnyTask>,
+    policy: SpinPolicy,
+    waker: Waker,
 }
 
 impl std::fmt::Debug for Relay {
@@ -37,7 +53,7 @@ impl std::fmt::Debug for Relay {
 impl Relay {
     /// Wakes the storage thread for queued work, at the latest after the tasks that are ready to run now.
     pub(super) fn announce(&self, work: u32, waker: &Waker) {
-        if work >= BATCH || !self.is_running() {
+        if work >= BATCH || !self.is_batching() {
             return waker.nudge(work);
         }
         match self.work.fetch_add(work, Ordering::AcqRel) {
@@ -54,8 +70,9 @@ impl Relay {
         self.flush(waker);
     }
 
-    pub(super) fn is_running(&self) -> bool {
-        self.is_running.load(Ordering::Acquire)
+    /// Whether a request should wait for those that the runtime reads with it.
+    pub(super) fn is_batching(&self) -> bool {
+        self.is_running.load(Ordering::Acquire) && self.alone.load(Ordering::Relaxed) < ALONE_AFTER
     }
 
     fn flush(&self, waker: &Waker) {
@@ -64,13 +81,22 @@ impl Relay {
         }
     }
 
-    /// Takes finished tasks. While the relay runs, it completes them when it receives the next batch.
-    pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>) {
-        let mut completions = self.completions.lock();
-        match self.is_running() {
-            true => completions.append(tasks),
-            false => tasks.drain(..).for_each(|task| task.complete()),
+    /// Takes finished tasks, while `has_others` says that more wait for a commit. Returns `true` if the relay completes
+    /// them, which it does when it receives the next batch.
+    pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>, has_others: bool) -> bool {
+        if let Some(Outbox { tasks: relayed, policy, waker }) = &mut *self.completions.lock() {
+            let responses = tasks.len() + self.combined.swap(0, Ordering::Relaxed) as usize;
+            waker.set_spin_us(policy.spin_us(Clock::system().boot_us(), responses, waker.is_spinning()));
+            let is_alone = responses == 1 && !has_others && relayed.is_empty();
+            let alone = if is_alone { self.alone.load(Ordering::Relaxed).wrapping_add(1) } else { 0 };
+            self.alone.store(alone, Ordering::Relaxed);
+            if alone < ALONE_AFTER {
+                relayed.append(tasks);
+                return true;
+            }
         }
+        tasks.drain(..).for_each(|task| task.complete());
+        false
     }
 }
 
@@ -80,7 +106,7 @@ struct Running<'a>(&'a Relay);
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.0.is_running.store(false, Ordering::Release);
-        self.0.completions.lock().clear();
+        self.0.completions.lock().take();
     }
 }
 
@@ -96,14 +122,14 @@ pub(in crate::broker::runtime) async fn complete_tasks(
     mut batches: mpsc::UnboundedReceiver<Answers>,
     spin_us: u32,
 ) {
-    let (relay, waker) = (handle.relay(), &handle.inner.waker);
+    let (relay, waker, mut tasks) = (handle.relay(), handle.inner.waker.clone(), Vec::new());
+    *relay.completions.lock() = Some(Outbox { tasks: Vec::new(), policy: SpinPolicy::new(spin_us), waker });
     relay.is_running.store(true, Ordering::Release);
     let _running = Running(relay);
-    let (clock, mut policy, mut tasks) = (Clock::system(), SpinPolicy::new(spin_us), Vec::new());
     while let Some(batch) = batches.recv().await {
-        std::mem::swap(&mut tasks, &mut relay.completions.lock());
-        let responses = tasks.len() + relay.combined.swap(0, Ordering::Relaxed) as usize;
-        waker.set_spin_us(policy.spin_us(clock.boot_us(), responses, waker.is_spinning()));
+        if let Some(outbox) = &mut *relay.completions.lock() {
+            std::mem::swap(&mut tasks, &mut outbox.tasks);
+        }
         tasks.drain(..).for_each(|task| task.complete());
         deliver(&handle, batch);
     }
