@@ -78,11 +78,20 @@ impl Pool {
     /// Stored messages must stay readable whatever the limit is, so a response that exceeds three quarters of the pool is
     /// admitted when that much is free. It is charged in full. It never waits for the memory of its own request.
     pub(crate) async fn wait_for(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Charge {
-        let held = account::held_bytes();
-        if !self.admit_response(held, bytes, priority) {
-            Box::pin(self.wait(held, bytes, priority)).await;
+        if let Some(charge) = self.try_response(bytes, priority) {
+            return charge;
         }
+        Box::pin(self.wait(account::held_bytes(), bytes, priority)).await;
         Charge { pool: Arc::clone(self), bytes: AtomicU64::new(bytes), priority }
+    }
+
+    /// Like `wait_for`, if the response fits now.
+    pub(crate) fn try_response(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Option<Charge> {
+        self.admit_response(account::held_bytes(), bytes, priority).then(|| Charge {
+            pool: Arc::clone(self),
+            bytes: AtomicU64::new(bytes),
+            priority,
+        })
     }
 
     async fn wait(&self, held: u64, bytes: u64, priority: Priority) {

@@ -545,7 +545,8 @@ fn timestamp(time: WallTime) -> jiff::Timestamp {
 /// A time as the wire shows it: UTC, milliseconds.
 #[must_use]
 pub fn wire_time(time: WallTime) -> String {
-    format!("{:.3}", timestamp(time))
+    const { jiff::fmt::temporal::DateTimePrinter::new().precision(Some(3)) }
+        .timestamp_to_string(&timestamp(time))
 }
 
 /// A time that clients send back or compare as text: UTC, microseconds, always as long.

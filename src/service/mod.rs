@@ -206,6 +206,9 @@ impl Service {
 
     /// Like `room`, with a priority.
     pub(crate) async fn room_as(&self, bytes: u64, priority: Priority) -> Result<Charge, Error> {
+        if let Some(charge) = self.inflight.try_response(bytes, priority) {
+            return Ok(charge);
+        }
         let waiting = self.inflight.wait_for(bytes, priority);
         tokio::time::timeout(self.patience(), waiting).await.map_err(|_| self.inflight.full())
     }

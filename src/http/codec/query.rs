@@ -19,10 +19,16 @@ impl<'a> Query<'a> {
     /// # Errors
     /// 400 when an escape is broken or the bytes are no UTF-8.
     pub(crate) fn parse(text: Option<&'a str>) -> Result<Query<'a>, ApiError> {
-        let mut pairs = Vec::new();
-        for pair in text.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            pairs.push((decode_form(key)?, decode_form(value)?));
+        let (mut pairs, mut rest) = (Vec::new(), text.unwrap_or_default());
+        let is_plain = memchr::memchr2(b'%', b'+', rest.as_bytes()).is_none();
+        while !rest.is_empty() {
+            let pair;
+            (pair, rest) = split_at_byte(rest, b'&');
+            match split_at_byte(pair, b'=') {
+                _ if pair.is_empty() => {}
+                (key, value) if is_plain => pairs.push((key.into(), value.into())),
+                (key, value) => pairs.push((decode_form(key)?, decode_form(value)?)),
+            }
         }
         Ok(Query(pairs))
     }
@@ -33,6 +39,7 @@ impl<'a> Query<'a> {
     }
 
     /// The last value of a key.
+    #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.0.iter().rev().find(|(name, _)| name == key).map(|(_, value)| &**value)
     }
@@ -79,6 +86,13 @@ impl<'a> Query<'a> {
     }
 }
 
+/// The text before and after the first ASCII `separator`, or all of it and nothing. On short texts it is faster than `split_once`.
+pub(crate) fn split_at_byte(text: &str, separator: u8) -> (&str, &str) {
+    let (before, after) =
+        text.split_at(text.bytes().position(|byte| byte == separator).unwrap_or(text.len()));
+    (before, after.get(1..).unwrap_or_default())
+}
+
 fn decode_form(text: &str) -> Result<Cow<'_, str>, ApiError> {
     if text.contains('+') {
         let spaced = text.replace('+', " ");
@@ -92,6 +106,9 @@ fn decode_form(text: &str) -> Result<Cow<'_, str>, ApiError> {
 /// # Errors
 /// 400 when an escape is broken or the bytes are no UTF-8.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, ApiError> {
+    if text.bytes().all(|byte| byte != b'%') {
+        return Ok(text.into());
+    }
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
         let hex = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_hexdigit());

@@ -13,7 +13,7 @@ use super::router::{Router, find_route};
 use super::{ApiError, Level, Limit, Route};
 use crate::http::App;
 use crate::http::codec::binary::{Kind, is_binary};
-use crate::http::codec::query::{Query, decode};
+use crate::http::codec::query::{Query, decode, split_at_byte};
 use crate::http::routing::audit::AuditState;
 use crate::http::wire::body::{Received, receive};
 use crate::service::inflight::Priority;
@@ -185,10 +185,11 @@ impl Request {
 /// The part of a matching `path` at the position where `pattern` has the parameter `name`.
 fn raw_param<'a>(pattern: &str, path: &'a str, name: &str) -> Option<&'a str> {
     // The text before the first parameter is the same in both.
-    let start = pattern.find('{')?;
-    let mut rest = path.get(start..)?;
-    for part in pattern.get(start..)?.split('/') {
-        let (segment, after) = rest.split_once('/').unwrap_or((rest, ""));
+    let start = memchr::memchr(b'{', pattern.as_bytes())?;
+    let (mut parts, mut rest) = (pattern.get(start..)?, path.get(start..)?);
+    while !parts.is_empty() {
+        let ((part, later), (segment, after)) = (split_at_byte(parts, b'/'), split_at_byte(rest, b'/'));
+        parts = later;
         match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
             Some(found) if found == name => return Some(segment),
             Some(found) if found.strip_prefix('*') == Some(name) => return Some(rest),

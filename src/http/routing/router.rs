@@ -91,7 +91,12 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
         Found::Options(allow) => return options(allow),
     };
     // A broken escape is rejected even if the handler does not read that part of the URL.
-    if request.parts.uri.path_and_query().is_some_and(|target| target.as_str().contains('%')) {
+    if request
+        .parts
+        .uri
+        .path_and_query()
+        .is_some_and(|target| memchr::memchr(b'%', target.as_str().as_bytes()).is_some())
+    {
         request.query()?;
         decode(request.parts.uri.path())?;
     }

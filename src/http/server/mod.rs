@@ -338,7 +338,10 @@ impl Exchange {
         }
         if matches!(request.parts.method, Method::GET | Method::HEAD) {
             // A cached pop would deliver its messages again, and every other GET reports live state.
-            response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+            response
+                .headers_mut()
+                .entry(CACHE_CONTROL)
+                .or_insert(const { HeaderValue::from_static("no-store") });
         }
         // A probe that hears "not yet" is no failure.
         if !self.is_probe {

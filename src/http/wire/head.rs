@@ -30,6 +30,7 @@ struct Line<'a> {
 
 impl Line<'_> {
     /// What is behind the name of a header, if it is this one; the name with its colon.
+    #[inline(always)]
     fn value(&self, name: &[u8]) -> Option<&[u8]> {
         let (begin, value) = self.begin.split_at_checked(name.len())?;
         // Most other names differ in length, and so in the position of the colon.

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use serde_json::value::RawValue;
 
 use crate::http::App;
-use crate::http::codec::response::{Reply, json_response};
+use crate::http::codec::response::{Reply, json_response_in};
 use crate::http::model::rendered::AckResult;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::ack::{AckItem, AckSource, AckStatus, AckVerdict, UNKNOWN_STATUS_NOTE};
@@ -180,7 +180,9 @@ async fn ack(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (bytes, depth) = (&received.bytes, app.config.limits.json_depth);
     let body = scan::batch(bytes, depth)?.map_or_else(|| parse(bytes, depth, "ack"), Ok)?;
-    Ok(json_response(StatusCode::OK, acknowledge(app, body).await?))
+    let results = acknowledge(app, body).await?;
+    request.clear_head();
+    Ok(json_response_in(std::mem::take(&mut request.parts.headers), StatusCode::OK, results.into()))
 }
 
 /// Applies the acks of a body, and renders their results as a JSON array.

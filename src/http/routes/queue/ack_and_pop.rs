@@ -139,7 +139,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
 }
 
 /// Completes a response that holds the results of the report.
-fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, &str)>, Error>) -> Reply {
+fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T)>, Error>) -> Reply {
     out.extend_from_slice(b",\"pop\":");
     match popped {
         Ok(Popped::Messages { rendered: (pop, _), guard, permit }) => {

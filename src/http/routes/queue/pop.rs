@@ -174,7 +174,7 @@ impl Asked {
     }
 
     /// The response body and its content type.
-    pub(super) fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, &'static str), Error> {
+    pub(super) fn render(&self, claimed: Claimed<'_>) -> Result<(Vec<u8>, HeaderValue), Error> {
         let Claimed { keys, reply, loaded, operations, delivered, replays } = claimed;
         let (queue, group) = (self.pop.queue(), &self.pop.group);
         // Frames have no fields for conflation or operations.
@@ -190,9 +190,10 @@ impl Asked {
                 head(reply).as_deref(),
                 delivered,
             )?;
-            return Ok((body, binary::POP_CONTENT_TYPE));
+            return Ok((body, const { HeaderValue::from_static(binary::POP_CONTENT_TYPE) }));
         }
-        Ok((answer(keys, queue, group, reply, loaded, operations, (delivered, replays))?, "application/json"))
+        let body = answer(keys, queue, group, reply, loaded, operations, (delivered, replays))?;
+        Ok((body, const { HeaderValue::from_static("application/json") }))
     }
 }
 
@@ -225,18 +226,19 @@ pub(super) fn target(request: &Request, query: &Query<'_>) -> Result<PopTarget, 
     })
 }
 
+/// Delivers messages: 200 with a body, or 204 if there is nothing to report.
 async fn pop(request: &mut Request) -> Reply {
     let mut asked = {
         let query = request.query()?;
         Asked::read(&request.app, target(request, &query)?, &query)?
     };
     asked.pop.peer = request.audit.peer;
-    request.forget_head();
-    respond(&request.app, &asked).await
-}
-
-/// Delivers messages: 200 with a body, or 204 if there is nothing to report.
-pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
+    if asked.pop.wait_us > 0 {
+        request.forget_head()
+    } else {
+        request.clear_head()
+    }
+    let app = &*request.app;
     let poll = pin!(app.pop(&asked.pop, |claimed| asked.render(claimed)));
     let popped = if asked.pop.auto_ack {
         // Its messages cannot be handed back, so a late response is better than none.
@@ -247,7 +249,8 @@ pub(super) async fn respond(app: &App, asked: &Asked) -> Reply {
     match popped.map_err(ApiError::of_pop)? {
         Popped::Messages { rendered: (body, content_type), guard, permit } => {
             let mut response = Response::new(Answer::with_claims(body, guard, permit));
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            *response.headers_mut() = std::mem::take(&mut request.parts.headers);
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
             Ok(response)
         }
         Popped::Empty(reply) => Ok(asked
@@ -266,35 +269,37 @@ fn answer(
     mut operations: Operations,
     (delivered, replays): (&mut Vec<Delivered>, &mut Vec<Replayed>),
 ) -> Result<Vec<u8>, Error> {
-    let lease = reply.lease.map(|lease| lease.text()).unwrap_or_default();
     let mut out = Vec::with_capacity(response_bytes(group, reply) as usize);
-    let (name, id) = reply
-        .claims
-        .first()
-        .map_or(("", String::new()), |claim| (&*claim.partition_name, claim.partition.to_string()));
     out.extend_from_slice(b"{\"success\":true,\"queue\":");
     put_text(&mut out, queue);
     out.extend_from_slice(b",\"partition\":");
-    put_text(&mut out, name);
-    out.extend_from_slice(b",\"partitionId\":");
-    put_text(&mut out, &id);
+    put_text(&mut out, reply.claims.first().map_or("", |claim| &claim.partition_name));
+    out.extend_from_slice(b",\"partitionId\":\"");
+    if let Some(claim) = reply.claims.first() {
+        put_number(&mut out, claim.partition.0);
+    }
+    out.push(b'"');
+    let start = out.len();
     out.extend_from_slice(b",\"leaseId\":");
-    put_text(&mut out, &lease);
+    match reply.lease {
+        Some(lease) => put_uuid(&mut out, lease.0),
+        None => put_text(&mut out, ""),
+    }
     out.extend_from_slice(b",\"consumerGroup\":");
     put_text(&mut out, group);
+    let lease_and_group = start..out.len();
     out.extend_from_slice(b",\"messages\":[");
     let mut loaded = loaded.iter();
     let mut first = true;
+    // What every message of a claim ends with.
+    let mut tail = Vec::with_capacity(out.len() + 32);
     for claim in &reply.claims {
-        // What every message of the claim ends with.
-        let mut tail = b",\"partitionId\":".to_vec();
-        put_text(&mut tail, &claim.partition.to_string());
-        tail.extend_from_slice(b",\"partition\":");
+        tail.clear();
+        tail.extend_from_slice(b",\"partitionId\":\"");
+        put_number(&mut tail, claim.partition.0);
+        tail.extend_from_slice(b"\",\"partition\":");
         put_text(&mut tail, &claim.partition_name);
-        tail.extend_from_slice(b",\"leaseId\":");
-        put_text(&mut tail, &lease);
-        tail.extend_from_slice(b",\"consumerGroup\":");
-        put_text(&mut tail, group);
+        tail.extend_from_slice(out.get(lease_and_group.clone()).unwrap_or_default());
         tail.extend_from_slice(b",\"deliveryAttempt\":");
         put_number(&mut tail, u64::from(claim.attempt));
         tail.extend_from_slice(b",\"offset\":");
