@@ -8,6 +8,18 @@ use std::collections::BTreeMap;
 use super::storage::Job;
 use crate::index::Lookup;
 
+/// Reads for blocked tasks that may be under way at once.
+pub(super) const LOADS_MAX: usize = 64;
+
+/// Of those, so many may be under way when one is begun for a read-only task.
+pub(super) const LOOKS_MAX: usize = LOADS_MAX / 2;
+
+/// Bytes of runs that may be held for blocked tasks; one run is loaded whatever its size.
+pub(super) const LOAD_BYTES_MAX: u64 = 64 << 20;
+
+/// Lookups that are asked for at once; who needs more asks again.
+pub(super) const LOOKUPS_MAX: usize = 4096;
+
 /// Where a task's data comes from.
 pub(super) enum Source {
     /// A segment, an index file or a file with reasons. Only these reads count against the scheduler's limits.

@@ -17,14 +17,14 @@ use super::hold::Hold;
 use super::memory::Accountant;
 use super::pacing::Pacer;
 use super::paging::{Pager, Pins};
-use super::pending::{PendingReads, Source};
+use super::pending::{LOAD_BYTES_MAX, LOADS_MAX, LOOKS_MAX, LOOKUPS_MAX, PendingReads, Source};
 use super::reads::Reads;
 use super::remote::{AwaitingFetch, obstacle};
 use super::shrink::Looks;
 use super::status::{Phase, Status};
 use super::task_queue::{Arrivals, Queued};
 use super::timeline::TimelineRecorder;
-use super::turns::{Turns, Work};
+use super::turns::{RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns, Work};
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
 use crate::broker::protocol::step::{Caller, Wait};
@@ -41,30 +41,12 @@ use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, Seq};
 
-/// Reads for blocked tasks that may be under way at once.
-const LOADS_MAX: usize = 64;
-
-/// Of those, so many may be under way when one is begun for a read-only task.
-const LOOKS_MAX: usize = LOADS_MAX / 2;
-
-/// Bytes of runs that may be held for blocked tasks; one run is loaded whatever its size.
-const LOAD_BYTES_MAX: u64 = 64 << 20;
-
-/// Tasks taken between two looks at the disk.
-const TASKS_PER_STEP: usize = 4096;
-
-/// Maximum time for one kind of tasks in a step: each is bounded, but many expensive ones can arrive together.
-const TASKS_US: u64 = 1000;
-
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
 const LONG_STEP_US: u64 = 200;
 
 /// Between slices of long work the thread sleeps for half a slice, up to this; requests and completions end the sleep.
 /// Otherwise the kernel worker that completes an fsync waits for this thread's whole time slice.
 const PAUSE_US_MAX: u64 = 100;
-
-/// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
-const RESUMED_PER_STEP: usize = 512;
 
 /// Maximum time from a step that only responds to the next full step.
 const POSTPONED_US: u64 = 5000;
@@ -80,9 +62,6 @@ pub enum Ended {
     /// Storage failed.
     Poisoned(String),
 }
-
-/// Lookups that are asked for at once; who needs more asks again.
-const LOOKUPS_MAX: usize = 4096;
 
 /// A task in progress.
 pub(super) struct Job {

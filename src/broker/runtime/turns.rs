@@ -3,6 +3,15 @@
 //! A single push waits for about five steps. With partitions on disk, each kind of bulk work can take milliseconds. The
 //! kinds keep their order and their shares; commits, responses and single pushes advance between them.
 
+/// Tasks taken between two looks at the disk.
+pub(super) const TASKS_PER_STEP: usize = 4096;
+
+/// Maximum time for one kind of tasks in a step: each is bounded, but many expensive ones can arrive together.
+pub(super) const TASKS_US: u64 = 1000;
+
+/// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
+pub(super) const RESUMED_PER_STEP: usize = 512;
+
 /// A step that has taken this long begins no further kind of work.
 const STEP_US: u64 = 1000;
 

@@ -1,21 +1,33 @@
-//! The time that the storage thread gives to a task.
+//! Steps of the storage thread: the time that a task gets, and how its result returns.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::pin::pin;
 use std::sync::{Arc, mpsc as std_mpsc};
+use std::time::Duration;
 
-use tokio::sync::mpsc;
+use futures_util::FutureExt as _;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::broker::runtime::start::{Seams, assemble};
-use crate::broker::runtime::status::Status;
+use crate::broker::rules::create::queue_on_use;
+use crate::broker::runtime::handle::Handle;
+use crate::broker::runtime::handle::relay::complete_tasks;
+use crate::broker::runtime::start::{Assembled, Seams, assemble};
+use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::task_queue::enqueue;
 use crate::broker::staging::task::{Call, tasks};
-use crate::io::sim::{Faults, SimDisk};
-use crate::io::{Clock, IdSource};
-use crate::types::LogTime;
+use crate::io::sim::{Faults, SimDisk, SimFs, SimRing};
+use crate::io::{Clock, IdSource, ManualClock, Waker};
+use crate::types::{LogId, LogTime};
 
 struct Run(Option<Box<dyn FnOnce(LogTime) + Send>>);
 
+struct CreateQueue(String);
+
 tasks! {
+    impl Task for CreateQueue => () {
+        |task, cx| { queue_on_use(cx, &task.0); Ok(()) };
+    }
+
     impl Task for Run => () {
         |task, cx| { task.0.take().unwrap()(cx.now); Ok(()) };
     }
@@ -26,18 +38,21 @@ fn send(status: &Status, work: impl FnOnce(LogTime) + Send + 'static) {
     enqueue(&status.tasks.senders().unwrap().main, task.into()).unwrap();
 }
 
-/// A lease that counted from an earlier time would end while its holder still relies on it.
-#[test]
-fn a_task_that_arrives_during_a_step_gets_no_earlier_time() {
-    const PAUSE_US: u64 = 500;
+fn start() -> (Assembled<SimFs, SimRing>, Arc<Status>, ManualClock) {
     let (clock, hands) = Clock::manual(1_000_000, 1_700_000_000_000_000);
     let (disk, status) = (SimDisk::new(1, Faults::none()), Arc::new(Status::default()));
     let ids = IdSource::seeded(clock.clone(), 1);
     let seams = Seams { fs: disk.fs(), ring: disk.ring(hands.clone()), clock, ids };
     let settings = crate::wiring::broker_settings(&crate::config::Config::defaults());
     let ((_requests, requests), (answers, _answers)) = (mpsc::channel(8), mpsc::unbounded_channel());
-    let mut assembled = assemble(seams, &settings, requests, answers, Arc::clone(&status)).unwrap();
+    (assemble(seams, &settings, requests, answers, Arc::clone(&status)).unwrap(), status, hands)
+}
 
+/// A lease that counted from an earlier time would end while its holder still relies on it.
+#[test]
+fn a_task_that_arrives_during_a_step_gets_no_earlier_time() {
+    const PAUSE_US: u64 = 500;
+    let (mut assembled, status, hands) = start();
     let (shared, (sender, elapsed)) = (Arc::clone(&status), std_mpsc::channel());
     send(&status, move |first| {
         hands.advance_us(PAUSE_US);
@@ -45,4 +60,49 @@ fn a_task_that_arrives_during_a_step_gets_no_earlier_time() {
     });
     (0..2).for_each(|_| assert_eq!(assembled.storage.work(), None));
     assert_eq!(elapsed.try_recv(), Ok(PAUSE_US));
+}
+
+#[test]
+fn a_step_that_only_responds_is_soon_followed_by_a_full_one() {
+    let (mut assembled, status, _) = start();
+    let (storage, mut postponed) = (&mut assembled.storage, 0);
+    status.enter(Phase::Ready);
+    for round in 0..20 {
+        let (sender, mut response) = oneshot::channel();
+        let task = Call::boxed(CreateQueue(format!("q{round}")), Some(sender));
+        enqueue(&status.tasks.senders().unwrap().main, task.into()).unwrap();
+        storage.work();
+        let commit = storage.core.journal.staged();
+        assert!(response.try_recv().is_err() && storage.core.journal.watermark() < commit);
+        assert!((0..1000).any(|_| storage.step().is_none() && response.try_recv().is_ok()));
+        assert!(storage.core.journal.watermark() >= commit);
+        if storage.is_postponed {
+            postponed += 1;
+            assert!(storage.timeout.unwrap() <= Duration::from_millis(5));
+            storage.step();
+            assert!(!storage.is_postponed);
+        }
+    }
+    assert!(postponed >= 10, "only {postponed} of 20 responses were sent without a full step");
+}
+
+#[test]
+fn requests_bypass_the_relay_only_while_they_are_alone() {
+    let (_assembled, status, _) = start();
+    let (ids, waker) = (IdSource::seeded(Clock::system(), 1), Waker::new().unwrap());
+    let handle = Handle::new(mpsc::channel(1).0, waker, Arc::clone(&status), ids, LogId(1), 0);
+    let (batches, receiver) = mpsc::unbounded_channel();
+    let mut relay = pin!(complete_tasks(handle.clone(), receiver, 0));
+    let mut is_relayed = |requests: usize, has_others: bool| {
+        assert!(batches.send(Default::default()).is_ok() && relay.as_mut().now_or_never().is_none());
+        let mut tasks = (0..requests).map(|_| Call::boxed(Run(None), None)).collect();
+        let is_relayed = status.tasks.relay.complete(&mut tasks, has_others);
+        assert_eq!(handle.combines_pushes(), is_relayed);
+        is_relayed
+    };
+    for (requests, has_others) in [(2, false), (1, true)] {
+        assert_eq!((0..20).position(|_| !is_relayed(1, false)), Some(7));
+        assert!(is_relayed(requests, has_others));
+    }
+    assert_eq!((0..512).filter(|_| is_relayed(1, false)).count(), 16, "sharing is tried again");
 }
