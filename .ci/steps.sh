@@ -113,6 +113,7 @@ step simulation debug build "longer seed ranges of the simulators"
 step_simulation() {
     COMBSIM_SEEDS=2000 COMBSIM_CLUSTER_SEEDS=100 COMBSIM_PAGING_SEEDS=200 \
         cargo test --workspace --test sim -- short::histories_keep_every_rule cluster::random_histories paging::
+    COMB_EVIDENCE_SEEDS=0..100 cargo test --workspace --lib -- evidence::tests::no_history
 }
 
 step test main build "the README's test command"

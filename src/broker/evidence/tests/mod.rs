@@ -21,7 +21,7 @@ use self::world::World;
 const ACTIONS: usize = 150;
 
 /// Histories per run of the test; `COMB_EVIDENCE_SEEDS=first..end` tries others.
-const SEEDS: std::ops::Range<u64> = 0..100;
+const SEEDS: std::ops::Range<u64> = 0..25;
 
 fn seeds() -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("COMB_EVIDENCE_SEEDS") else { return SEEDS };

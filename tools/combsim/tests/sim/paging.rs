@@ -6,7 +6,7 @@ use combsim::profile::FEW_PARTITIONS;
 
 /// `COMBSIM_PAGING_SEEDS` asks for another number.
 pub(crate) fn seeds() -> u64 {
-    std::env::var("COMBSIM_PAGING_SEEDS").map_or(100, |text| text.parse().unwrap())
+    std::env::var("COMBSIM_PAGING_SEEDS").map_or(50, |text| text.parse().unwrap())
 }
 
 /// Runs histories, and checks that they have loaded partitions without blocking the storage thread.
@@ -68,7 +68,7 @@ fn effects() {
 
 #[test]
 fn keys_locks_timers_and_streams() {
-    check(seeds() / 100, combsim::state::run);
+    check(seeds().div_ceil(100), combsim::state::run);
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_power_cut_during_the_load_of_a_partition_interrupts_the_transaction() {
 
 #[test]
 fn every_task_type() {
-    check(seeds() / 100, |seed| combsim::tour::run(seed, include_str!("../../tour.txt")));
+    check(seeds().div_ceil(100), |seed| combsim::tour::run(seed, include_str!("../../tour.txt")));
 }
 
 #[test]
