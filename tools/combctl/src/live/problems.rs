@@ -25,6 +25,8 @@ pub(super) struct Found {
     pub(super) rows: Vec<Value>,
     omitted: u64,
     lacks_queues: bool,
+    /// The leader has not finished its check of the queues, so a later request can find more.
+    pub(super) is_checking: bool,
 }
 
 /// The problems that the node and its leader know of. Without access to them, those in the public health report.
@@ -41,11 +43,14 @@ pub(super) fn fetch(client: &Client, health: &Value) -> Found {
         }
     }
     all.sort_by_key(|problem| (severity(problem), text(&problem["code"]).to_owned()));
+    let is_from_leader = leader.is_some() || health["raft"]["leader"] == true;
     let list = leader.or(own).unwrap_or_default();
+    let lacks_queues = serves && list["queuesChecked"] == false;
     Found {
         rows: all,
         omitted: number(&list["omitted"]),
-        lacks_queues: serves && list["queuesChecked"] == false,
+        lacks_queues,
+        is_checking: lacks_queues && is_from_leader,
     }
 }
 
@@ -78,7 +83,9 @@ impl Found {
             warn(&format!("{omitted} more problems with these codes are not shown"));
         }
         if self.lacks_queues {
-            warn("the queues have not been checked for problems yet; try again shortly");
+            warn(
+                "the queues have not been checked for problems yet; try again shortly, or allow more time with --wait",
+            );
         }
     }
 }

@@ -14,6 +14,9 @@ use super::{Client, Route, Session, input};
 use crate::failure::Failure;
 use crate::output::warn;
 
+/// Without `--wait`, how long a daemon with many partitions may take to check its queues. It starts that on request.
+const CHECK_WAIT: Duration = Duration::from_secs(30);
+
 const HEALTH: &[Column] = &[
     ("url", "/url", plain),
     ("state", "/state", plain),
@@ -98,9 +101,14 @@ impl Status {
         };
         let (problems, health) = loop {
             let checked = health(client).map(|health| (problems::fetch(client, &health), health));
-            if checked.as_ref().is_ok_and(|(found, health)| passes(health, found))
-                || started.elapsed() >= self.wait.unwrap_or_default()
-            {
+            let wait = match &checked {
+                Ok((found, health)) if passes(health, found) => match threshold {
+                    Some(_) if found.is_checking => self.wait.unwrap_or(CHECK_WAIT),
+                    _ => Duration::ZERO,
+                },
+                _ => self.wait.unwrap_or_default(),
+            };
+            if started.elapsed() >= wait {
                 break checked?;
             }
             std::thread::sleep(Duration::from_millis(200));
@@ -135,6 +143,7 @@ impl Status {
             let texts = rows(&health["encryptionErrors"]).iter().chain(rows(&report["overview"]["warnings"]));
             health["cause"].as_str().into_iter().chain(texts.map(text)).for_each(warn);
         }
-        overview.and(memory).map(|_| passes(&health, &problems))
+        let is_undecided = self.fail_on.is_some() && problems.is_checking;
+        overview.and(memory).map(|_| passes(&health, &problems) && !is_undecided)
     }
 }

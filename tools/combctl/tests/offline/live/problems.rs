@@ -1,5 +1,6 @@
 //! Provokes problems, and checks the API, `/health`, the metrics and `combctl status`.
 
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -179,4 +180,41 @@ async fn id_maps_that_cannot_be_written_are_a_problem_and_no_duplicate_is_missed
     std::fs::remove_dir_all(&maps).unwrap();
     push(0..74, 1, "duplicate").await;
     testkit::wait::until(async || lane.push(&["0"]).await[0].status == "duplicate" && has_maps().await).await;
+}
+
+/// The address of a mock daemon that finds a warning after this many requests for its problems.
+fn checks_slowly(mut requests: u32) -> std::net::SocketAddr {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().map(Result::unwrap) {
+            let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            requests = requests.saturating_sub(head.contains("/problems").into());
+            let problems = Vec::from_iter(
+                (requests == 0).then(|| json!({"code": "consumer_behind", "severity": "warning"})),
+            );
+            let body =
+                json!({"phase": "ready", "problems": problems, "queuesChecked": requests == 0}).to_string();
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            socket.write_all(response.as_bytes()).unwrap();
+        }
+    });
+    address
+}
+
+#[test]
+fn status_waits_for_the_check_of_the_queues() {
+    let cli = Cli::of(&Lane::new("unchecked"));
+    for (flags, requests, status, message) in [
+        ("", 5, 0, "consumer_behind"),
+        (" --fail-on warning", 5, 1, "consumer_behind"),
+        (" --fail-on warning --wait 1s", u32::MAX, 1, "not been checked"),
+        (" --wait 1h", u32::MAX, 0, "not been checked"),
+    ] {
+        cli.fails(&format!("status --url {}{flags}", checks_slowly(requests)), status, message);
+    }
 }
