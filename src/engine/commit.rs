@@ -52,6 +52,9 @@ pub(super) const CURSOR_GROUP_BYTES: u64 = 1 << 20;
 /// rest takes little.
 const TAIL_US: u64 = 10_000_000;
 
+/// An idle engine removes expired messages from memory this late, so that it does not wake up once for each commit.
+const TAIL_SLACK_US: u64 = 500_000;
+
 /// While nothing happens, log time is written down after a second, whenever that long has doubled, and every hour: a start that
 /// follows a crash goes on where the last frame left it, so it loses half of an idle time at most, and never more than that.
 const TIME_US: (u64, u64) = (1_000_000, 3_600_000_000);
@@ -696,7 +699,7 @@ impl<R: Ring> Engine<R> {
         let noop = self.noop_due_us().filter(|_| self.noop_has_room());
         let again = [self.segments.again_at_us, self.cursors.again_at_us, self.checkpointing.hurries_at_us];
         let again = again.into_iter().filter(|again_us| *again_us > now);
-        let tail = self.tail.oldest_us().map(|came_us| came_us + TAIL_US + 1);
+        let tail = self.tail.oldest_us().map(|came_us| came_us + TAIL_US + TAIL_SLACK_US);
         let due = noop.into_iter().chain(again).chain(tail).chain(self.batch_due_us()).min()?;
         Some(Duration::from_micros(due.saturating_sub(now)))
     }
