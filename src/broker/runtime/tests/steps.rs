@@ -87,6 +87,25 @@ fn a_step_that_only_responds_is_soon_followed_by_a_full_one() {
 }
 
 #[test]
+fn requests_in_a_row_postpone_the_upkeep_by_at_most_seven_commits() {
+    let (mut assembled, status, _) = start();
+    let (storage, mut longest) = (&mut assembled.storage, 0);
+    status.enter(Phase::Ready);
+    for round in 0..100 {
+        let (sender, mut response) = oneshot::channel();
+        let task = Call::boxed(CreateQueue(format!("q{round}")), Some(sender));
+        enqueue(&status.tasks.senders().unwrap().main, task.into()).unwrap();
+        storage.work();
+        longest = longest.max(storage.short_commits);
+        assert!(storage.short_commits == 0 || storage.timeout.unwrap() <= Duration::from_millis(5));
+        assert!((0..1000).any(|_| storage.step().is_none() && response.try_recv().is_ok()));
+    }
+    assert_eq!(longest, 7);
+    storage.step();
+    assert_eq!(storage.short_commits, 0);
+}
+
+#[test]
 fn requests_bypass_the_relay_only_while_they_are_alone() {
     let (_assembled, status, _) = start();
     let (ids, waker) = (IdSource::seeded(Clock::system(), 1), Waker::new().unwrap());

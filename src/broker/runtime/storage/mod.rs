@@ -2,6 +2,8 @@
 //!
 //! One thread owns the core, the engine and the ring. It never waits for anything but `Engine::poll`.
 
+mod short_steps;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,9 +49,6 @@ const LONG_STEP_US: u64 = 200;
 /// Between slices of long work the thread sleeps for half a slice, up to this; requests and completions end the sleep.
 /// Otherwise the kernel worker that completes an fsync waits for this thread's whole time slice.
 const PAUSE_US_MAX: u64 = 100;
-
-/// Maximum time from a step that only responds to the next full step.
-const POSTPONED_US: u64 = 5000;
 
 /// Longest wait of a step while the engine is being closed.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
@@ -140,6 +139,8 @@ pub struct Storage<R: Ring> {
     quiet_until: LogTime,
     /// The last step only responded, so a full one is owed.
     pub(super) is_postponed: bool,
+    /// Commits since the last full step.
+    pub(super) short_commits: u8,
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
     last_step_us: u64,
@@ -187,6 +188,7 @@ impl<R: Ring> Storage<R> {
             timeout: Some(Duration::ZERO),
             quiet_until: LogTime(0),
             is_postponed: false,
+            short_commits: 0,
             closing: false,
             last_step_us: 0,
             hold: Hold::default(),
@@ -209,35 +211,11 @@ impl<R: Ring> Storage<R> {
     /// it must not be called again then.
     pub fn step(&mut self) -> Option<Ended> {
         self.core.journal.poll(self.timeout);
-        self.is_postponed = self.only_respond();
-        if self.is_postponed { None } else { self.work() }
-    }
-
-    /// Sends the responses of a finished commit if nothing else is in progress or due. Returns whether it did.
-    ///
-    /// No task has run since the last full step, so its deadlines still hold. Another thread may have woken this one at the
-    /// same moment, which is why a full step follows with the next request, or after `POSTPONED_US`. No response is left
-    /// waiting, so this cannot happen twice in a row.
-    fn only_respond(&mut self) -> bool {
-        let (engine, waiting) = (&self.core.journal, self.completions.len());
-        let is_quiet = waiting > 0
-            && engine.is_at_rest()
-            && self.unfinished() == waiting
-            && self.tasks.is_empty()
-            && self.channels.requests.is_empty()
-            && self.status.phase() == Phase::Ready
-            && self.space.is_idle()
-            && self.looking.is_none()
-            && !self.core.state.store.is_loading()
-            && !self.waits_for_room();
-        let Some(now) = is_quiet.then(|| engine.log_time()).filter(|now| *now < self.quiet_until) else {
-            return false;
-        };
-        self.timeout = Some(Duration::from_micros(POSTPONED_US.min(self.quiet_until.0 - now.0)));
-        self.publish();
-        self.report();
-        self.send_batch();
-        true
+        if self.only_respond() {
+            self.is_postponed = true;
+            return None;
+        }
+        self.work()
     }
 
     /// A turn without the wait.
@@ -251,6 +229,7 @@ impl<R: Ring> Storage<R> {
             self.timeout = Some(CLOSING_WAIT);
             return self.core.journal.close().then_some(Ended::Cleanly);
         }
+        let was_quiet = std::mem::take(&mut self.is_postponed);
         let are_forwarded = self.channels.forward(&self.status.tasks);
         self.tasks.count();
         self.core.now = self.core.journal.log_time();
@@ -306,6 +285,10 @@ impl<R: Ring> Storage<R> {
             self.stage_for_tables();
         }
         let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
+        if was_quiet && made_room && drained && !stopping && self.only_commit() {
+            return None;
+        }
+        self.short_commits = 0;
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
         if self.has_turn(Work::Tables) {
             self.checkpoint_and_page();
@@ -317,10 +300,7 @@ impl<R: Ring> Storage<R> {
         self.give_back();
         self.publish();
         self.send_batch();
-        self.report();
-        self.accountant.note_step(self.core.journal.staged(), self.core.shared.memory.has_rejections());
-        self.last_step_us = self.step_us();
-        self.status.meters().steps.duration_us.note(self.last_step_us);
+        self.finish_step();
         self.closing = stopping && drained && self.is_done();
         if self.closing {
             self.core.journal.time_passed();
@@ -331,6 +311,13 @@ impl<R: Ring> Storage<R> {
             .timeout
             .map_or(LogTime(u64::MAX), |timeout| self.core.now.plus_us(timeout.as_micros() as u64));
         None
+    }
+
+    fn finish_step(&mut self) {
+        self.report();
+        self.accountant.note_step(self.core.journal.staged(), self.core.shared.memory.has_rejections());
+        self.last_step_us = self.step_us();
+        self.status.meters().steps.duration_us.note(self.last_step_us);
     }
 
     /// Time since the start of this step.

@@ -1,0 +1,65 @@
+//! Short steps for a client that sends one request at a time.
+//!
+//! Such a request takes two steps: one submits its commit, and one responds. If nothing else is in progress or due, both leave
+//! out the upkeep and the search for the next deadline. Work that a request or another thread has added meanwhile is only
+//! delayed, because a full step follows after `POSTPONED_US` without a request, or after `SHORT_COMMITS_MAX` requests.
+
+use std::time::Duration;
+
+use super::{Phase, Ring, Storage};
+
+/// Maximum time from a short step to the next step.
+const POSTPONED_US: u64 = 5000;
+
+/// Maximum number of commits between two full steps.
+const SHORT_COMMITS_MAX: u8 = 7;
+
+impl<R: Ring> Storage<R> {
+    /// Sends the responses of a finished commit if nothing else is in progress or due. Returns whether it did.
+    ///
+    /// No response is left waiting, so this cannot happen twice in a row.
+    pub(super) fn only_respond(&mut self) -> bool {
+        let (engine, waiting) = (&self.core.journal, self.completions.len());
+        let is_quiet = waiting > 0
+            && engine.is_at_rest()
+            && self.unfinished() == waiting
+            && self.tasks.is_empty()
+            && self.channels.requests.is_empty()
+            && self.status.phase() == Phase::Ready
+            && self.space.is_idle()
+            && self.looking.is_none()
+            && !self.core.state.store.is_loading()
+            && !self.waits_for_room();
+        let Some(now) = is_quiet.then(|| engine.log_time()).filter(|now| *now < self.quiet_until) else {
+            return false;
+        };
+        self.timeout = Some(Duration::from_micros(POSTPONED_US.min(self.quiet_until.0 - now.0)));
+        self.publish();
+        self.report();
+        self.send_batch();
+        true
+    }
+
+    /// Ends a step after it has submitted a commit, if all of its tasks wait only for that commit. Returns whether it did.
+    pub(super) fn only_commit(&mut self) -> bool {
+        let (core, waiting) = (&self.core, self.completions.len());
+        let is_quiet = self.short_commits < SHORT_COMMITS_MAX
+            && waiting > 0
+            && self.unfinished() == waiting
+            && self.ready.is_empty()
+            && !core.journal.is_idle()
+            && !core.has_spawned()
+            && !core.state.store.is_used()
+            && !core.journal.is_checkpoint_due()
+            && self.space.is_idle()
+            && !self.waits_for_room();
+        // A lease or a long poll of this step can end before the known deadlines.
+        let due = is_quiet.then(|| core.tick_due().map_or(self.quiet_until, |due| due.min(self.quiet_until)));
+        let Some(due) = due.filter(|due| core.now < *due) else { return false };
+        self.quiet_until = due;
+        self.timeout = Some(Duration::from_micros(POSTPONED_US.min(due.0 - core.now.0)));
+        self.short_commits += 1;
+        self.finish_step();
+        true
+    }
+}
