@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -322,12 +323,23 @@ impl Service {
 const POLL_GRACE: Duration = Duration::from_secs(4);
 
 /// Fails a poll with 503 before a client that asked for this timeout abandons it.
+///
+/// The poll's own timer ends its first wait within `first_wait`. If that is early enough, only later waits need a second timer.
 pub(crate) async fn before_client_gives_up<T>(
     timeout: Duration,
-    poll: Pin<&mut impl Future<Output = Result<T, Error>>>,
+    first_wait: Duration,
+    mut poll: Pin<&mut impl Future<Output = Result<T, Error>>>,
 ) -> Result<T, Error> {
     let limit = timeout + POLL_GRACE;
-    tokio::time::timeout(limit, poll).await.unwrap_or_else(|_| {
+    let (deadline, mut has_own_timer) = (Instant::now() + limit, first_wait <= limit);
+    let first = std::future::poll_fn(|cx| match poll.as_mut().poll(cx) {
+        Poll::Pending if std::mem::take(&mut has_own_timer) => Poll::Pending,
+        polled => Poll::Ready(polled),
+    });
+    if let Poll::Ready(result) = first.await {
+        return result;
+    }
+    tokio::time::timeout_at(deadline, poll).await.unwrap_or_else(|_| {
         Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
     })
 }

@@ -129,7 +129,7 @@ impl AckWork {
     #[must_use]
     pub fn new(call: AckCall) -> AckWork {
         let mut verdicts = vec![AckVerdict::default(); call.items.len()];
-        let mut groups: Vec<AckGroup> = Vec::new();
+        let mut groups: Vec<AckGroup> = Vec::with_capacity(1);
         let mut known: HashMap<(PartitionId, Reference<LeaseId>), usize> = HashMap::new();
         for (index, (item, verdict)) in call.items.iter().zip(&mut verdicts).enumerate() {
             match address(item) {

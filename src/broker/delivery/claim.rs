@@ -108,16 +108,17 @@ enum Taken {
 
 impl Dispatcher {
     /// Claims for a pop, of `most` partitions at most. Nothing to be had is an empty answer. Also gives what has to be
-    /// looked up before more could be claimed.
+    /// looked up before more could be claimed. `groups` is the result of `groups_of`, if the caller has it.
     pub(super) fn claim(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         pop: &Pop,
+        groups: Option<Groups>,
         most: u32,
     ) -> Result<(PopReply, Vec<Lookup>), Stop> {
-        let groups = self.groups_of(cx, keeper, pop)?;
+        let groups = groups.map_or_else(|| self.groups_of(cx, keeper, pop), Ok)?;
         self.controls.note_pop(cx, pop, &groups);
         let conflation = conflation_of(cx.state, pop, &groups);
         if pop.auto_ack

@@ -143,12 +143,12 @@ impl Dispatcher {
         mut units: usize,
     ) -> Result<(PopReply, Vec<Lookup>), Stop> {
         let has_waited = units > ARRIVAL_UNITS;
-        let (mut freshness, mut claimable) = (Freshness::Current, 0);
+        let (mut freshness, mut claimable, mut groups) = (Freshness::Current, 0, None);
         if self.prepare_view(cx, keeper, pop, &mut units)? {
             freshness = self.refresh_view(cx, keeper, pop, &mut units);
             claimable = self.ready.views.load(pop, cx.now).map_or(0, |load| load.claimable);
         } else {
-            for (queue, group) in self.groups_of(cx, keeper, pop)? {
+            for &(queue, group) in groups.insert(self.groups_of(cx, keeper, pop)?).iter() {
                 freshness = freshness.max(self.refresh(cx, keeper, queue, group, &mut units));
                 claimable += self.ready.claimable(group);
                 if freshness != Freshness::Current
@@ -171,7 +171,7 @@ impl Dispatcher {
         if self.wants_room(keeper) {
             self.settle(cx, keeper, retention, fetches); // long polls that arrived earlier come first
         }
-        let (reply, asked) = self.claim(cx, keeper, retention, pop, u32::MAX)?;
+        let (reply, asked) = self.claim(cx, keeper, retention, pop, groups, u32::MAX)?;
         // If the listed partitions turned out not to be claimable, those on disk still may be.
         let is_current = freshness == Freshness::Current && self.ready.unfilled_groups() <= unfilled;
         if reply.claims.is_empty() && asked.is_empty() && !is_current {
@@ -503,7 +503,7 @@ impl Dispatcher {
             Some((_, postponed)) if *postponed == group => Err(Stop::Later(Wait::Yield)),
             _ => self
                 .prepare_view(cx, keeper, &pop, &mut { SLICE })
-                .and_then(|_| self.claim(cx, keeper, retention, &pop, most)),
+                .and_then(|_| self.claim(cx, keeper, retention, &pop, None, most)),
         };
         match claimed {
             Err(Stop::Later(_)) => {

@@ -76,13 +76,17 @@ impl<'a> Query<'a> {
     ///
     /// # Errors
     /// A sentence when it is none.
+    #[inline(always)]
     pub(crate) fn flag(&self, key: &str) -> Result<bool, String> {
-        match self.get(key) {
-            None => Ok(false),
-            Some(text) if text == "1" || text.eq_ignore_ascii_case("true") => Ok(true),
-            Some(text) if text == "0" || text.eq_ignore_ascii_case("false") => Ok(false),
-            Some(text) => Err(format!("{key} is {:?}, it must be true or false", clip(text, 100))),
-        }
+        self.get(key).map_or(Ok(false), |text| parse_flag(key, text))
+    }
+}
+
+fn parse_flag(key: &str, text: &str) -> Result<bool, String> {
+    match text {
+        _ if text == "1" || text.eq_ignore_ascii_case("true") => Ok(true),
+        _ if text == "0" || text.eq_ignore_ascii_case("false") => Ok(false),
+        _ => Err(format!("{key} is {:?}, it must be true or false", clip(text, 100))),
     }
 }
 

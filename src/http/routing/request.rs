@@ -187,7 +187,7 @@ fn raw_param<'a>(pattern: &str, path: &'a str, name: &str) -> Option<&'a str> {
     // The text before the first parameter is the same in both.
     let start = memchr::memchr(b'{', pattern.as_bytes())?;
     let (mut parts, mut rest) = (pattern.get(start..)?, path.get(start..)?);
-    while !parts.is_empty() {
+    while parts.len() > name.len() {
         let ((part, later), (segment, after)) = (split_at_byte(parts, b'/'), split_at_byte(rest, b'/'));
         parts = later;
         match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {

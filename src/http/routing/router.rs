@@ -100,23 +100,32 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
         request.query()?;
         decode(request.parts.uri.path())?;
     }
-    let (reply, mut account) = request.open_account(Some(route)).run(pin!(call(request, route))).await;
-    let reply = reply.map_err(|error| account.take_rejection().map_or(error, ApiError::from));
+    let mut reply = None;
+    let ((), mut account) =
+        request.open_account(Some(route)).run(pin!(call(request, route, &mut reply))).await;
+    if let Some(Err(error)) = &mut reply
+        && let Some(rejection) = account.take_rejection()
+    {
+        *error = rejection.into();
+    }
     match &reply {
-        Err(error) if error.is_timeout() => request.app.hold_until_storage_responds(account),
+        Some(Err(error)) if error.is_timeout() => request.app.hold_until_storage_responds(account),
         _ => request.account = Some(account),
     }
-    reply
+    reply.expect("every branch of `call` sets the reply")
 }
 
-async fn call(request: &mut Request, route: &'static Route) -> Reply {
-    if route.strictness != Strictness::Lenient {
-        Box::pin(strict::check(request, route)).await?;
+/// Writes the result to `reply`, because each future that returned it would copy it.
+async fn call(request: &mut Request, route: &'static Route, reply: &mut Option<Reply>) {
+    if route.strictness != Strictness::Lenient
+        && let Err(error) = Box::pin(strict::check(request, route)).await
+    {
+        *reply = Some(Err(error));
+    } else if route.limit == Limit::Listing {
+        *reply = Some(Box::pin(lists::run(request, route)).await);
+    } else {
+        *reply = Some((route.handler)(request).await);
     }
-    if route.limit == Limit::Listing {
-        return Box::pin(lists::run(request, route)).await;
-    }
-    (route.handler)(request).await
 }
 
 /// The route that `dispatch` will call.

@@ -244,7 +244,8 @@ async fn pop(request: &mut Request) -> Reply {
         // Its messages cannot be handed back, so a late response is better than none.
         poll.await
     } else {
-        before_client_gives_up(Duration::from_millis(asked.client_timeout_ms.into()), poll).await
+        let claim_limit = app.patience() + Duration::from_micros(asked.pop.wait_us);
+        before_client_gives_up(Duration::from_millis(asked.client_timeout_ms.into()), claim_limit, poll).await
     };
     match popped.map_err(ApiError::of_pop)? {
         Popped::Messages { rendered: (body, content_type), guard, permit } => {
@@ -338,8 +339,9 @@ fn answer(
                 put_headers(&mut out, entry);
                 out.extend_from_slice(b",\"producerSub\":");
                 put_optional(&mut out, entry.producer);
-                out.extend_from_slice(b",\"createdAt\":");
-                put_text(&mut out, &created);
+                out.extend_from_slice(b",\"createdAt\":\"");
+                out.extend_from_slice(created.as_bytes());
+                out.push(b'"');
                 out.extend_from_slice(&tail);
                 put_number(&mut out, offset);
                 if let Some(operation) = operation {

@@ -201,7 +201,8 @@ async fn fetch(request: &mut Request) -> Reply {
     keep_only(entries.iter().map(names).sum());
     let wait = Duration::from_micros(fetch.wait_us);
     let call = std::pin::pin!(app.fetch(fetch));
-    let found = if wait.is_zero() { call.await? } else { before_client_gives_up(wait, call).await? };
+    let found =
+        if wait.is_zero() { call.await? } else { before_client_gives_up(wait, Duration::MAX, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);
     let heads =
         entries.iter().map(|entry| 4 * ENTRY_BYTES + text_bytes(&entry.queue) + text_bytes(&entry.partition));
