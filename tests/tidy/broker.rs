@@ -139,7 +139,7 @@ const COMPAT_USERS: [&str; 8] = [
     "runtime/handle/mod.rs",
     "runtime/handle/relay.rs",
     "runtime/start.rs",
-    "runtime/storage.rs",
+    "runtime/storage/mod.rs",
     "runtime/tests/dispatch.rs",
 ];
 
