@@ -88,7 +88,9 @@ impl Tally {
             };
             let base = unknown.base;
             if let Some(bytes) = self.measure(state, partition, unknown, rows)? {
-                state.mark_changed(self.partition);
+                if !state.store.is_read_only {
+                    state.mark_changed(self.partition);
+                }
                 state
                     .sharded
                     .get_mut(&mut state.partitions, self.partition)

@@ -22,7 +22,6 @@ use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
-use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::table::{self, Table};
 
@@ -189,8 +188,7 @@ impl Remote<'_> {
             let advice = format!("; repeat the command to resume the download in {}", work.path.display());
             Failure::Plain(format!("{error}{}", if work.is_kept { &advice } else { "" }))
         })?;
-        let (mut directory, downloaded) =
-            Loading::ForCopy.during(|| Remote::recover(point, &work, downloaded))?;
+        let (mut directory, downloaded) = Remote::recover(point, &work, downloaded)?;
         let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
         if let Some(obstacle) = &downloaded.obstacle {
             return Err(Failure::Plain(format!(

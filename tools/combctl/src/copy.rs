@@ -76,7 +76,7 @@ pub(crate) fn backup(
     offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    let mut directory = Loading::ForCopy.during(|| Directory::open_whole(path))?;
+    let mut directory = Directory::open_whole(path)?;
     let mut lost = LostWork::default();
     // A member's peers continue while it is stopped.
     if directory.live.is_some() || is_member(path) {
@@ -102,11 +102,11 @@ pub(crate) fn restore(
     offloaded: Offloaded,
     output: &Output,
 ) -> Result<bool, Failure> {
-    let mut directory = Loading::ForCopy.during(|| match (moment.to_seq, moment.to_time) {
+    let mut directory = match (moment.to_seq, moment.to_time) {
         (Some(seq), _) => crate::member::open_at(path, Seq(seq)),
         (None, Some(time)) => crate::timeline::open_at(path, time),
         (None, None) => Directory::open_whole(path),
-    })?;
+    }?;
     let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     write_restored(&mut directory, &lost, target, offloaded, output)
 }
@@ -248,7 +248,7 @@ fn copy(
     Ok(damaged)
 }
 
-/// Makes the changed state of a cleanly stopped copy its only checkpoint.
+/// Makes the changed state of a cleanly stopped copy its only checkpoint. The state must have every partition.
 ///
 /// # Errors
 /// The directory cannot be written.

@@ -8,6 +8,7 @@ use comb::unstable::{ArchiveShares, Round, Tally, estimate_sizes, span_bytes};
 
 use crate::failure::Failure;
 use crate::messages::Messages;
+use crate::partitions::PartitionWalk;
 
 /// Stored bytes by owner.
 #[derive(Default)]
@@ -51,28 +52,41 @@ impl DiskUse {
     /// As `partition_bytes`.
     pub(crate) fn measure(messages: &mut Messages, state: &mut State) -> Result<DiskUse, Failure> {
         let mut used = DiskUse::default();
-        for id in state.partitions.keys().copied().collect::<Vec<_>>() {
-            let bytes = partition_bytes(messages, state, id)?;
-            let Some(partition) = state.partitions.get(&id) else { continue };
-            *used.queues.entry(partition.queue).or_default() += bytes;
-            if partition.dead_letters_of().is_some() {
-                *used.dead_letters.entry(partition.queue).or_default() += bytes;
-            }
-            for span in partition.spans.iter() {
-                *used.segments.entry(span.segment()).or_default() += span_bytes(span).unwrap_or(0);
-            }
-            if state.ledger.archives.contains(&partition.queue) {
-                let (start, end) = (partition.start, partition.next);
-                let (mut shares, mut round) = (ArchiveShares::default(), Round::new(start, end));
-                while let Some(offset) = shares.wanted(&round, start)
-                    && let Ok(Some(run)) = messages.run(state, id, offset)
-                {
-                    // Reporting corruption is the job of `verify`.
-                    shares.add(&mut round, &run, id, &messages.stored_entries(&run).unwrap_or_default());
+        // No queue lists the internal partitions, but those are always in memory.
+        let mut resident: Vec<_> = state.partitions.keys().copied().collect();
+        resident.sort_unstable();
+        resident.iter().try_for_each(|id| used.add(messages, state, *id))?;
+        for mut walk in state.queues.keys().copied().map(PartitionWalk::new).collect::<Vec<_>>() {
+            while let Some(id) = walk.next(state)? {
+                if resident.binary_search(&id).is_err() {
+                    used.add(messages, state, id)?;
                 }
-                shares.divide(start, bytes, &mut used.evidence);
             }
         }
         Ok(used)
+    }
+
+    fn add(&mut self, messages: &mut Messages, state: &mut State, id: PartitionId) -> Result<(), Failure> {
+        let bytes = partition_bytes(messages, state, id)?;
+        let Some(partition) = state.partitions.get(&id) else { return Ok(()) };
+        *self.queues.entry(partition.queue).or_default() += bytes;
+        if partition.dead_letters_of().is_some() {
+            *self.dead_letters.entry(partition.queue).or_default() += bytes;
+        }
+        for span in partition.spans.iter() {
+            *self.segments.entry(span.segment()).or_default() += span_bytes(span).unwrap_or(0);
+        }
+        if state.ledger.archives.contains(&partition.queue) {
+            let (start, end) = (partition.start, partition.next);
+            let (mut shares, mut round) = (ArchiveShares::default(), Round::new(start, end));
+            while let Some(offset) = shares.wanted(&round, start)
+                && let Ok(Some(run)) = messages.run(state, id, offset)
+            {
+                // Reporting corruption is the job of `verify`.
+                shares.add(&mut round, &run, id, &messages.stored_entries(&run).unwrap_or_default());
+            }
+            shares.divide(start, bytes, &mut self.evidence);
+        }
+        Ok(())
     }
 }

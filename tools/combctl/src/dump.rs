@@ -230,11 +230,10 @@ impl Dump<'_> {
             if !wanted || header.form == RunForm::Bare {
                 continue;
             }
-            let known = self.state.partitions.get(&header.partition);
-            let queue = known.and_then(|known| self.state.queues.get(&known.queue));
+            let known = comb::unstable::tables::peek_partition(&self.state, header.partition)?;
+            let queue = known.as_ref().and_then(|(queue, ..)| self.state.queues.get(queue));
             let queue = queue.map(|queue| queue.name.to_string()).unwrap_or_default();
-            let partition =
-                known.map_or_else(|| header.partition.to_string(), |known| known.name.to_string());
+            let partition = known.map_or_else(|| header.partition.to_string(), |(_, name, _)| name);
             let (mut lines, mut decryptor) = (Vec::new(), self.keys.decryptor());
             let last = Offset(header.end().0 - 1);
             let read = header.messages(run.entries, header.base, last, |offset, entry| {

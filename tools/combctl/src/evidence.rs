@@ -102,6 +102,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
             "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
         )));
     }
+    comb::unstable::tables::load_letters(&mut directory.state, &operation)?;
     let report = directory.state.operation_report(directory.state.operation_view(&operation));
     let (completion, record) = (full_statement(&report), full_record(&report));
     let is_complete = completion.get("complete") == Some(&Value::Bool(true));

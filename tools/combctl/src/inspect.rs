@@ -12,13 +12,15 @@ use comb::format::file_header::FileKind;
 use comb::format::superblock::Superblock;
 use comb::http::wire_time;
 use comb::io::{Fs as _, OsFs};
-use comb::types::{FileNumber, PartitionId, QueueId, Seq};
+use comb::types::{FileNumber, QueueId, Seq};
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, checkpoint_info, identify};
 use crate::disk_use::{DiskUse, partition_bytes};
 use crate::failure::Failure;
+use crate::listing::{Listing, print_json};
 use crate::output::Output;
+use crate::partitions::PartitionWalk;
 use crate::table::{Table, lines};
 
 /// Runs the command; whether a start would succeed, and the archive lists all offloaded segments.
@@ -43,20 +45,28 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
             state(directory, &used, queue, &mut document)
         },
     );
-    let is_sound = match looked {
-        Ok(()) => true,
+    let is_sound = looked.is_ok();
+    let listings = match looked {
+        Ok(listings) => listings,
         Err(Failure::Refused { why, .. }) => {
             add(&mut document, "refused", why.into());
-            false
+            Vec::new()
         }
-        Err(Failure::Outage(_)) => false,
+        Err(Failure::Outage(_)) => Vec::new(),
         Err(other) => return Err(other),
     };
     let outage = crate::remote::check_reachable().err().map(|error| error.to_string());
     add(&mut document, "archiveError", outage.clone().into());
     match output.is_json {
-        true => output.json(&document)?,
-        false => output.text(&text(&document))?,
+        true => print_json(&document, listings, output)?,
+        false => {
+            output.text(&text(&document))?;
+            listings.into_iter().try_for_each(|listing| listing.print_text(output))?;
+            if let Some(cause) = &outage {
+                output.text(&format!("\nThe figures for offloaded messages are estimates: {cause}\n"))?;
+            }
+            output.text(&missing_objects(&document))?;
+        }
     }
     Ok(is_sound && has_objects && outage.is_none())
 }
@@ -177,13 +187,13 @@ fn segments(directory: &Directory, used: &DiskUse) -> Value {
     directory.state.index.segments().map(describe).collect()
 }
 
-/// Adds everything that needs the state.
+/// Adds everything that needs the state. For one queue, it returns the partitions and cursors.
 fn state(
     directory: &mut Directory,
     used: &DiskUse,
     only: Option<&str>,
     document: &mut Value,
-) -> Result<(), Failure> {
+) -> Result<Vec<Listing>, Failure> {
     let mut messages = directory.messages();
     let state = &mut directory.state;
     let mut ids: Vec<QueueId> = match only {
@@ -194,40 +204,58 @@ fn state(
         }
     };
     ids.sort_unstable();
-    let (mut queues, mut groups, mut partitions, mut cursors) = (vec![], vec![], vec![], vec![]);
+    let (mut queues, mut groups) = (vec![], vec![]);
+    let mut partitions = Listing::new("partitions", &["partition", "id", "first", "next", "bytes", "newest"]);
+    let fields = &["partition", "group", "next", "waiting", "retriesUsed", "leaseId", "leasedTo"];
+    let mut cursors = Listing::new("cursors", fields);
     for id in ids {
         let Some(queue) = state.queues.get(&id) else { continue };
-        let own: Vec<PartitionId> = queue.partitions.values().collect();
-        let mut members: Vec<Group> =
-            queue.groups.values().filter_map(|id| state.groups.get(id).cloned()).collect();
-        members.sort_by(|one, other| one.name.cmp(&other.name));
-        let stored = own.iter().filter_map(|id| state.partitions.get(id));
-        let count: u64 = stored.map(|known| known.next.0.saturating_sub(known.start.0)).sum();
-        let letters = members.iter().map(|group| u64::from(group.letters)).sum::<u64>();
-        let name = queue.name.to_string();
-        queues.push(queue_row(queue, used, own.len(), members.len(), count, letters));
-        for group in &members {
-            let (mut waiting, mut leased) = (0, 0_u64);
-            for partition in &own {
-                let cursor = messages.cursor(state, *partition, group.id)?.unwrap_or_default();
-                let Some(known) = state.partitions.get(partition) else { continue };
-                let behind = known.next.0.saturating_sub(cursor.next.0);
-                waiting += behind;
-                leased += u64::from(cursor.lease.is_some());
+        let members = queue.groups.values().filter_map(|id| state.groups.get(id));
+        // Each with its waiting messages and its leases.
+        let mut members: Vec<(Group, u64, u64)> = members.map(|group| (group.clone(), 0, 0)).collect();
+        members.sort_by(|one, other| one.0.name.cmp(&other.0.name));
+        let (mut walk, mut count) = (PartitionWalk::new(id), 0);
+        while let Some(id) = walk.next(state)? {
+            let Some(partition) = state.partitions.get(&id) else { continue };
+            let (name, start, next, newest) =
+                (partition.name.clone(), partition.start, partition.next, partition.last_created);
+            count += next.0.saturating_sub(start.0);
+            for (section, (group, waiting, leased)) in (0..).zip(&mut members) {
+                let cursor = messages.cursor(state, id, group.id)?.unwrap_or_default();
+                let behind = next.0.saturating_sub(cursor.next.0);
+                *waiting += behind;
+                *leased += u64::from(cursor.lease.is_some());
                 if only.is_some() {
-                    cursors.push(json!({
-                        "partition": &*known.name,
+                    let row = json!({
+                        "partition": &*name,
                         "group": &*group.name,
                         "next": cursor.next.0,
                         "waiting": behind,
                         "retriesUsed": cursor.retries_used,
                         "leaseId": cursor.lease.map(|lease| lease.id.text()),
                         "leasedTo": cursor.lease.map(|lease| lease.end.0),
-                    }));
+                    });
+                    cursors.add(section, id, &row)?;
                 }
             }
+            if only.is_some() {
+                let row = json!({
+                    "partition": &*name,
+                    "id": id.0,
+                    "first": start.0,
+                    "next": next.0,
+                    "bytes": partition_bytes(&mut messages, state, id)?,
+                    "newest": (newest.0 > 0).then(|| wire_time(newest)),
+                });
+                partitions.add(0, id, &row)?;
+            }
+        }
+        let Some(queue) = state.queues.get(&id) else { continue };
+        let letters = members.iter().map(|(group, ..)| u64::from(group.letters)).sum::<u64>();
+        queues.push(queue_row(queue, used, queue.partitions.len(), members.len(), count, letters));
+        for (group, waiting, leased) in members {
             groups.push(json!({
-                "queue": name,
+                "queue": &*queue.name,
                 "group": &*group.name,
                 "waiting": waiting,
                 "leases": leased,
@@ -236,33 +264,19 @@ fn state(
                 "openOperations": state.ledger.open(group.id),
             }));
         }
-        for id in own.iter().filter(|_| only.is_some()) {
-            let bytes = partition_bytes(&mut messages, state, *id)?;
-            let Some(partition) = state.partitions.get(id) else { continue };
-            partitions.push(json!({
-                "partition": &*partition.name,
-                "id": partition.id.0,
-                "first": partition.start.0,
-                "next": partition.next.0,
-                "bytes": bytes,
-                "newest": (partition.last_created.0 > 0).then(|| wire_time(partition.last_created)),
-            }));
-        }
     }
     add(document, "queues", queues.into());
     add(document, "groups", groups.into());
     if only.is_some() {
-        add(document, "partitions", partitions.into());
-        add(document, "cursors", cursors.into());
-    } else {
-        let count = |standing: &Standing| {
-            (state.ledger.count(*standing) > 0)
-                .then(|| json!({"state": standing.name(), "operations": state.ledger.count(*standing)}))
-        };
-        add(document, "operations", Standing::ALL.iter().filter_map(count).collect());
-        add(document, "tables", crate::rows::tables(state));
+        return Ok(vec![partitions, cursors]);
     }
-    Ok(())
+    let count = |standing: &Standing| {
+        (state.ledger.count(*standing) > 0)
+            .then(|| json!({"state": standing.name(), "operations": state.ledger.count(*standing)}))
+    };
+    add(document, "operations", Standing::ALL.iter().filter_map(count).collect());
+    add(document, "tables", crate::rows::tables(state));
+    Ok(Vec::new())
 }
 
 fn queue_row(
@@ -312,7 +326,7 @@ fn text(document: &Value) -> String {
         );
         text += &lines(&fields, part("member"));
     }
-    let tables: [(&str, &[&str]); 11] = [
+    let tables: [(&str, &[&str]); 9] = [
         ("files", &["kind", "files", "bytes"]),
         ("remote", &["url", "segments", "bytes"]),
         ("checkpoints", &["seq", "until", "records", "tables", "replayFrom", "usable", "error"]),
@@ -335,8 +349,6 @@ fn text(document: &Value) -> String {
             "groups",
             &["queue", "group", "waiting", "leases", "deadLetters", "contractVersion", "openOperations"],
         ),
-        ("partitions", &["partition", "id", "first", "next", "bytes", "newest"]),
-        ("cursors", &["partition", "group", "next", "waiting", "retriesUsed", "leaseId", "leasedTo"]),
         ("operations", &["state", "operations"]),
         ("tables", &["table", "rows", "memoryBytes"]),
         ("refused", &[]),
@@ -352,8 +364,5 @@ fn text(document: &Value) -> String {
             _ => {}
         }
     }
-    if let Some(cause) = part("archiveError").as_str() {
-        let _ = writeln!(text, "\nThe figures for offloaded messages are estimates: {cause}");
-    }
-    text + &missing_objects(document)
+    text
 }

@@ -35,6 +35,7 @@ mod index;
 mod inside;
 mod inspect;
 mod keys;
+mod listing;
 mod live;
 mod losses;
 mod lost_work;
@@ -53,6 +54,7 @@ mod repeats;
 mod rows;
 mod salvage;
 mod scan;
+mod sorter;
 mod spool;
 mod table;
 mod timeline;
@@ -256,7 +258,7 @@ Examples:
     Dump(dump::Selection),
     /// Print the messages of a queue as NDJSON, for `import`.
     ///
-    /// Output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
+    /// By default, output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
     /// error. With --url instead of --data, the messages are read from that daemon.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
@@ -265,6 +267,7 @@ With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
 Examples:
   combctl --url http://127.0.0.1:6632 export orders > orders.ndjson
   combctl --data /var/lib/comb/data export orders > orders.ndjson
+  combctl --data /var/lib/comb/data export orders --order log | gzip > orders.ndjson.gz
   combctl --data /var/lib/comb/data export orders --output orders.ndjson --resume
   combctl --data /var/lib/comb/data export orders --partition customer-42 --since 2026-01-31T08:00:00Z")]
     Export {
@@ -272,6 +275,9 @@ Examples:
         selection: export::Selection,
         #[command(flatten)]
         file: export::OutputFile,
+        /// Order of the lines. The messages of a partition are always in offset order.
+        #[arg(long, value_enum, default_value_t, ignore_case = true)]
+        order: export::Order,
         #[command(flatten)]
         archive: archive::MessageSource,
     },
@@ -406,13 +412,15 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             |directory| evidence::run(directory, operation, &output),
         ),
         Command::Dump(selection) => dump::run(&args.data, selection, &args.keys.load()?, &output),
-        Command::Export { selection, file, archive } => {
+        Command::Export { selection, file, order, archive } => {
+            let is_live = exports_live && archive.source.from.is_none();
+            order.check(selection, file, is_live)?;
             let (printer, selection) = file.open(selection)?;
-            if exports_live && archive.source.from.is_none() {
+            if is_live {
                 return live::export(&args.connection, &selection, printer);
             }
             let keys = args.keys.load()?;
-            archive.read(&args.data, |directory| export::run(directory, &selection, &keys, printer))
+            archive.read(&args.data, |directory| export::run(directory, &selection, *order, &keys, printer))
         }
         Command::Import { file, skip, target } => {
             push::import(file, *skip, target, &args.connection, &args.keys, &output)

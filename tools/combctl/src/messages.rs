@@ -20,6 +20,7 @@ use comb::index::{Found, Ids, Lookup};
 use comb::io::{Fs as _, OpenMode, ReadAt as _};
 use comb::log::walk::{self, Walk};
 use comb::types::{FileNumber, GroupId, IdHash, LogId, LogTime, Offset, PartitionId, Seq, WallTime};
+use comb::unstable::tables::PartitionsBySegment;
 
 use crate::failure::Failure;
 use crate::remote;
@@ -35,6 +36,7 @@ pub(crate) struct Messages {
     open: Option<(FileNumber, ViewFile)>,
     /// Offloaded segments whose index is lost and cannot be rebuilt. Each attempt would scan the segment again.
     unindexed: HashSet<FileNumber>,
+    partitions: Option<PartitionsBySegment>,
 }
 
 impl Messages {
@@ -43,7 +45,7 @@ impl Messages {
     pub(crate) fn new(layout: &Layout, view: &View, log: LogId) -> Messages {
         let (layout, view) = (layout.clone(), view.clone());
         let worker = LookupWorker::new(view.clone(), layout.clone(), log);
-        Messages { layout, view, log, worker, open: None, unindexed: HashSet::new() }
+        Messages { layout, view, log, worker, open: None, unindexed: HashSet::new(), partitions: None }
     }
 
     /// Sets the maximum number of open index files.
@@ -89,6 +91,28 @@ impl Messages {
         }
     }
 
+    /// Some consecutive runs of a partition in a segment, from the one that holds an offset. The partition can be on disk.
+    pub(crate) fn runs(
+        &mut self,
+        state: &mut State,
+        segment: FileNumber,
+        partition: PartitionId,
+        from: Offset,
+    ) -> Result<Vec<Run>, Failure> {
+        if state.index.rows(segment).is_some() && state.partitions.contains_key(&partition) {
+            return Ok(self.run(state, partition, from)?.into_iter().collect());
+        }
+        match self.look(Lookup::Runs { segment, partition, from })? {
+            Found::Runs(runs) => Ok(runs),
+            other => unreachable!("{other:?} is no answer to a lookup of runs"),
+        }
+    }
+
+    /// The partitions that have messages in a segment.
+    pub(crate) fn partitions_in(&mut self, state: &State, segment: FileNumber) -> Vec<PartitionId> {
+        self.partitions.get_or_insert_with(|| PartitionsBySegment::new(state)).of(segment)
+    }
+
     /// Looks up runs and adds them to the state's cache.
     ///
     /// # Errors
@@ -98,6 +122,12 @@ impl Messages {
             state.index.cold.insert(lookup.segment(), lookup.partition(), runs);
         }
         Ok(())
+    }
+
+    /// A run with its header, unverified.
+    pub(crate) fn stored_run(&mut self, run: &Run) -> Result<bytes::Bytes, Failure> {
+        let file = self.segment(run.place.segment)?;
+        Ok(file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize)?)
     }
 
     /// The bytes after a run's header, unverified.
@@ -252,9 +282,7 @@ impl Messages {
         (first, last): (Offset, Offset),
         each: impl FnMut(Offset, &Entry<'_>),
     ) -> Result<(), Failure> {
-        let bytes = self
-            .segment(run.place.segment)?
-            .read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize)?;
+        let bytes = self.stored_run(run)?;
         decode_run(&self.layout, partition, run, &bytes, (first, last), each)
     }
 
@@ -271,10 +299,9 @@ impl Messages {
         mut each: impl FnMut(Offset, &Entry<'_>),
     ) -> Vec<Offset> {
         let header = run.header(partition);
-        let file = self.segment(run.place.segment).ok();
-        let bytes = file
-            .and_then(|file| file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok());
-        let body = bytes
+        let body = self
+            .stored_run(run)
+            .ok()
             .filter(|bytes| header.check_identity(bytes).is_ok())
             .map(|bytes| bytes.slice(RUN_HEADER_BYTES..));
         let (mut lost, mut next, last) = (Vec::new(), run.base, Offset(run.end().0 - 1));

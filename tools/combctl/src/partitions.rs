@@ -1,6 +1,7 @@
 //! How a command loads the partitions that are stored in tables.
 
 use std::cell::Cell;
+use std::io;
 
 use comb::broker::state::State;
 use comb::config::Config;
@@ -8,7 +9,10 @@ use comb::engine::Layout;
 use comb::engine::recovery::{Progress, Recovered, RecoveryError, recover};
 use comb::format::FORMAT_VERSION;
 use comb::format::superblock::Superblock;
-use comb::unstable::tables::{TableFiles, recover_paged, recover_salvaging};
+use comb::types::{PartitionId, QueueId};
+use comb::unstable::tables::{
+    TableFiles, is_on_disk, load_partitions, recover_paged, recover_salvaging, release_partitions,
+};
 use comb::wiring::broker_settings;
 
 use crate::view::{View, ViewFile};
@@ -19,14 +23,14 @@ pub(crate) enum Loading {
     All,
     /// Stored partitions stay on disk, as in a daemon.
     Paged,
-    /// `Paged` if the tables can be copied. Otherwise `All`, which needs only their current rows.
-    ForCopy,
+    /// The default: `Paged` if the tables are complete. Otherwise `All`, which needs only their current rows.
+    Checked,
     /// Like `All`, with replacements for lost rows.
     Salvage,
 }
 
 thread_local! {
-    static CURRENT: Cell<Loading> = const { Cell::new(Loading::All) };
+    static CURRENT: Cell<Loading> = const { Cell::new(Loading::Checked) };
 }
 
 impl Loading {
@@ -45,15 +49,58 @@ pub(crate) fn recover_state(
     progress: Progress<'_>,
 ) -> Result<Recovered<State, ViewFile>, RecoveryError> {
     let settings = broker_settings(&Config::defaults()).engine;
-    let can_copy = || {
+    let is_complete = || {
         let tables = TableFiles::listed(view, layout, block.log, block.checkpoint);
         !tables.is_empty() && tables.iter().all(TableFiles::is_complete)
     };
     let paged = || recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION);
     match CURRENT.get() {
         Loading::Paged => paged(),
-        Loading::ForCopy if can_copy() => paged(),
-        Loading::All | Loading::ForCopy => recover(view, layout, &settings, block.log, progress),
+        Loading::Checked if is_complete() => paged(),
+        Loading::All | Loading::Checked => recover(view, layout, &settings, block.log, progress),
         Loading::Salvage => recover_salvaging(view, layout, &settings, block.log, progress),
     }
+}
+
+/// How many partitions are loaded together.
+pub(crate) const BATCH: usize = 256;
+
+/// Visits the partitions of a queue in the order of their creation, with one batch in memory at a time.
+#[derive(Clone)]
+pub(crate) struct PartitionWalk {
+    queue: QueueId,
+    previous: PartitionId,
+    last: PartitionId,
+}
+
+impl PartitionWalk {
+    pub(crate) fn new(queue: QueueId) -> PartitionWalk {
+        PartitionWalk::between(queue, PartitionId(0), PartitionId(u64::MAX))
+    }
+
+    pub(crate) fn between(queue: QueueId, first: PartitionId, last: PartitionId) -> PartitionWalk {
+        PartitionWalk { queue, previous: PartitionId(first.0.saturating_sub(1)), last }
+    }
+
+    pub(crate) fn remaining(&self, state: &State) -> impl Iterator<Item = PartitionId> {
+        let queue = state.queues.get(&self.queue).into_iter();
+        queue.flat_map(|queue| queue.partitions.behind(self.previous)).take_while(|id| *id <= self.last)
+    }
+
+    /// The next partition. It is in memory until a walk continues.
+    pub(crate) fn next(&mut self, state: &mut State) -> io::Result<Option<PartitionId>> {
+        let Some(id) = self.remaining(state).next() else { return Ok(None) };
+        if is_on_disk(state, id) {
+            let batch: Vec<_> = self.remaining(state).take(BATCH).collect();
+            load_only(state, &batch)?;
+        }
+        self.previous = id;
+        Ok(Some(id))
+    }
+}
+
+/// Loads these partitions in place of those that were loaded before.
+pub(crate) fn load_only(state: &mut State, ids: &[PartitionId]) -> io::Result<()> {
+    release_partitions(state);
+    load_partitions(state, ids)
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::conflicts::Conflicts;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
-use crate::export::{ProgressFile, Selection, each_message};
+use crate::export::{Order, ProgressFile, Selection, each_message};
 use crate::failure::Failure;
 use crate::headers::Headers;
 use crate::import_line::Line;
@@ -342,7 +342,7 @@ pub(crate) fn replay(
         pusher.progress_file = Some(ProgressFile::open(path, replay, &mut selection)?);
     }
     let progress = Progress::new("replaying");
-    let pushed = each_message(directory, &selection, None, &progress, |message| {
+    let pushed = each_message(directory, &selection, Order::Partition, None, &progress, |message| {
         let line = Line::parse(message.line)?;
         pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
     });

@@ -25,7 +25,7 @@ use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, l
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::Content;
-use comb::unstable::tables::TableFiles;
+use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
 use serde_json::{Value, json};
 
 use crate::completeness::Completeness;
@@ -176,7 +176,7 @@ fn import_in_doubt(
     in_doubt: &mut LostWork,
 ) -> Result<(), Failure> {
     crate::push::import_into(file, target, keys)?;
-    let mut copy = Directory::open(target)?;
+    let mut copy = Loading::All.during(|| Directory::open(target))?;
     in_doubt.extend(&mut copy);
     save_state(&copy)?;
     Ok(fs::remove_file(file)?)
@@ -447,7 +447,11 @@ impl<'a> Rest<'a> {
     fn learn_names(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
         for table in TableFiles::present(&self.view, self.layout)? {
             table.each_record(|record| {
-                if let comb::format::record::Record::Delta(delta) = record {
+                // The restored state has most names, and all of them together need not fit in memory.
+                let is_known = |id| restored.is_some_and(|directory| is_on_disk(&directory.state, id));
+                if let comb::format::record::Record::Delta(delta) = record
+                    && !matches!(delta, Delta::Partition(def) if is_known(def.partition))
+                {
                     self.learn(delta);
                 }
                 Ok::<(), Failure>(())
@@ -504,8 +508,8 @@ impl<'a> Rest<'a> {
         run: &RunHeader,
         read: impl FnOnce(&mut dyn FnMut(Offset, &Entry<'_>)),
     ) -> Result<(), Failure> {
-        let unknown = match restored.and_then(|directory| directory.state.partitions.get(&run.partition)) {
-            Some(replaced) => (replaced.queue, replaced.name.to_string()),
+        let unknown = match restored.map_or(Ok(None), |it| peek_partition(&it.state, run.partition))? {
+            Some((queue, name, _)) => (queue, name),
             None => (QueueId(0), format!("partition-{}", run.partition)),
         };
         let (queue, partition) = self.partitions.get(&run.partition).unwrap_or(&unknown);
@@ -543,8 +547,8 @@ impl<'a> Rest<'a> {
         for (partition, run) in
             losses::indexed_runs(self.layout, &self.view, self.block.log, segment).unwrap_or_default()
         {
-            let known = restored.and_then(|directory| directory.state.partitions.get(&partition));
-            if range.contains(&run.place.position) && known.is_none_or(|known| run.base >= known.next) {
+            let known = || restored.map_or(Ok(None), |it| peek_partition(&it.state, partition));
+            if range.contains(&run.place.position) && known()?.is_none_or(|(_, _, next)| run.base >= next) {
                 self.save(restored, &run.header(partition), |each| {
                     drop(messages.each_readable(partition, &run, each))
                 })?;

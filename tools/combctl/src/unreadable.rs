@@ -4,38 +4,49 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use comb::broker::state::{Partition, State};
+use comb::broker::state::State;
 use comb::format::run::RUN_HEADER_BYTES;
 use comb::types::{FileNumber, Offset, PartitionId};
 use comb::unstable::CopyCheck;
+use comb::unstable::tables::peek_partition;
 use serde_json::{Value, json};
 
 use crate::messages::Messages;
+use crate::partitions::{BATCH, load_only};
 
 /// For each partition, ascending ranges of offsets that do not touch.
 #[derive(Default)]
 pub(crate) struct Unreadable(BTreeMap<PartitionId, Vec<Range<u64>>>);
 
 impl Unreadable {
-    /// Those of a damaged segment. `remote` is the check of its copy, if it is offloaded. The state must have every partition.
+    /// Those of a damaged segment. `remote` is the check of its copy, if it is offloaded.
     pub(crate) fn find(
         messages: &mut Messages,
         state: &mut State,
         segment: FileNumber,
         remote: Option<&CopyCheck>,
     ) -> Unreadable {
-        let spans_of = |partition: &Partition| {
-            let spans = partition.spans.iter().filter(|span| span.segment() == segment);
-            spans.map(|span| (partition.id, span.base, span.end())).collect::<Vec<_>>()
-        };
+        let mut spans = Vec::new();
+        for batch in messages.partitions_in(state, segment).chunks(BATCH) {
+            // These rows have just been read. An unreadable table is a finding of its own.
+            let _ = load_only(state, batch);
+            for partition in batch.iter().filter_map(|id| state.partitions.get(id)) {
+                let own = partition.spans.iter().filter(|span| span.segment() == segment);
+                spans.extend(own.map(|span| (partition.id, span.base, span.end())));
+            }
+        }
         let is_all_lost = remote.is_some_and(|copy| {
             copy.messages.blocks_all() || (copy.is_index_remote && !copy.index.objects.is_empty())
         });
         let mut found = Unreadable::default();
-        for (partition, mut offset, end) in state.partitions.values().flat_map(spans_of).collect::<Vec<_>>() {
+        for (partition, mut offset, end) in spans {
+            let mut runs = Vec::new().into_iter();
             while !is_all_lost
                 && offset < end
-                && let Ok(Some(run)) = messages.run(state, partition, offset)
+                && let Some(run) = runs.next().or_else(|| {
+                    runs = messages.runs(state, segment, partition, offset).ok()?.into_iter();
+                    runs.next()
+                })
             {
                 let (offsets, start) = (offset.0..run.end().min(end).0, run.place.position);
                 let bytes = start..start + RUN_HEADER_BYTES as u64 + u64::from(run.bytes);
@@ -95,6 +106,7 @@ impl Unreadable {
     pub(crate) fn rows(&self, messages: &mut Messages, state: &mut State) -> Vec<Value> {
         let mut rows = Vec::new();
         for (id, ranges) in &self.0 {
+            let _ = load_only(state, &[*id]);
             let partition = state.partitions.get(id).filter(|it| !it.name.is_empty());
             let queue = partition.and_then(|it| state.queues.get(&it.queue));
             let groups: Vec<_> = queue.into_iter().flat_map(|queue| queue.groups.values().copied()).collect();
@@ -123,11 +135,10 @@ impl Unreadable {
 }
 
 /// The names of a partition's queue and of the partition. Internal ones have none.
-fn names(state: &State, id: PartitionId) -> (Option<&str>, Option<&str>) {
-    let partition = state.partitions.get(&id);
-    let queue =
-        partition.and_then(|it| state.queues.get(&it.queue)).map(|it| &*it.name).filter(|it| !it.is_empty());
-    (queue, queue.and(partition).map(|it| &*it.name).filter(|it| !it.is_empty()))
+fn names(state: &State, id: PartitionId) -> (Option<&str>, Option<String>) {
+    let Ok(Some((queue, name, _))) = peek_partition(state, id) else { return (None, None) };
+    let queue = state.queues.get(&queue).map(|it| &*it.name).filter(|it| !it.is_empty());
+    (queue, queue.and(Some(name)).filter(|it| !it.is_empty()))
 }
 
 /// `3`, or `3 to 7`.

@@ -136,7 +136,7 @@ struct Check {
     lost: Loss,
     unreadable: Unreadable,
     has_stubs: bool,
-    /// The state has left partitions in their tables.
+    /// The state has left partitions in a table that is incomplete.
     lacks_partitions: bool,
 }
 
@@ -206,7 +206,7 @@ impl Check {
         for seq in [block.checkpoint, block.previous_checkpoint] {
             let is_used = self.directory.as_ref().is_none_or(|directory| directory.report.checkpoint == seq);
             for table in TableFiles::listed(&self.view, &self.layout, self.log, seq) {
-                self.lacks_partitions = true;
+                self.lacks_partitions |= is_used && !table.is_complete();
                 // A daemon may have replaced it meanwhile.
                 let is_gone = || {
                     table.paths.iter().all(|path| !path.exists())
@@ -472,7 +472,7 @@ impl Check {
             return Ok(format!("{loss}; a start is refused"));
         };
         if std::mem::take(&mut self.lacks_partitions) {
-            match Directory::open(self.layout.root()) {
+            match Loading::All.during(|| Directory::open(self.layout.root())) {
                 Ok(whole) => directory.state = whole.state,
                 Err(_) => self.lost.is_minimum = true,
             }

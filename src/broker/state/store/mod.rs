@@ -9,6 +9,8 @@
 //! - Nothing here is in a commit, so every node decides for itself.
 
 mod access;
+#[cfg(feature = "unstable")]
+pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
 mod flush;
@@ -167,6 +169,8 @@ pub(in crate::broker) struct Store {
     pub(in crate::broker) checkpoints_owed: u8,
     /// The last error of reading or writing, and when it happened.
     failure: Option<(String, LogTime)>,
+    /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
+    pub(super) is_read_only: bool,
     /// The first code that expected a partition in memory while it was on disk.
     pub(in crate::broker) missed_load: OnceLock<&'static Location<'static>>,
 }

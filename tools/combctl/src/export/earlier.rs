@@ -13,8 +13,9 @@ use comb::index::{Found, IdHit, Lookup};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
+use comb::unstable::tables::load_partitions;
 
-use super::Stretch;
+use super::stretches::Stretch;
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::messages::{Messages, is_loss};
@@ -104,10 +105,12 @@ impl EarlierIds {
         stretch: &Stretch,
     ) -> Result<(), Failure> {
         (self.first, self.before) = (HashMap::new(), stretch.start..stretch.first);
-        let Some(partition) = state.partitions.get(&stretch.partition).filter(|_| !self.before.is_empty())
-        else {
+        if self.before.is_empty() {
             return Ok(());
-        };
+        }
+        // The search for runs is ahead, and may have released the partition.
+        load_partitions(state, &[stretch.partition])?;
+        let Some(partition) = state.partitions.get(&stretch.partition) else { return Ok(()) };
         let spans = partition.spans.iter().take_while(|span| span.base < stretch.first);
         self.segments =
             spans.map(|span| span.segment()).filter(|segment| state.index.rows(*segment).is_none()).collect();
@@ -153,6 +156,7 @@ impl EarlierIds {
         state: &mut State,
         partition: PartitionId,
     ) -> Result<(), Failure> {
+        load_partitions(state, &[partition])?;
         let mut offsets = std::mem::replace(&mut self.before, Offset(0)..Offset(0));
         while !offsets.is_empty() {
             let Ok(run) = messages.run(state, partition, offsets.start) else {

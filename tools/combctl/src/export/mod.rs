@@ -1,23 +1,22 @@
 //! `combctl export`: messages of a queue, as lines that can be pushed again.
 
 mod earlier;
+mod order;
 mod pipeline;
 mod render;
 mod resume;
+mod stretches;
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::str::FromStr;
 
-use clap::Args;
-use comb::cursor::read_body;
+use clap::{Args, ValueEnum};
 use comb::encryption::Keyring;
 use comb::format::entry::Entry;
-use comb::format::run::{RunForm, Runs};
 use comb::http::wire_time;
 use comb::telemetry::escape;
-use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
+use comb::types::{Offset, WallTime};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -26,9 +25,7 @@ pub(crate) use self::pipeline::each_message;
 pub(crate) use self::resume::{OutputFile, ProgressFile};
 use crate::directory::Directory;
 use crate::failure::Failure;
-use crate::groups::each_group;
 use crate::headers::{self, Headers};
-use crate::messages::Messages;
 use crate::output::Lines;
 use crate::progress::Progress;
 use crate::range::Range;
@@ -57,6 +54,35 @@ pub(crate) struct Selection {
     /// Resume after this message, in partition and offset order.
     #[arg(long, value_name = "PARTITION:OFFSET")]
     pub(crate) after: Option<After>,
+}
+
+/// The order of exported messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Order {
+    /// One partition after the other.
+    #[default]
+    Partition,
+    /// As stored. This reads the segments sequentially, but cannot be resumed.
+    Log,
+}
+
+impl Order {
+    /// A file in log order would pass for one that `--resume` can continue, which would then skip messages.
+    pub(crate) fn check(
+        self,
+        selection: &Selection,
+        file: &OutputFile,
+        is_live: bool,
+    ) -> Result<(), Failure> {
+        let error = match self {
+            Order::Log if is_live => "--order log reads the log's files; use --data, or omit --order",
+            Order::Log if file.output.is_some() || selection.after.is_some() => {
+                "an export in log order cannot be resumed, so it takes no --output or --after; redirect its output with `> FILE`"
+            }
+            _ => return Ok(()),
+        };
+        Err(Failure::Plain(error.into()))
+    }
 }
 
 /// A message that was had already.
@@ -199,109 +225,6 @@ pub(crate) fn with_raw(object: &Value, field: &str, json: &str) -> String {
     format!("{},\"{field}\":{json}}}", object.strip_suffix('}').unwrap_or(&object))
 }
 
-/// The selected offsets of one partition.
-struct Stretch {
-    partition: PartitionId,
-    name: String,
-    /// The partition's first retained offset.
-    start: Offset,
-    first: Offset,
-    end: Offset,
-}
-
-/// Resolves a selection. Only `--seq` reads segments for this.
-fn stretches(
-    directory: &Directory,
-    messages: &mut Messages,
-    selection: &Selection,
-) -> Result<Vec<Stretch>, Failure> {
-    let committed = selection.seq.map(|seqs| committed(directory, seqs)).transpose()?;
-    let state = &directory.state;
-    let queue = state.queue_named(&selection.queue);
-    let queue = queue.ok_or_else(|| Failure::Plain(format!("there is no queue {:?}", selection.queue)))?;
-    let named = |name: &str| {
-        let known = queue.partitions.get(&state.partitions, name);
-        known.ok_or_else(|| Failure::Plain(format!("the queue has no partition {name:?}")))
-    };
-    let partitions: Vec<PartitionId> = match &selection.partition {
-        None => queue.partitions.values().collect(),
-        Some(name) => vec![named(name)?],
-    };
-    let after = selection.after.as_ref();
-    let after = after.map(|after| Ok::<_, Failure>((named(&after.partition)?, after.offset))).transpose()?;
-    let mut stretches = Vec::new();
-    for partition in partitions.iter().filter_map(|id| state.partitions.get(id)) {
-        let (mut first, mut last) = (selection.offsets.first, selection.offsets.last);
-        match after {
-            // They come in the order of their creation, whatever was created since.
-            Some((reached, _)) if partition.id < reached => continue,
-            Some((reached, offset)) if partition.id == reached => {
-                first = first.max(offset.0.saturating_add(1))
-            }
-            _ => {}
-        }
-        if let Some(committed) = &committed {
-            let Some(only) = committed.get(&partition.id) else { continue };
-            (first, last) = (first.max(only.first), last.min(only.last));
-        }
-        let mut first = partition.start.max(Offset(first));
-        let mut end = partition.next.min(Offset(last.saturating_add(1)));
-        if let Some(since) = selection.since.filter(|_| first < end) {
-            first = first.max(messages.first_since(state, partition, since)?.start);
-        }
-        if let Some(before) = selection.before.filter(|_| first < end) {
-            end = end.min(messages.first_since(state, partition, before)?.end);
-        }
-        if first < end {
-            stretches.push(Stretch {
-                partition: partition.id,
-                name: partition.name.to_string(),
-                start: partition.start,
-                first,
-                end,
-            });
-        }
-    }
-    Ok(stretches)
-}
-
-/// Which offsets of which partitions these group commits stored. Those of one partition have no gap.
-fn committed(directory: &Directory, seqs: Range) -> Result<HashMap<PartitionId, Range>, Failure> {
-    let (after, first) = directory.checkpoints.first().copied().unwrap_or((Seq(0), FileNumber(1)));
-    if seqs.first.max(1) <= after.0 {
-        let (wanted, oldest) = (seqs.first.max(1), after.next());
-        return Err(Failure::Plain(format!(
-            "seq {wanted} is no longer in the files: they reach back to seq {oldest}"
-        )));
-    }
-    let mut messages = directory.messages();
-    let mut committed: HashMap<PartitionId, Range> = HashMap::new();
-    each_group(directory, (first, after), |path, found| {
-        let seq = found.header.seq;
-        if !seqs.contains(seq.0) {
-            return Ok(());
-        }
-        let (reference, _) =
-            read_body(&found.body).map_err(|error| Failure::file(path, found.position, error))?;
-        let Some(reference) = reference else { return Ok(()) };
-        let path = messages.path(reference.segment);
-        let frame = messages.frame_of(seq, &reference)?;
-        let frame =
-            frame.ok_or_else(|| Failure::file(&path, 0, "it was removed while it was read; try again"))?;
-        for run in Runs::new(&frame.body) {
-            let run = run.map_err(|error| Failure::file(&path, frame.position, error))?.header;
-            if run.form != RunForm::Pushed {
-                continue; // it was moved here, and belongs to an earlier group
-            }
-            let (first, last) = (run.base.0, run.end().0 - 1);
-            let known = committed.entry(run.partition).or_insert(Range { first, last });
-            *known = Range { first: known.first.min(first), last: known.last.max(last) };
-        }
-        Ok(())
-    })?;
-    Ok(committed)
-}
-
 /// Runs the command; whether every message could be read.
 ///
 /// # Errors
@@ -309,6 +232,7 @@ fn committed(directory: &Directory, seqs: Range) -> Result<HashMap<PartitionId, 
 pub(crate) fn run(
     directory: &mut Directory,
     selection: &Selection,
+    order: Order,
     keys: &Keyring,
     mut lines: Printer,
 ) -> Result<bool, Failure> {
@@ -317,8 +241,9 @@ pub(crate) fn run(
     } else {
         Progress::beside_output("exporting")
     };
-    let lost =
-        each_message(directory, selection, Some(keys), &progress, |message| Ok(lines.put(message.line)?))?;
+    let lost = each_message(directory, selection, order, Some(keys), &progress, |message| {
+        Ok(lines.put(message.line)?)
+    })?;
     lines.end()?;
     Ok(lost == 0)
 }

@@ -1,4 +1,4 @@
-//! Reads the selected messages on all cores, and hands them out in partition and offset order.
+//! Reads the selected messages on all cores, and hands them out in order.
 //!
 //! The calling thread finds runs in the indexes and deals them to the workers in turn, so it collects the results in
 //! the same turn. A fixed number of jobs is in flight.
@@ -8,26 +8,25 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::thread;
 
-use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::types::Offset;
+use comb::unstable::RemoteSegments;
 
 use super::earlier::EarlierIds;
+use super::order::{Finder, LogOrder, PartitionOrder, Pieces};
 use super::render::{Outcome, Piece, Renderer};
-use super::{Selection, Stretch, stretches};
+use super::stretches::{Part, Stretches};
+use super::{Order, Selection};
 use crate::directory::Directory;
 use crate::failure::Failure;
-use crate::messages::Messages;
 use crate::output::warn;
 use crate::progress::Progress;
+use crate::sorter::{buffer_bytes, temporary_bytes};
 
 /// A job ends with the run that brings it to this size.
 const JOB_BYTES: u64 = 512 << 10;
 
 const JOBS_PER_WORKER: usize = 3;
-
-/// No job is started while the runs in flight are this large.
-const IN_FLIGHT_BYTES: u64 = 128 << 20;
 
 /// An exported message.
 pub(crate) struct Exported<'a> {
@@ -44,6 +43,7 @@ pub(crate) struct Exported<'a> {
 pub(crate) fn each_message(
     directory: &mut Directory,
     selection: &Selection,
+    order: Order,
     keys: Option<&Keyring>,
     progress: &Progress,
     mut each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
@@ -52,16 +52,21 @@ pub(crate) fn each_message(
     let open_max = (comb::io::raise_file_limit().unwrap_or(u64::MAX) / 4).clamp(16, 2048) as usize;
     let mut messages = directory.messages();
     messages.set_open_max(open_max);
-    let stretches = stretches(directory, &mut messages, selection)?;
-    let total = stretches.iter().map(|stretch| stretch.end.0 - stretch.first.0).sum();
+    let stretches = Stretches::new(directory, selection)?;
+    let pieces: &mut dyn Pieces = match order {
+        Order::Log => &mut LogOrder::new(stretches, &mut messages, &mut directory.state)?,
+        Order::Partition => {
+            let archives = RemoteSegments::dependencies(&directory.layout).unwrap_or_default();
+            let offloaded = archives.into_values().flat_map(|archive| archive.segments).collect();
+            &mut PartitionOrder::new(stretches, offloaded, temporary_bytes())
+        }
+    };
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
     let (mut earlier, state) = (EarlierIds::new(directory), &mut directory.state);
-    let mut planner =
-        Planner { stretches: &stretches, next: Offset(0), losses: Losses::new(&selection.queue) };
-    let mut losses = Losses::new(&selection.queue);
+    let (mut losses, mut unindexed) = (Losses::new(&selection.queue), Losses::new(&selection.queue));
     thread::scope(|scope| {
         let spawn = |_| {
-            let ((jobs, inbox), (outbox, results)) = (mpsc::channel::<Vec<Piece<'_>>>(), mpsc::channel());
+            let ((jobs, inbox), (outbox, results)) = (mpsc::channel::<Vec<Piece>>(), mpsc::channel());
             let renderer = &renderer;
             let work = move || _ = inbox.into_iter().try_for_each(|job| outbox.send(renderer.render(&job)));
             thread::Builder::new().spawn_scoped(scope, work).map(|_| (jobs, results))
@@ -70,22 +75,25 @@ pub(crate) fn each_message(
             .map(spawn)
             .collect::<Result<Vec<_>, _>>()?;
         let (mut turns, mut in_flight) = (workers.iter().cycle(), VecDeque::new());
-        let (mut planned, mut done) = (Ok(()), 0);
+        let mut has_more = Ok(true);
         loop {
-            while planned.is_ok()
-                && !planner.stretches.is_empty()
+            while matches!(has_more, Ok(true))
                 && in_flight.len() < JOBS_PER_WORKER * workers.len()
-                && in_flight.iter().map(|(_, bytes)| bytes).sum::<u64>() < IN_FLIGHT_BYTES
+                && in_flight.iter().map(|(_, bytes)| bytes).sum::<u64>() < 2 * buffer_bytes() as u64
                 && let Some((jobs, results)) = turns.next()
             {
                 let mut job = Vec::new();
-                planned = planner.fill(&mut messages, state, &mut job);
+                let lost = &mut |Part { stretch, offsets, .. }: &Part, cause| {
+                    unindexed.add(&stretch.name, offsets.start.0..offsets.end.0, cause);
+                    unindexed.flush();
+                };
+                has_more = fill(&mut job, pieces, &mut Finder { messages: &mut messages, state, lost });
                 in_flight.push_back((results, job.iter().map(Piece::bytes).sum::<u64>()));
                 // If the worker has ended, its missing result is reported below.
                 let _ = jobs.send(job);
             }
             let Some((results, _)) = in_flight.pop_front() else {
-                return planned.map(|()| losses.count + planner.losses.count);
+                return has_more.map(|_| losses.count + unindexed.count);
             };
             for (stretch, offset, outcome) in
                 results.recv().map_err(|_| Failure::Plain("a reader thread failed".into()))?
@@ -94,7 +102,10 @@ pub(crate) fn each_message(
                 match outcome {
                     Outcome::Line { mut line, ids } => {
                         losses.flush();
-                        if earlier.is_repeat(&mut messages, state, stretch, ids)? {
+                        // In log order, this would hold the ids of all partitions at once.
+                        if order == Order::Partition
+                            && earlier.is_repeat(&mut messages, state, &stretch, ids)?
+                        {
                             super::mark_repeat(&mut line);
                         }
                         each(&Exported { partition, offset, line: &line })?;
@@ -102,11 +113,9 @@ pub(crate) fn each_message(
                     Outcome::Lost(cause) => losses.add(partition, offset.0..offset.0 + 1, cause),
                     Outcome::Failed(error) => return Err(error),
                 }
-                done += 1;
-                if done % 64 == 0 {
-                    progress.set(done, total);
-                }
             }
+            let (done, total) = pieces.progress();
+            progress.set(done, total);
         }
     })
 }
@@ -115,7 +124,7 @@ pub(crate) fn each_message(
 struct Losses<'a> {
     queue: &'a str,
     count: u64,
-    pending: Option<(&'a str, Range<u64>, String)>,
+    pending: Option<(String, Range<u64>, String)>,
 }
 
 impl<'a> Losses<'a> {
@@ -123,15 +132,17 @@ impl<'a> Losses<'a> {
         Losses { queue, count: 0, pending: None }
     }
 
-    fn add(&mut self, partition: &'a str, offsets: Range<u64>, cause: String) {
+    fn add(&mut self, partition: &str, offsets: Range<u64>, cause: String) {
         self.count += offsets.end - offsets.start;
         match &mut self.pending {
-            Some((name, range, why)) if (*name, range.end, &*why) == (partition, offsets.start, &cause) => {
+            Some((name, range, why))
+                if (name.as_str(), range.end, &*why) == (partition, offsets.start, &cause) =>
+            {
                 range.end = offsets.end
             }
             _ => {
                 self.flush();
-                self.pending = Some((partition, offsets, cause));
+                self.pending = Some((partition.to_owned(), offsets, cause));
             }
         }
     }
@@ -152,51 +163,13 @@ impl Drop for Losses<'_> {
     }
 }
 
-/// The part of the selection that is in no job yet.
-struct Planner<'a> {
-    stretches: &'a [Stretch],
-    next: Offset,
-    /// The messages that were skipped because their index is lost too.
-    losses: Losses<'a>,
-}
-
-impl<'a> Planner<'a> {
-    fn fill(
-        &mut self,
-        messages: &mut Messages,
-        state: &mut State,
-        job: &mut Vec<Piece<'a>>,
-    ) -> Result<(), Failure> {
-        let mut bytes = 0;
-        while bytes < JOB_BYTES
-            && let Some((stretch, rest)) = self.stretches.split_first()
-        {
-            let next = self.next.max(stretch.first);
-            let run =
-                if next < stretch.end { messages.run(state, stretch.partition, next) } else { Ok(None) };
-            if let Err(Failure::Lost(cause)) = &run
-                && let Some(span) =
-                    state.partitions.get(&stretch.partition).and_then(|it| it.spans.holding(next))
-            {
-                self.next = span.end().min(stretch.end);
-                self.losses.add(&stretch.name, next.0..self.next.0, cause.clone());
-                self.losses.flush();
-                continue;
-            }
-            let Some(run) = run?.filter(|run| run.base < stretch.end) else {
-                (self.stretches, self.next) = (rest, Offset(0));
-                continue;
-            };
-            let piece = Piece {
-                stretch,
-                run,
-                first: next.max(run.base),
-                last: Offset(run.end().min(stretch.end).0 - 1),
-            };
-            bytes += piece.bytes();
-            job.push(piece);
-            self.next = run.end();
-        }
-        Ok(())
+/// Adds the next pieces to a job, and returns whether there may be more.
+fn fill(job: &mut Vec<Piece>, pieces: &mut dyn Pieces, finder: &mut Finder<'_>) -> Result<bool, Failure> {
+    let mut bytes = 0;
+    while bytes < JOB_BYTES {
+        let Some(piece) = pieces.next(finder)? else { return Ok(false) };
+        bytes += piece.bytes();
+        job.push(piece);
     }
+    Ok(true)
 }

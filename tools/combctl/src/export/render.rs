@@ -15,8 +15,9 @@ use comb::index::runs::Run;
 use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::types::{FileNumber, Offset};
 
+use super::Message;
 use super::earlier::Ids;
-use super::{Message, Stretch};
+use super::stretches::Stretch;
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::messages::{decode_run, is_loss};
@@ -26,14 +27,16 @@ use crate::view::{View, ViewFile};
 const REGION_BYTES: u64 = 256 << 10;
 
 /// The selected messages of one run.
-pub(super) struct Piece<'a> {
-    pub(super) stretch: &'a Stretch,
+pub(super) struct Piece {
+    pub(super) stretch: Arc<Stretch>,
     pub(super) run: Run,
     pub(super) first: Offset,
     pub(super) last: Offset,
+    /// The stored run, if it has been read already.
+    pub(super) copy: Option<Bytes>,
 }
 
-impl Piece<'_> {
+impl Piece {
     /// The size of its messages once they are decompressed.
     pub(super) fn bytes(&self) -> u64 {
         self.run.header(self.stretch.partition).read_bytes()
@@ -62,7 +65,7 @@ struct Segment {
 }
 
 impl Segment {
-    fn prefetch(&self, piece: &Piece<'_>) {
+    fn prefetch(&self, piece: &Piece) {
         let position = piece.run.place.position;
         let region = position / REGION_BYTES;
         match self.reads.get(region as usize).map(|reads| reads.fetch_add(1, Relaxed)) {
@@ -117,8 +120,8 @@ impl<'a> Renderer<'a> {
     }
 
     /// Reads in log order, after starting the device reads for all pieces.
-    fn read(&self, job: &[Piece<'_>]) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
-        let mut sorted: Vec<_> = job.iter().enumerate().collect();
+    fn read(&self, job: &[Piece]) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+        let mut sorted: Vec<_> = job.iter().enumerate().filter(|(_, piece)| piece.copy.is_none()).collect();
         sorted.sort_unstable_by_key(|(_, piece)| (piece.run.place.segment, piece.run.place.position));
         let segments = || {
             let chunks =
@@ -128,7 +131,9 @@ impl<'a> Renderer<'a> {
         for (segment, pieces) in segments() {
             segment.iter().for_each(|segment| pieces.iter().for_each(|(_, piece)| segment.prefetch(piece)));
         }
-        let mut read = Vec::with_capacity(job.len());
+        let copies =
+            job.iter().enumerate().filter_map(|(index, piece)| Some((index, Ok(piece.copy.clone()?))));
+        let mut read: Vec<_> = copies.collect();
         for (segment, pieces) in segments() {
             let mut failed = segment.as_ref().err().map(copy_of);
             for (index, piece) in pieces {
@@ -147,12 +152,12 @@ impl<'a> Renderer<'a> {
         read.into_iter().map(|(_, bytes)| bytes)
     }
 
-    pub(super) fn render<'s>(&self, job: &[Piece<'s>]) -> Vec<(&'s Stretch, Offset, Outcome)> {
+    pub(super) fn render(&self, job: &[Piece]) -> Vec<(Arc<Stretch>, Offset, Outcome)> {
         let (mut outcomes, mut decryptor) = (Vec::new(), self.keys.map(Keyring::decryptor));
-        for (&Piece { stretch, run, first, last }, bytes) in job.iter().zip(self.read(job)) {
+        for (&Piece { ref stretch, run, first, last, .. }, bytes) in job.iter().zip(self.read(job)) {
             let bytes = match bytes {
                 Err(error) if !is_loss(&error) => {
-                    outcomes.push((stretch, first, Outcome::Failed(error.into())));
+                    outcomes.push((Arc::clone(stretch), first, Outcome::Failed(error.into())));
                     break;
                 }
                 bytes => bytes.map_err(|error| error.to_string()),
@@ -179,7 +184,7 @@ impl<'a> Renderer<'a> {
                         |error| Outcome::Failed(error.into()),
                         |line| Outcome::Line { line, ids: Ids::of(entry) },
                     );
-                    outcomes.push((stretch, offset, outcome));
+                    outcomes.push((Arc::clone(stretch), offset, outcome));
                     next = offset.next();
                 };
                 let decoded = bytes.as_ref().map_err(String::clone).and_then(|bytes| {
@@ -188,7 +193,7 @@ impl<'a> Renderer<'a> {
                 });
                 // One corrupt message does not hide the following ones.
                 if let Err(error) = decoded {
-                    outcomes.push((stretch, next, Outcome::Lost(error)));
+                    outcomes.push((Arc::clone(stretch), next, Outcome::Lost(error)));
                     next = next.next();
                 }
             }

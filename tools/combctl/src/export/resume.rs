@@ -18,7 +18,7 @@ use crate::failure::Failure;
 pub(crate) struct OutputFile {
     /// Write to this new file instead of standard output.
     #[arg(long, short, value_name = "FILE", value_parser = crate::arguments::path())]
-    output: Option<PathBuf>,
+    pub(super) output: Option<PathBuf>,
     /// If the --output file exists, continue after its last complete line. Use the same selection as before.
     #[arg(long, requires = "output")]
     resume: bool,

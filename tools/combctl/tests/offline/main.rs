@@ -20,6 +20,7 @@ mod inspect;
 mod live;
 mod lost_work;
 mod mutilated;
+mod paged;
 mod point_in_time;
 mod rows;
 mod salvage;

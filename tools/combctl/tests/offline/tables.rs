@@ -18,10 +18,10 @@ use testkit::{Daemon, SMALL_FILES};
 use crate::ctl::{copy, ctl, ctl_still};
 use crate::setups::{FIRST_SEGMENT, cluster, lane_on, target, write};
 
-const PARTITIONS: usize = 300;
+pub(crate) const PARTITIONS: usize = 300;
 pub(crate) const PAGED: &[&str] = &["--memory-partitions=20", "--log-scrub-interval-seconds=0"];
 
-async fn push_round(lane: &Lane, round: usize) {
+pub(crate) async fn push_round(lane: &Lane, round: usize) {
     // A segment with less in it would be compacted, which replaces the table.
     lane.api.push_items(json!([{"queue": "filler", "payload": "x".repeat(300_000)}])).await;
     let item = |number| json!({"queue": lane.queue, "partition": format!("order-{number}"), "transactionId": format!("t{round}"), "payload": [number, round]});
@@ -51,7 +51,7 @@ async fn filled(flags: &[&str]) -> Lane {
 }
 
 /// A backup has one checkpoint and no older commits, so nothing can replace its table.
-async fn backed_up() -> (Lane, tempfile::TempDir) {
+pub(crate) async fn backed_up() -> (Lane, tempfile::TempDir) {
     let (lane, home) = (filled(&[]).await, target().0);
     run(&lane.api.daemon.data(), &["backup", home.path().to_str().unwrap()]);
     lane.api.daemon.kill();
@@ -59,7 +59,7 @@ async fn backed_up() -> (Lane, tempfile::TempDir) {
 }
 
 #[track_caller]
-fn run(data: &Path, arguments: &[&str]) -> String {
+pub(crate) fn run(data: &Path, arguments: &[&str]) -> String {
     let said = ctl(data, arguments);
     assert_eq!(said.status, 0, "{arguments:?}: {said:?}");
     said.out

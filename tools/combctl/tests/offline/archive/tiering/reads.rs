@@ -150,3 +150,39 @@ async fn an_encrypted_message_under_a_contract_is_processed_from_the_archive() {
     let statement = desk.lane.api.get(&format!("/api/v1/operations/{}/statement", job.id())).await;
     assert_eq!(statement.json()["complete"], true);
 }
+
+#[tokio::test]
+async fn an_export_of_interleaved_history_is_the_same_with_and_without_temporary_space() {
+    let archive = Archive::new(TIERED);
+    let (daemon, lane) = archive.start().await;
+    // More than a sorter keeps in memory.
+    fill(&Vec::from_iter((0..10).map(|number| lane.partition(&format!("p{number}")))), 1100).await;
+    offloaded(&daemon, 10).await;
+    daemon.kill();
+    let export = |order: &str, temporary: &Path| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_combctl"));
+        command.env("TMPDIR", temporary).arg("--data").arg(daemon.data());
+        let said = Said::of(command.args(["export", &lane.queue, "--order", order]));
+        let number = |line: Value| {
+            let number = line["transactionId"].as_str().unwrap().parse().unwrap();
+            assert!(line["payload"] == payload(number) && line["offset"] == number / 10, "message {number}");
+            number
+        };
+        (said.status, said.lines().into_iter().map(number).collect::<Vec<u64>>(), said.error)
+    };
+    let (present, absent) = (archive.home.path(), archive.home.path().join("absent"));
+    let by_partition = Vec::from_iter((0..10).flat_map(|first| (first..1100).step_by(10)));
+    let (status, numbers, _) = export("partition", present);
+    assert_eq!((status, &numbers), (0, &by_partition));
+    let (status, numbers, warning) = export("partition", &absent);
+    assert_eq!((status, &numbers, warning.matches("set TMPDIR").count()), (0, &by_partition, 1), "{warning}");
+    assert_eq!(export("log", &absent), (0, Vec::from_iter(0..1100), String::new()));
+
+    copy_of(&archive, 2).iter().for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
+    let ((status, mut numbers, losses), in_log_order) =
+        (export("partition", present), export("log", present));
+    assert!(status == 1 && (990..1100).contains(&numbers.len()), "{losses}");
+    assert_eq!(losses.matches(" are lost: ").count(), 10, "{losses}");
+    numbers.sort_unstable();
+    assert_eq!((in_log_order.0, in_log_order.1), (1, numbers));
+}
