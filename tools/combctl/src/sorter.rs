@@ -30,7 +30,8 @@ pub(crate) fn temporary_bytes() -> u64 {
         let half = (stats.f_bavail * stats.f_bsize as u64).saturating_sub(RESERVED_BYTES) / 2;
         if stats.f_type as u64 == TMPFS { half.min(*MEMORY_LIMIT / 4) } else { half }
     });
-    usable.max(buffer_bytes() as u64)
+    // This much stays in the buffer.
+    usable.max(buffer_bytes() as u64 / 2)
 }
 
 pub(crate) struct Sorter<const N: usize> {

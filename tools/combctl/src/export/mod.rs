@@ -62,7 +62,7 @@ pub(crate) enum Order {
     /// One partition after the other.
     #[default]
     Partition,
-    /// As stored. This reads the segments sequentially, but cannot be resumed.
+    /// As stored. This reads the segments sequentially, but cannot be resumed, and must be imported whole.
     Log,
 }
 
@@ -236,6 +236,12 @@ pub(crate) fn run(
     keys: &Keyring,
     mut lines: Printer,
 ) -> Result<bool, Failure> {
+    if order == Order::Log {
+        crate::output::warn(
+            "log order does not mark reused transaction ids, so an import in several parts would drop such messages as \
+             duplicates; to split or combine exports, omit --order",
+        );
+    }
     let progress = if let Printer::File(_) = lines {
         Progress::new("exporting")
     } else {

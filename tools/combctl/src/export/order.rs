@@ -199,8 +199,8 @@ impl<'a> PartitionOrder<'a> {
             if bytes > self.copy_bytes_max && partitions > 0 && !parts.is_empty() {
                 if self.stretches.progress.0 == 0 {
                     warn(
-                        "the offloaded messages do not fit in the temporary directory, so their segments are fetched \
-                         several times; to avoid that, set TMPDIR to a larger disk, or use `export --order log`",
+                        "the temporary directory is missing or too small, so offloaded segments are fetched \
+                         several times; to avoid that, set TMPDIR to a directory with more space, or use `export --order log`",
                     );
                 }
                 break;

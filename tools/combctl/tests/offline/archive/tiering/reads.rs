@@ -176,7 +176,9 @@ async fn an_export_of_interleaved_history_is_the_same_with_and_without_temporary
     assert_eq!((status, &numbers), (0, &by_partition));
     let (status, numbers, warning) = export("partition", &absent);
     assert_eq!((status, &numbers, warning.matches("set TMPDIR").count()), (0, &by_partition, 1), "{warning}");
-    assert_eq!(export("log", &absent), (0, Vec::from_iter(0..1100), String::new()));
+    let (status, numbers, warning) = export("log", &absent);
+    assert_eq!((status, numbers), (0, Vec::from_iter(0..1100)));
+    assert!(warning.contains("reused transaction ids") && warning.lines().count() == 1, "{warning}");
 
     copy_of(&archive, 2).iter().for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
     let ((status, mut numbers, losses), in_log_order) =
