@@ -474,7 +474,8 @@ class Benchmark:
     def run(self, options: Options, measure: Callable[[str], list[Json]], **settings: object) -> None:
         """Measures the selected scenarios and saves after each. A failure is recorded and fails the run at its end."""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-        published = options.out is None and options.scale == 1
+        has_table = f"<!-- {self.name}: " in self.page.read_text()
+        published = has_table and options.out is None and options.scale == 1
         path = self.path if published else options.out
         settings = {"rounds": options.rounds, "seconds": options.seconds, "scale": options.scale, **settings}
         results = resume(path, {"build": provenance(options, published), "settings": settings, "scenarios": {}})

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Lists the benchmarks, or runs one. `benches/run.py NAME --help` shows its options and requirements.
 
-Build first with `cargo build --profile dist --workspace`. Most benchmarks update the published figures unless they are
-given --out FILE. docs/internals/PERFORMANCE.md has the method and the figures.
+Build first with `cargo build --profile dist --workspace`. A benchmark that has a table in the manual updates it, unless
+it is given --out FILE. docs/internals/PERFORMANCE.md has the method and the figures.
 """
 
 import argparse

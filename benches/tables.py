@@ -4,9 +4,9 @@
 import argparse
 
 from compare import comparison
-from features import archive, compressed, console, contracts, libraries, pool, security, state, tiering, timers
-from load import aged, catchup, steady, sustained
-from scale import backlog, growth, keys, partitions, stalls
+from features import archive, compressed, contracts, pool, security
+from load import aged, steady
+from scale import partitions
 
 from replication import cluster, failover
 
@@ -16,6 +16,5 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    queues = (backlog, partitions, stalls, catchup, growth, sustained, aged, steady, contracts, security)
-    for module in (*queues, console, state, timers, pool, libraries, keys, cluster, archive, compressed, tiering):
+    for module in (partitions, aged, steady, contracts, security, archive, compressed, pool, cluster):
         module.BENCHMARK.publish(check)

@@ -1,6 +1,9 @@
 """Page load times of the web console, and its cost in push throughput, with 1,000,000 partitions in 10,000 queues.
 
 Needs combctl beside combd, Chromium, and `npm ci` in tools/console.
+
+Chromium shares the cores and starts with an empty cache. The side with an open console starts its load later after a
+restart, which favours it, so the daemon's CPU time is the better measure of the cost.
 """
 
 import json

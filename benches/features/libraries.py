@@ -1,6 +1,9 @@
 """Single pushes and consumers through the worker libraries, against the libraries of an earlier commit and Redis.
 
 Run it with a Python that has aiohttp. It needs cargo, npm, redis-server and redis-benchmark.
+
+Each task awaits single pushes to one partition. Consumers have the default options and an empty handler. Redis gets one
+XADD per round trip, with an fsync before each response.
 """
 
 import json

@@ -1,6 +1,9 @@
 """Key-value puts and transactions on 64 connections, paired with single pushes or with the broker on PostgreSQL.
 
 The `*-queen` scenarios need that broker; `benches/run.py compare --install --peers 'queen*'` installs it.
+
+Puts have random keys of 16 bytes and values of 256; transactions overwrite one of 256 keys. Pops count towards the rate,
+but not towards p99. Queen's rate limits are lifted.
 """
 
 import tempfile

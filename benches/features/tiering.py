@@ -5,6 +5,7 @@ counts every request. The baseline drains the same messages from local files wit
 characters, which compress little, so the requests and bytes are near their worst case.
 """
 
+import argparse
 import base64
 import importlib
 import os
@@ -156,13 +157,18 @@ def await_offloading(daemon: Daemon, remaining: int) -> None:
         time.sleep(0.02)
 
 
+def write_payloads(home: Path, size: int, count: int) -> Path:
+    """A file of random JSON strings, one per line."""
+    path, source = home / "payloads", random.Random(1)
+    path.write_bytes(b"".join(b'"%s"\n' % base64.b64encode(source.randbytes(size))[: size - 2] for _ in range(count)))
+    return path
+
+
 def measure(options: Options, count: int, partitions: int, spread: bool) -> list[Json]:
     messages = scaled(options, count)
     sizes: list[int] = []
     with s3_server(options) as store, running(options) as local, running(options) as tiered:
-        payloads, source = local.home / "payloads", random.Random(1)
-        texts = (base64.b64encode(source.randbytes(PAYLOAD_BYTES))[: PAYLOAD_BYTES - 2] for _ in range(PORTION))
-        payloads.write_bytes(b"".join(b'"%s"\n' % text for text in texts))
+        payloads = write_payloads(local.home, PAYLOAD_BYTES, PORTION)
         shape = {"spread": spread, "payload_file": payloads, "connections": 4}
         proxy = Proxy(urlsplit(store["AWS_ENDPOINT_URL"]).port or 0)
         for daemon, settings in ((local, FILES), (tiered, FILES | TIERING | store)):
@@ -201,11 +207,16 @@ def measure(options: Options, count: int, partitions: int, spread: bool) -> list
         return interleave(options.rounds, baseline=lambda number: drain(local, FILES, stored, number), measured=remote)
 
 
-if __name__ == "__main__":
+def parse(parser: argparse.ArgumentParser) -> Options:
+    """Parses the command line, with an option for the S3 server."""
     cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
     installed = shutil.which("weed") or next(cache.glob("comb/tools/seaweedfs-*/bin/weed"), None)
-    parser = BENCHMARK.parser(__doc__, seconds=15.0, rounds=1)
     parser.add_argument("--weed", type=Path, default=installed, required=not installed, help="the SeaweedFS program")
     arguments = parser.parse_args()
     os.environ["PATH"] = f"{arguments.weed.parent}:{os.environ['PATH']}"
+    return arguments
+
+
+if __name__ == "__main__":
+    arguments = parse(BENCHMARK.parser(__doc__, seconds=15.0, rounds=1))
     BENCHMARK.run(arguments, lambda name: measure(arguments, *SCENARIOS[name][1:]))

@@ -1,6 +1,8 @@
 """Device bytes and storage-thread CPU time per message, while batches of 100 are pushed to a growing log.
 
 Needs about 400 bytes of disk space per message: 25 GB at a million messages per second.
+
+A message takes 313 bytes in the log; the rest is padding, cursors, indexes and metadata.
 """
 
 import os

@@ -2,6 +2,11 @@
 
 A backlog is written once and read by fresh consumer groups. Needs 15 GB of disk space. The cold scenarios need
 permission to create a memory cgroup.
+
+Binary pushes of 100 fill consecutive partitions; random and Zipf keys remove that locality. Pops take up to 500 messages
+from 64 partitions, and a round includes the group's registration, except with a contract or three groups. The baseline is
+a warm backlog of 300,000 messages, or pushes to one partition. A deeper backlog fills pops better, so ratios can exceed 1.
+The first round on a new backlog reads from disk, and later ones from the page cache.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,6 +2,8 @@
 
 A medium and a large daemon are compared with a small one in interleaved rounds. The load runs on the queue that grew.
 To find the cause of a slowdown, let only some dimensions grow with --curves.
+
+The large drain needs six times as many leases per message, and both loads pay for lookups in the ready lists (ADR 18).
 """
 
 import resource

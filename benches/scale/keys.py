@@ -1,6 +1,8 @@
 """Memory and restart time of a daemon that holds millions of keys.
 
 A scenario writes its keys once and rests for --seconds. Each round then sends SIGKILL and starts the daemon again.
+
+Keys have 16 bytes and values 32. Memory is anonymous memory above idle, after the load and after a warm restart.
 """
 
 import signal

@@ -2,6 +2,8 @@
 
 Pushes are due at fixed instants and their latency counts from then, so a stall shows in every push that it delays.
 Each round measures a quiet period of --seconds, then the operation.
+
+"During" covers at least 50 ms, so its p99 is near the maximum. "After" is the next second.
 """
 
 import math
