@@ -19,7 +19,7 @@ from harness import Benchmark, BenchmarkError, Daemon, Json, Options, median_ran
 COMMANDS = {
     "inspect": "inspect",
     "listing": "inspect --queue load",
-    "one": "export load --partition p1000",
+    "one": "export load --partition p0000001",
     "export": "export load",
     "log-order": "export load --order log",
     "verify": "verify",
