@@ -20,9 +20,6 @@ use crate::messages::Messages;
 use crate::partitions::PartitionWalk;
 use crate::range::Range;
 
-/// The assumed size of a message that has not been measured.
-const MESSAGE_BYTES: u64 = 1024;
-
 /// The selected offsets of one partition.
 #[derive(Default)]
 pub(super) struct Stretch {
@@ -107,7 +104,10 @@ impl<'a> Stretches<'a> {
             stretch: Arc::clone(&stretch),
             segment: span.segment(),
             offsets: span.base.max(first)..span.end().min(end),
-            message_bytes: span_bytes(span).map_or(MESSAGE_BYTES, |bytes| bytes / span.messages().max(1)),
+            message_bytes: span_bytes(span).map_or_else(
+                || state.index.mean_bytes(span.segment()),
+                |bytes| bytes / span.messages().max(1),
+            ),
         });
         Ok(Some(parts.filter(|part| !part.offsets.is_empty()).collect()))
     }
