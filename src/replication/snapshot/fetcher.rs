@@ -9,6 +9,7 @@ use super::incoming::{Manifest, install};
 use super::plan::{Examined, Kept, Plan, Verdict, finished_segment};
 use crate::engine::export::ImageFile;
 use crate::engine::integrity::FrameId;
+use crate::engine::tier::STUB_BYTES_MAX;
 use crate::format::FIRST_CLUSTER_VERSION;
 use crate::io::{BLOCK_BYTES, Fs};
 use crate::replication::api::Channel;
@@ -139,6 +140,16 @@ impl<F: Fs> Fetcher<F> {
         }
         self.retries = 0;
         self.phase = match (response, std::mem::replace(&mut self.phase, Phase::Listing)) {
+            // The donor has offloaded the segment, so it has no frame to compare. Its stub replaces the local copy.
+            (Image::Unavailable, Phase::Confirming(plan, index, ..))
+                if plan
+                    .manifest
+                    .files
+                    .get(index as usize)
+                    .is_some_and(|it| it.file_bytes < STUB_BYTES_MAX) =>
+            {
+                Phase::Examining(plan, index + 1)
+            }
             (Image::Unavailable, _) => {
                 self.next_donor(self.cx.election_us / 8);
                 Phase::Listing
