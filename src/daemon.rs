@@ -338,6 +338,7 @@ fn listen_for_clients(settings: &Settings) -> Result<TcpListener, DaemonError> {
     let address = SocketAddr::new(settings.config.bind, settings.config.port);
     let listener = listen(address).map_err(|error| DaemonError::Listen { address, error })?;
     info!(configuration = settings.one_line(), "effective configuration");
+    settings.erasure_warnings().iter().for_each(|text| tracing::warn!("{text}"));
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");
     }

@@ -114,6 +114,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
             } else {
                 IndexReads::Positional
             },
+            erase_within_seconds: settings.thresholds().erase_within_seconds,
             recovery_window_seconds: settings.recovery_window_seconds(),
         },
     })

@@ -408,6 +408,12 @@ impl<'a> Snapshots<'a> {
     }
 
     fn expire(&mut self, store: &Store) -> Result<()> {
+        let erasure = &self.shared.status.meters().erasure;
+        let round = erasure.requested.get();
+        if erasure.holds.lock().0 != round {
+            let holds = store.holds()?.into_iter().map(|(name, hold)| format!("{name} of {}", hold.holder));
+            *erasure.holds.lock() = (round, holds.collect());
+        }
         // Older snapshots and log objects may hold the last copy of what is lost.
         let (url, findings) = (
             self.shared.options.location.to_string(),

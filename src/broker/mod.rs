@@ -10,6 +10,7 @@
 //!
 //! Must not: touch files, sockets, clocks; know HTTP or JSON.
 
+pub(crate) mod deletion;
 pub(crate) mod delivery;
 pub mod evidence;
 pub(crate) mod kv;

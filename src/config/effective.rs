@@ -39,6 +39,10 @@ pub struct Startup {
 pub(crate) struct Thresholds {
     pub(crate) lag_seconds: u64,
     pub(crate) late_seconds: u64,
+    pub(crate) erase_within_seconds: u64,
+    pub(crate) recovery_window_seconds: u64,
+    /// How long the archive can keep erased data: until the next snapshot, then for its retention, then until a sweep.
+    pub(crate) archived_seconds: Option<u64>,
 }
 
 impl Startup {
@@ -112,10 +116,33 @@ impl Settings {
         self.values.number(&format!("{table}.memory_bytes"))
     }
 
+    /// What defeats `log.erase_within_seconds`, or makes it expensive.
+    pub(crate) fn erasure_warnings(&self) -> Vec<String> {
+        let Thresholds { erase_within_seconds: deadline @ 1.., archived_seconds, .. } = self.thresholds()
+        else {
+            return Vec::new();
+        };
+        let longer = [
+            (self.recovery_window_seconds(), "the recovery window", "log.recovery_window_seconds"),
+            (archived_seconds.unwrap_or(0), "the archive", "archive.retention_seconds"),
+        ];
+        let longer = longer.into_iter().filter(|(seconds, ..)| *seconds > 0).map(|(seconds, place, setting)| {
+            format!("{place} keeps deleted data for up to {seconds} seconds after log.erase_within_seconds; lower {setting} if that is too long")
+        });
+        let costly = "log.erase_within_seconds is below an hour, and each segment with a deleted message is rewritten twice in that time";
+        longer.chain((deadline < 3600).then(|| costly.to_owned())).collect()
+    }
+
     pub(crate) fn thresholds(&self) -> Thresholds {
         Thresholds {
             lag_seconds: self.values.number("metrics.lag_seconds"),
             late_seconds: self.values.number("metrics.late_seconds"),
+            erase_within_seconds: self.values.number("log.erase_within_seconds"),
+            recovery_window_seconds: self.recovery_window_seconds(),
+            archived_seconds: self.archive().map(|archive| {
+                let kept = archive.limits.retention.as_secs().max(self.recovery_window_seconds());
+                kept + 2 * archive.limits.snapshot_interval.as_secs()
+            }),
         }
     }
 

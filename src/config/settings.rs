@@ -310,6 +310,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Minimum period that a point-in-time restore can reach back",
     ),
     number(
+        "log.erase_within_seconds",
+        0,
+        31_536_000,
+        0,
+        "Maximum time that deleted and expired payloads stay in the files; 0 sets no deadline",
+    ),
+    number(
         "log.scrub_bytes_per_second",
         0,
         4 * GIB,

@@ -54,6 +54,7 @@ pub(super) fn run(settings: &Settings, options: &BrokerOptions) -> ExitCode {
             check_ports(settings, holder.as_deref(), &mut findings);
         });
     }
+    settings.erasure_warnings().iter().for_each(Findings::warn);
     findings.check(archive::Options::load(settings));
     findings.check(open_ring(
         &OsFs::buffered(),

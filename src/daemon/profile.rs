@@ -16,6 +16,7 @@ const COMMON: &[&str] = &[
     "auth.subjects",
     "groups.",
     "archive.retention",
+    "log.erase_within",
 ];
 
 /// Prefixes of the other settings that change what clients see. Capacities may differ with the hardware.

@@ -228,6 +228,7 @@ pub struct Engine<R: Ring> {
     /// Unlimited, except on a leader.
     allowance: Allowance,
     renewal: Renewal,
+    pub(super) purge: super::purge::Purge,
 }
 
 impl<R: Ring> Engine<R> {
@@ -302,7 +303,8 @@ impl<R: Ring> Engine<R> {
             wanted: std::cell::Cell::new(0),
             replication: None,
             allowance: Allowance::UNLIMITED,
-            renewal: Renewal::Idle,
+            renewal: Renewal::default(),
+            purge: Default::default(),
         }
     }
 
@@ -700,7 +702,13 @@ impl<R: Ring> Engine<R> {
         let again = [self.segments.again_at_us, self.cursors.again_at_us, self.checkpointing.hurries_at_us];
         let again = again.into_iter().filter(|again_us| *again_us > now);
         let tail = self.tail.oldest_us().map(|came_us| came_us + TAIL_US + TAIL_SLACK_US);
-        let due = noop.into_iter().chain(again).chain(tail).chain(self.batch_due_us()).min()?;
+        let due = noop
+            .into_iter()
+            .chain(again)
+            .chain(tail)
+            .chain(self.batch_due_us())
+            .chain(self.purge.due_us)
+            .min()?;
         Some(Duration::from_micros(due.saturating_sub(now)))
     }
 

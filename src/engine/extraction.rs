@@ -21,6 +21,7 @@ use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHead
 use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring};
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
+use crate::meters::erasure::Erased;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Offset};
 
@@ -154,6 +155,7 @@ pub(crate) type Listed = Result<Vec<RunRow>, String>;
 pub(crate) enum Request {
     List(FileNumber, mpsc::Sender<Listed>),
     Read(Extraction, mpsc::Sender<Extracted>),
+    Purge(super::purge::Boundary, Erased, mpsc::Sender<std::io::Result<Erased>>),
 }
 
 /// The requests that the next `Job::Filters` serves. `Job` is a released type and cannot gain a variant.
@@ -168,7 +170,10 @@ impl<R: Ring> Engine<R> {
         self.request(|reply| Request::Read(extraction, reply))
     }
 
-    fn request<T>(&mut self, request: impl FnOnce(mpsc::Sender<T>) -> Request) -> mpsc::Receiver<T> {
+    pub(super) fn request<T>(
+        &mut self,
+        request: impl FnOnce(mpsc::Sender<T>) -> Request,
+    ) -> mpsc::Receiver<T> {
         let (sender, receiver) = mpsc::channel();
         self.extractions.lock().push(request(sender));
         self.wake_background_work();
@@ -177,7 +182,7 @@ impl<R: Ring> Engine<R> {
 }
 
 impl<F: Fs> Maintenance<F> {
-    pub(super) fn serve_extractions(&self) {
+    pub(super) fn serve_extractions(&mut self) {
         let requests = std::mem::take(&mut *self.removal.extractions.lock());
         // A reply is discarded if its compaction was abandoned.
         for request in requests {
@@ -185,6 +190,7 @@ impl<F: Fs> Maintenance<F> {
                 Request::List(segment, reply) => {
                     let _ = reply.send(self.run_rows(segment, |_| true).map_err(|error| error.to_string()));
                 }
+                Request::Purge(boundary, erased, reply) => drop(reply.send(self.purge(boundary, erased))),
                 Request::Read(mut rest, reply) => {
                     let mut runs = Vec::new();
                     let error = self.extract(&mut rest, &mut runs).err().map(|error| error.to_string());

@@ -94,6 +94,11 @@ impl History {
         self.files.is_empty()
     }
 
+    /// The wall time at which the newest file expires, or 0.
+    pub(super) fn end_us(&self) -> u64 {
+        self.files.back().map_or(0, |(file, _)| file.time.0.saturating_add(self.window_us))
+    }
+
     /// Moves a file into the history. If it returns `false`, the caller deletes or reuses the file.
     pub(super) fn keep<F: Fs>(&mut self, fs: &F, original: &Path) -> bool {
         if self.window_us > 0 {

@@ -29,6 +29,7 @@ mod options;
 pub(crate) mod overlay;
 mod pins;
 mod preparation;
+pub(crate) mod purge;
 pub mod readers;
 pub(crate) mod reasons;
 pub(crate) mod rebuild;

@@ -8,6 +8,7 @@ pub struct EngineOptions {
     pub index_reads: IndexReads,
     /// Minimum period that a point-in-time restore can reach back, in seconds.
     pub recovery_window_seconds: u64,
+    pub(crate) erase_within_seconds: u64,
     pub(crate) compression: super::compression::Mode,
     /// The commits that a cluster member can apply again from its Raft log.
     pub(crate) replayable: std::ops::Range<crate::types::Seq>,

@@ -81,7 +81,7 @@ pub type Frames = Vec<(u64, bytes::Bytes)>;
 #[derive(Debug)]
 pub struct Removal<File> {
     pub(super) dropped: Vec<Dropped<File>>,
-    recyclable: Vec<PathBuf>,
+    pub(super) recyclable: Vec<PathBuf>,
     /// A segment was made of what is kept free: the next dead file gives its space back.
     pub(super) owes: bool,
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
@@ -108,6 +108,14 @@ impl<File> Default for Removal<File> {
 impl<File> Removal<File> {
     fn holds_checkpoint(&self) -> bool {
         self.held.iter().any(|(file, _)| matches!(file, Obsolete::Checkpoint(_)))
+    }
+
+    /// Whether a segment that was dropped up to this commit, or an obsolete table, still has its file.
+    pub(super) fn keeps_files_of(&self, seq: Seq) -> bool {
+        let is_old = |file: &Obsolete<File>| {
+            matches!(file, Obsolete::Table(_)) || file.id().dropped.is_some_and(|it| it <= seq)
+        };
+        self.dropped.iter().any(|it| it.seq <= seq) || self.held.iter().any(|(file, _)| is_old(file))
     }
 
     pub(crate) fn new(history: History, pins: Pins, version: WrittenVersion) -> Removal<File> {

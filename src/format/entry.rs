@@ -360,7 +360,7 @@ pub(super) fn seal_of(partition: PartitionId, offset: Offset) -> u32 {
 
 /// Binds the entries of a run to their places, so that a disk that writes one over another is found out. Whoever encodes a message
 /// does not know its offset yet, so their checksums are not computed anew.
-pub(super) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
+pub(crate) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
     let (mut rest, mut offset) = (entries, base);
     while let Ok(bytes) = skip(rest) {
         let (entry, behind) = rest.split_at_mut(bytes);

@@ -251,6 +251,25 @@ impl Segment {
         self.messages.saturating_sub(self.live) * BARE_BYTES as u64 + self.runs * RUN_HEADER_BYTES as u64
     }
 
+    /// The bytes of its deleted messages as last weighed, and an estimate of what their ids alone would take.
+    pub(crate) fn dead_bytes(&self) -> (u64, u64) {
+        let dead @ 1.. = self.messages.saturating_sub(self.live) else { return (0, 0) };
+        let live_bytes = self.useful_bytes_max() - self.bare_bytes();
+        (
+            (self.entry_bytes + self.header_bytes(self.messages)).saturating_sub(live_bytes),
+            self.id_bytes(dead),
+        )
+    }
+
+    /// An estimate of the runs that hold this many of its ids without their messages.
+    pub(crate) fn id_bytes(&self, ids: u64) -> u64 {
+        ids * BARE_BYTES as u64 + self.header_bytes(ids)
+    }
+
+    fn header_bytes(&self, ids: u64) -> u64 {
+        self.runs * RUN_HEADER_BYTES as u64 * ids / (self.messages + self.bare).max(1)
+    }
+
     /// Bytes of everything in it, whether it counts or not: the rest of the file is padding.
     #[must_use]
     pub fn packed_bytes(&self) -> u64 {

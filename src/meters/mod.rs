@@ -11,6 +11,7 @@
 pub(crate) mod archive;
 mod clock;
 pub(crate) mod debts;
+pub(crate) mod erasure;
 pub(crate) mod evidence;
 pub mod history;
 mod policies;
@@ -279,6 +280,7 @@ impl Requests {
 #[derive(Debug)]
 pub struct Meters {
     pub(crate) rewrites: rewrites::Rewrites,
+    pub(crate) erasure: erasure::ErasureMeters,
     /// What happened to all queues together, deleted ones included.
     pub flow: Flow,
     /// Transactions that rolled back.
@@ -330,6 +332,7 @@ impl Default for Meters {
         let times = || Histogram::new(Histogram::TIMES);
         Meters {
             rewrites: Default::default(),
+            erasure: Default::default(),
             tiering: tiering::TieringMeters::default(),
             debts: Default::default(),
             clock: clock::ClockMeters::default(),

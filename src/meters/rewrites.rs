@@ -9,6 +9,7 @@ pub(crate) struct Rewrites {
     pub(crate) written_bytes: Number,
     pub(crate) compacted_segments: Number,
     pub(crate) waiting_segments: Number,
+    pub(crate) reclaimable_bytes: Number,
     /// The live messages of the segments that were compressed.
     pub(crate) compressed_messages: Number,
 }

@@ -51,6 +51,9 @@ codes! {
     DiskLow "disk_low" Warning "full-disk"
         "the disk is nearly full"
         "enlarge it, or shorten the retention of the largest queues";
+    ErasureOverdue "erasure_overdue" Critical "erasure-is-overdue"
+        "deleted data may be on disk for longer than log.erase_within_seconds"
+        "run `combctl compact --erase`, which shows what it waits for";
     CompressionFailing "compression_failing" Warning "full-disk"
         "a sealed file could not be compressed, so it takes more disk space"
         "free disk space, or run `combctl verify` if the file is corrupt";

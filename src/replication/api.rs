@@ -102,6 +102,8 @@ pub struct MemberStatus {
     pub(crate) version: Option<String>,
     /// Rises with every report of the member, so that a caller can tell that it is still running.
     pub(crate) heard: u64,
+    /// The last round of erasure that it has reported.
+    pub(crate) erased: crate::meters::erasure::Erased,
 }
 
 type ReadSegment = dyn Fn(LogId, FileNumber, Range<u64>) -> io::Result<Bytes> + Send + Sync;

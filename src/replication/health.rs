@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::api::NodeId;
 use super::wire::{Appended, fields};
 use crate::engine::replicated::{Allowance, Mark};
+use crate::meters::erasure::Erased;
 use crate::types::{FileNumber, LogTime};
 
 /// An entry of the Raft log. Two histories that diverged can have equal terms, but their log times differ.
@@ -73,6 +74,7 @@ pub(super) struct Health {
     pub(super) leader_time: LeaderTime,
     /// What its last check of the archive found.
     pub(super) archive: Appended<Vec<Finding>>,
+    pub(super) erased: Appended<Erased>,
 }
 
 /// A problem that a member reports: its code, and its cause with the remedy.
@@ -93,10 +95,11 @@ fields! {
     Point { index, term, mark }
     LeaderTime { term, time }
     Wishes { commit, seal }
+    Erased { round, covers_us, finished_us, history_until_us }
     Finding { code, message }
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile, leader_time, archive
+        wishes, corrupt, weaknesses, profile, leader_time, archive, erased
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod configure;
 pub(crate) mod controls;
 mod corruption;
 pub(crate) mod dead_letters;
+pub(crate) mod deletion;
 pub(crate) mod disk_use;
 pub(crate) mod ephemeral;
 pub(crate) mod error;

@@ -10,6 +10,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 mod books;
+mod deletion;
 mod identity;
 mod local_commit;
 mod lookup;

@@ -436,7 +436,7 @@ fn seek_offset(
     Ok((next, 0))
 }
 
-pub(super) fn seek(
+pub(in crate::broker) fn seek(
     cx: &mut Staging<'_, impl Journal>,
     (partition, group): CursorKey,
     next: Offset,

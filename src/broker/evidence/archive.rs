@@ -266,10 +266,12 @@ impl EvidenceKeeper {
             // With its group a lane is gone at once, and its partition a little later.
             let lane = operation.lane.filter(|lane| is_lane_of(cx.state, *lane, operation.group));
             let lane = lane.and_then(|lane| cx.state.loaded(lane));
-            let lane = lane.filter(|known| !cx.state.letters_from.contains_key(&known.id));
             if let Some((lane, next)) = lane.map(|known| (known.id, known.next)) {
                 cx.stage_one(&Delta::PartitionStart { partition: lane, start: next });
-                cx.stage_one(&Delta::PartitionDeleted(lane));
+                // A dead letter has its own copy of the message, but needs the partition's name.
+                if !cx.state.letters_from.contains_key(&lane) {
+                    cx.stage_one(&Delta::PartitionDeleted(lane));
+                }
             }
         }
         Ok(())

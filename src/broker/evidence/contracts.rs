@@ -111,7 +111,7 @@ pub(in crate::broker) fn end_operations(
 }
 
 /// Gives up what is open of a group, or of a span of one of its partitions. Call again after a wait.
-pub(super) fn give_up_open(
+pub(in crate::broker) fn give_up_open(
     cx: &mut Staging<'_, impl Journal>,
     group: GroupId,
     span: Option<(PartitionId, std::ops::Range<Offset>)>,

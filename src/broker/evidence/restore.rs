@@ -15,7 +15,9 @@ use crate::broker::operation::{history, local_commit};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
+use crate::broker::state::consumers::Consumer;
 use crate::broker::state::journal::Journal;
+use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Group, State};
 use crate::engine::machine::Machine;
 use crate::format::attribute::lost_interval::{LostInterval, RestoredTimers};
@@ -87,13 +89,13 @@ pub fn mark_lost_interval(
     let mut groups = Vec::new();
     for group in contracted {
         mark_group(state, &group);
+        let backlog = backlog(state, &group);
         let count = |counts: &BTreeMap<GroupId, u64>| counts.get(&group.id).copied().unwrap_or(0);
         groups.extend(
             state.queues.get(&group.queue).map(|queue| LostGroup {
                 queue: Arc::clone(&queue.name),
                 group: Arc::clone(&group.name),
-                messages: backlog(state, &group).saturating_sub(count(&proven))
-                    + pending_timers(state, &queue.name),
+                messages: backlog.saturating_sub(count(&proven)) + pending_timers(state, &queue.name),
                 operations: state
                     .ledger
                     .all_open(group.id)
@@ -184,11 +186,11 @@ fn unread(state: &State, group: &Group, partition: PartitionId) -> std::ops::Ran
     state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
 }
 
-fn backlog(state: &State, group: &Group) -> u64 {
-    let partitions = state.queues.get(&group.queue).into_iter().flat_map(|queue| queue.partitions.values());
-    let unread =
-        partitions.chain(state.ledger.lanes_of(group.id)).map(|partition| unread(state, group, partition));
-    unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum()
+fn backlog(state: &mut State, group: &Group) -> u64 {
+    let stored = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
+    let partitions = state.uncounted(group.queue);
+    let unread = partitions.iter().chain(state.ledger.lanes_of(group.id)).map(|id| unread(state, group, id));
+    stored + unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum::<u64>()
 }
 
 fn pending_timers(state: &State, queue: &str) -> u64 {

@@ -20,10 +20,13 @@ use crate::engine::commit::Engine;
 use crate::engine::extraction::{Extracted, Extraction, Kept, Listed, bare_header, header_of};
 use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
+use crate::format::entry;
 use crate::format::index::RunRow;
-use crate::format::run::{BARE_BYTES, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
+use crate::format::run::{
+    BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare,
+};
 use crate::io::{Ring, Unavailable};
-use crate::types::{FileNumber, IdHash, LogTime, MessageId, Seq};
+use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
 
 /// A commit takes this many bytes of moved runs, or `PACE` times the bytes of its other runs if that is more.
 const COMMIT_BYTES: u64 = 256 << 10;
@@ -88,10 +91,12 @@ pub(super) struct Compaction {
     /// The segment whose index has capacity for the buffered ids.
     reserved: FileNumber,
     due: Option<LogTime>,
+    /// The expired messages at the start of a live run are left out.
+    is_erasing: bool,
 }
 
 impl Compaction {
-    pub(super) fn new(segments: Vec<FileNumber>) -> Box<Compaction> {
+    pub(super) fn new(segments: Vec<FileNumber>, is_erasing: bool) -> Box<Compaction> {
         Box::new(Compaction {
             sources: segments.into_iter().map(|segment| Source { segment, ..Source::default() }).collect(),
             pass: Kept::Messages,
@@ -104,6 +109,7 @@ impl Compaction {
             appended: (Seq(0), 0),
             reserved: FileNumber(0),
             due: Some(LogTime(0)),
+            is_erasing,
         })
     }
 
@@ -260,8 +266,20 @@ impl Compaction {
                 load_first(cx.state, [item.header.partition].into_iter().chain(following))?;
                 kept_of(cx, source.segment, &item.header)
             };
+            let start = self
+                .is_erasing
+                .then(|| cx.state.resident(item.header.partition))
+                .flatten()
+                .map(|it| it.start);
             match kept {
-                Some(kept) => self.appended.1 += source.stage(cx, &item, kept, &mut ids)?,
+                Some(Kept::Messages) if start > Some(item.header.base) => {
+                    self.appended.1 += source.stage_split(cx, &item, start.unwrap_or_default(), &mut ids)?;
+                }
+                Some(kept) => {
+                    let run = if kept == Kept::Ids { bare_header(&item.header) } else { item.header };
+                    check_room(cx, RUN_HEADER_BYTES as u64 + u64::from(run.bytes))?;
+                    self.appended.1 += source.stage(cx, &item, kept, &mut ids)?;
+                }
                 None => skipped += 1,
             }
             source.pending_runs -= 1;
@@ -301,7 +319,7 @@ impl Source {
         Ok(())
     }
 
-    /// Stages a run or its ids, and returns the bytes that this takes.
+    /// Stages a run or its ids, for which the caller has room, and returns the bytes that this takes.
     fn stage(
         &mut self,
         cx: &mut Staging<'_, Engine<impl Ring>>,
@@ -314,17 +332,6 @@ impl Source {
             Kept::Ids => bare_header(&item.header),
         };
         let bytes = RUN_HEADER_BYTES as u64 + u64::from(run.bytes);
-        match cx.journal.fits(bytes, 0) {
-            // On a full disk it may use the space for dead letters, because it frees more than it takes.
-            Fit::Now | Fit::Full { copies: true, .. } => {}
-            Fit::Later => return Err(Stuck::Later),
-            Fit::Full { .. } => return Err(Stuck::Full),
-            Fit::TooLarge { limit } => {
-                return Err(Stuck::Broken(format!(
-                    "a run of {bytes} bytes exceeds the commit size limit of {limit} (limits.atomic_group_bytes)"
-                )));
-            }
-        }
         ids.clear();
         item.ids(ids).map_err(|error| Stuck::Broken(error.to_string()))?;
         let mut bare = Vec::new();
@@ -349,6 +356,33 @@ impl Source {
         Ok(bytes)
     }
 
+    /// Stages the ids of a run's messages before `start`, and the messages from there on. A run expires in part only where
+    /// a contract holds one of its messages. That is rare, so a compressed run is decompressed on this thread.
+    fn stage_split(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        item: &RunItem<'_>,
+        start: Offset,
+        ids: &mut Vec<(IdHash, MessageId)>,
+    ) -> Result<u64, Stuck> {
+        let (run, mut expired, mut live) = (item.header, Vec::new(), Vec::new());
+        let split = run.messages(item.entries, run.base, Offset(run.end().0 - 1), |offset, entry| {
+            if offset < start {
+                put_bare(entry.hash, entry.id, &mut expired)
+            } else {
+                entry.encode(&mut live)
+            }
+        });
+        split.map_err(|error| Stuck::Broken(error.to_string()))?;
+        entry::bind(&mut live, run.partition, start);
+        check_room(cx, (2 * RUN_HEADER_BYTES + expired.len() + live.len()) as u64)?;
+        let first = bare_header(&RunHeader { count: (start.0 - run.base.0) as u32, ..run });
+        let (count, bytes) = (run.count - first.count, live.len() as u32);
+        let rest = RunHeader { base: start, count, bytes, packing: Packing::NONE, ..run };
+        let bytes = self.stage(cx, &RunItem { header: first, entries: &expired, ..*item }, Kept::Ids, ids)?;
+        Ok(bytes + self.stage(cx, &RunItem { header: rest, entries: &live, ..*item }, Kept::Messages, ids)?)
+    }
+
     fn finish(&self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
         if !drop_segment(cx, self.segment, self.pending_runs) {
             return Err(Stuck::Later);
@@ -357,6 +391,18 @@ impl Source {
         let Source { segment, moved_bytes: moved, bare_bytes: bare, .. } = *self;
         tracing::info!(%segment, moved, bare, "compacted a segment");
         Ok(())
+    }
+}
+
+fn check_room(cx: &Staging<'_, Engine<impl Ring>>, bytes: u64) -> Result<(), Stuck> {
+    match cx.journal.fits(bytes, 0) {
+        // On a full disk it may use the space for dead letters, because it frees more than it takes.
+        Fit::Now | Fit::Full { copies: true, .. } => Ok(()),
+        Fit::Later => Err(Stuck::Later),
+        Fit::Full { .. } => Err(Stuck::Full),
+        Fit::TooLarge { limit } => Err(Stuck::Broken(format!(
+            "a run of {bytes} bytes exceeds the commit size limit of {limit} (limits.atomic_group_bytes)"
+        ))),
     }
 }
 

@@ -2,9 +2,11 @@
 
 mod batches;
 mod compaction;
+mod garbage;
 mod liveness;
 pub(super) mod outlook;
 pub(crate) mod retention;
+pub(crate) mod rounds;
 pub(super) mod space;
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use hashbrown::HashMap;
 
 use super::batches::{Batches, Candidate};
 use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
+use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
+use super::rounds::{Rounds, Work};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::commit::Engine;
@@ -50,7 +52,7 @@ pub(super) const SPARSE: u64 = 4;
 const PADDED: u64 = 2;
 
 /// That can wait until what is consumed soon is gone: so long after the last append, in microseconds.
-const PADDED_US: u64 = 600_000_000;
+pub(super) const PADDED_US: u64 = 600_000_000;
 
 /// For this long after the disk was full, in microseconds, a segment is compacted as soon as that frees one part in `SPARSE`.
 const SHORTAGE_US: u64 = 600_000_000;
@@ -93,6 +95,9 @@ struct Weighing {
 /// A segment that is left alone.
 #[derive(Debug)]
 struct Left {
+    since: LogTime,
+    /// It could not be read, so the pause is long.
+    is_broken: bool,
     until: LogTime,
     /// Messages that counted in it. Once none does, nothing has to be read or moved, and it is looked at again.
     live: u64,
@@ -115,8 +120,11 @@ pub(in crate::broker) struct Space {
     paused: Option<LogTime>,
     /// When the next offloaded segment may be compacted.
     remote_due: LogTime,
-    /// The bytes of deleted partitions in the segments that were weighed.
-    deleted: HashMap<FileNumber, u64>,
+    garbage: Garbage,
+    /// When all garbage was last counted.
+    surveyed: LogTime,
+    /// When the current batch of low priority began, and when the next may begin while there are pushes.
+    lazy_batch: (Option<LogTime>, LogTime),
     /// A number that each deletion of a queue raises, and the segment that was active after the last one.
     deletions: (u64, FileNumber),
     /// Tiering waits for the compaction of sparse segments up to this one.
@@ -164,21 +172,26 @@ impl Space {
 
 impl Space {
     /// One step.
-    pub(in crate::broker) fn tend_space(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) {
+    pub(in crate::broker) fn tend_space(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        rounds: &mut Rounds,
+    ) {
         for news in cx.journal.take_segment_news() {
             self.take_news(cx, news);
         }
         self.paused.take_if(|until| *until <= cx.now);
         match std::mem::take(&mut self.task) {
             task if self.paused.is_some() => self.task = task,
-            Task::Idle => self.look_for_work(cx),
+            Task::Idle => self.look_for_work(cx, rounds),
             Task::Checking(weighing, stretches) => self.check(cx, weighing, stretches),
             Task::Compacting(compaction) => self.compact(cx, compaction),
             task @ Task::Listing(_) => self.task = task,
         }
         // The segments of a batch share their checkpoints.
         let drops_more = matches!(&self.task, Task::Compacting(compaction) if compaction.segments() > 1);
-        if !drops_more && cx.journal.hurry_removal() && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
+        let needs_commit = (!drops_more && cx.journal.hurry_removal()) || cx.journal.renewal_needs_commit();
+        if needs_commit && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
             // Two checkpoints have to be taken at two groups; nobody else brings one now.
             let state = &*cx.state;
             let (queue, partition, group) = (state.next_queue, state.next_partition, state.next_group);
@@ -193,7 +206,7 @@ impl Space {
             {
                 let weighing = Weighing { segment, known: asked.known, ..Weighing::default() };
 
-                self.deleted.remove(&segment);
+                self.garbage.contents.remove(&segment);
                 self.task = match stretches {
                     Ok(stretches) => Task::Checking(weighing, stretches.into_iter()),
                     Err(error) => self.give_up(cx, segment, &error),
@@ -219,12 +232,17 @@ impl Space {
     }
 
     fn leave(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, pause_us: u64) -> Task {
-        let left = Left { until: cx.now.plus_us(pause_us), live: cx.state.index.live(segment) };
+        let left = Left {
+            since: cx.now,
+            is_broken: pause_us == AGAIN_US,
+            until: cx.now.plus_us(pause_us),
+            live: cx.state.index.live(segment),
+        };
         self.left.insert(segment, left);
         Task::Idle
     }
 
-    fn look_for_work(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) {
+    fn look_for_work(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, rounds: &mut Rounds) {
         let now = cx.now;
         let changes = cx.state.index.changes();
         if cx.journal.is_full() {
@@ -240,23 +258,25 @@ impl Space {
         }
         let overdue = cx.journal.tier().overdue();
         let is_due = std::mem::replace(&mut self.overdue, overdue) < overdue
+            || rounds.take_turn()
             || self.due.is_some_and(|due| due <= now)
             || (changes != self.changes && self.looked.plus_us(LOOK_US) <= now);
         if !is_due {
             return;
         }
         self.left.retain(|_, left| left.until > now);
-        self.deleted.retain(|number, _| cx.state.index.segment(*number).is_some());
+        self.garbage.contents.retain(|number, _| cx.state.index.segment(*number).is_some());
         let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();
         let rests = pushed.unwrap_or_default().plus_us(QUIET_US);
         let (engine, rows_max) = (&mut cx.journal, cx.memory.segment_rows_max());
         let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
         let horizon = horizons.max().unwrap_or(0);
+        self.garbage.ids_since = now.minus_seconds(horizon);
         let mut due: Option<LogTime> = None;
         let mut wait = |time: LogTime| due = Some(due.map_or(time, |due| due.min(time)));
         // Weighing comes last: it gives nothing back by itself.
         let mut unknown = None;
-        let mut local_candidates = 0;
+        let (mut local_candidates, mut free_segment) = (0, None);
         // In a shortage: the segment whose compaction frees the most.
         let mut best: Option<(u64, FileNumber, u64)> = None;
         let mut batches =
@@ -324,7 +344,7 @@ impl Space {
                 wait(settles);
             }
             let is_light = is_sparse(segment.useful_bytes_max()) || (is_padded && settles <= now);
-            let deleted_bytes = self.deleted.get(&number).copied().unwrap_or(0);
+            let deleted_bytes = self.garbage.contents.get(&number).map_or(0, |it| it.deleted);
             let is_deleted = deleted_bytes * DELETED >= segment.packed_bytes();
             let is_light = is_light || (is_remote && is_deleted);
             let mut is_unknown = live > 0 && segment.is_lighter();
@@ -335,12 +355,11 @@ impl Space {
                 wait(again);
             }
             if is_free {
-                engine.list(number);
-                self.task = Task::Listing(Weighing { segment: number, known: 0, ..Weighing::default() });
-                return;
+                free_segment = Some(number);
+                break;
             }
             if is_unknown {
-                unknown.get_or_insert((number, live));
+                unknown.get_or_insert(number);
             }
             let ids_bytes = if free > now { segment.ids_bytes_max() } else { 0 };
             let moved = segment.useful_bytes_max() - expired_bytes + ids_bytes;
@@ -382,33 +401,61 @@ impl Space {
                 });
             }
         }
+        if let Some(number) = free_segment {
+            return self.begin(cx, Work::Weigh(number), false);
+        }
         engine.meters.rewrites.waiting_segments.set(batches.candidates());
         let count = cx.state.index.segment_count();
         let before = self.segments.replace(count).unwrap_or(count);
         self.debt = (self.debt + count).saturating_sub(before).min(local_candidates);
-        if let Some(segments) = batches.due() {
-            self.is_remote_batch = segments.iter().any(|segment| engine.tier().is_remote(*segment));
-            if self.is_remote_batch {
-                self.remote_due = now.plus_us(REMOTE_US * segments.len() as u64);
+        let is_usable =
+            |number, begun| self.left.get(&number).is_none_or(|it| it.is_broken && it.since < begun);
+        let mut work =
+            batches.due().map(Work::Compact).or_else(|| rounds.advance(cx, &self.garbage, is_usable));
+        // The worst segments are known only when all are weighed, but that may never end.
+        let is_next = work.is_none() && unknown.is_none();
+        if is_next || self.surveyed.plus_us(WEIGH_US) <= now {
+            self.surveyed = now;
+            let (worst, again) = self.garbage.worst(cx, |number| !self.left.contains_key(&number));
+            again.into_iter().for_each(&mut wait);
+            let allowed = self.shortage_end.max(self.lazy_batch.1.min(rests));
+            match worst.is_empty() || work.is_some() {
+                true => {}
+                false if allowed > now => wait(allowed),
+                false => (work, self.lazy_batch.0) = (Some(Work::Compact(worst)), Some(now)),
             }
-            self.task = Task::Compacting(Compaction::new(segments));
-            return;
         }
-        if let Some((segment, known)) = unknown {
-            engine.list(segment);
-            self.task = Task::Listing(Weighing { segment, known, ..Weighing::default() });
-            return;
-        }
-        if let Some((_, number, moved)) = best {
-            if engine.can_move(moved) {
-                self.task = Task::Compacting(Compaction::new(vec![number]));
-                return;
-            }
+        let work = work.or(unknown.map(Work::Weigh)).or_else(|| {
+            let (_, number, moved) = best?;
             wait(now.plus_us(LOOK_US));
+            cx.journal.can_move(moved).then(|| Work::Compact(vec![number]))
+        });
+        if let Some(work) = work {
+            return self.begin(cx, work, rounds.is_erasing());
         }
         self.looked = now;
         self.changes = changes;
         self.due = due;
+    }
+
+    fn begin(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, work: Work, is_erasing: bool) {
+        self.task = match work {
+            Work::Weigh(segment) => {
+                cx.journal.list(segment);
+                Task::Listing(Weighing {
+                    segment,
+                    known: cx.state.index.live(segment),
+                    ..Weighing::default()
+                })
+            }
+            Work::Compact(segments) => {
+                self.is_remote_batch = segments.iter().any(|segment| cx.journal.tier().is_remote(*segment));
+                if self.is_remote_batch {
+                    self.remote_due = cx.now.plus_us(REMOTE_US * segments.len() as u64);
+                }
+                Task::Compacting(Compaction::new(segments, is_erasing))
+            }
+        };
     }
 
     fn check(
@@ -443,13 +490,9 @@ impl Space {
             }
             let live = counts(cx, segment, &stretch);
             weighing.live += live;
-            let queue = cx.state.resident(stretch.partition).map(|partition| partition.queue);
-            if !cx.state.is_cold(stretch.partition)
-                && queue.is_none_or(|queue| !cx.state.queues.contains_key(&queue))
-            {
-                *self.deleted.entry(segment).or_default() += stretch.bytes;
-            }
-            weighing.bytes += stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
+            let bytes = stretch.bytes * live / (stretch.end.0 - stretch.base.0).max(1);
+            self.garbage.contents.entry(segment).or_default().add(cx, segment, &stretch, bytes);
+            weighing.bytes += bytes;
         }
         self.due = Some(cx.now); // there may be more to do right away
         let is_to_go = weighing.known == 0 && weighing.live == 0;
@@ -483,6 +526,9 @@ impl Space {
                 self.leave(cx, segment, LOOK_US)
             }
         };
+        if let Some(begun) = self.lazy_batch.0.take() {
+            self.lazy_batch.1 = cx.now.plus_us(3 * (cx.now.0 - begun.0));
+        }
         self.due = Some(cx.now);
     }
 }

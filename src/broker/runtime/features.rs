@@ -12,6 +12,7 @@ use crate::broker::protocol::step::NoRoom;
 use crate::broker::query::evidence_bytes::EvidenceShares;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::reclaim::rounds::Rounds;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
@@ -79,6 +80,7 @@ features! {
     teams: TeamUpkeep,
     timers: Timers,
     retention: Retention,
+    rounds: Rounds,
     traces: TraceExpiry,
     keeper: EvidenceKeeper,
     streams: StreamSweep,

@@ -137,3 +137,14 @@ pub fn with_debt<T>(pressure: u64, run: impl FnOnce() -> T) -> (T, u64) {
     PRESSURE.set(Some((pressure, 0)));
     (run(), PRESSURE.take().map_or(0, |(_, delayed)| delayed))
 }
+
+thread_local! {
+    /// `log.erase_within_seconds`, and the highest round that a node has finished.
+    pub(super) static ERASURE: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+}
+
+/// Gives the brokers that `run` starts on this thread an erasure deadline. Also returns the highest finished round.
+pub fn with_erasure<T>(within_seconds: u64, run: impl FnOnce() -> T) -> (T, u64) {
+    ERASURE.set((within_seconds, 0));
+    (run(), ERASURE.take().1)
+}

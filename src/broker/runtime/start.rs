@@ -389,6 +389,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     options.resident_partitions.inspect(|partitions| state.store.limits.fix(*partitions));
     engine.keep_reasons_on_disk(maintenance.fs.clone(), maintenance.layout.clone(), state.reasons.totals());
     state.last_stamp = state.last_stamp.max(recovered.last_stamp);
+    engine.open_purge(&maintenance, state.erasure().map_or(0, |erasure| erasure.compacted));
     super::filters::open(&status.memory, &mut state, &engine, &mut maintenance);
     let workers = Workers {
         maintenance,
@@ -429,6 +430,11 @@ impl<R: Ring> Opened<R> {
         status.recovered();
         let mut storage = Storage::new(core, requests, answers, status);
         storage.timeline.window_seconds = options.engine.recovery_window_seconds;
+        storage.core.features.rounds.within_seconds = options.engine.erase_within_seconds;
+        #[cfg(feature = "sim")]
+        if let (seconds @ 1.., _) = super::sim::ERASURE.get() {
+            storage.core.features.rounds.within_seconds = seconds;
+        }
         Ok(storage)
     }
 }

@@ -59,7 +59,8 @@ pub(super) fn recover<F: Fs>(
     ))
 }
 
-/// For offline commands: recovers without a limit, and leaves stored partitions in their tables.
+/// For offline commands: recovers without a limit, and leaves stored partitions in their tables. With a `focus`,
+/// the state is valid only for reading the messages of the partitions with that name.
 ///
 /// # Errors
 /// A start would be refused.
@@ -70,11 +71,13 @@ pub fn recover_paged<F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     version: u16,
+    focus: Option<&str>,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let budget = Budget::default();
     let mut guard = Guard {
         reasons: LongReasons::InMemory,
         is_offline: true,
+        focus,
         ..Guard::new(fs, layout, &budget, new_log, version)?
     };
     recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
@@ -110,6 +113,7 @@ struct Guard<'a> {
     reasons: LongReasons,
     /// The caller reads the public fields of the state.
     is_offline: bool,
+    focus: Option<&'a str>,
 }
 
 impl<'a> Guard<'a> {
@@ -134,6 +138,7 @@ impl<'a> Guard<'a> {
             cleanup: Some(Box::new(|| drop(tables::remove_unlisted(fs, layout)))),
             reasons: LongReasons::OnDisk,
             is_offline: false,
+            focus: None,
         })
     }
 
@@ -180,6 +185,7 @@ impl MemoryGuard<State> for Guard<'_> {
         self.salt = self.salt.wrapping_add(1 << 32);
         state.store.attach(&self.directory, self.salt);
         state.set_format_version(self.version);
+        state.store.focus = self.focus.map(str::to_owned);
         state.allow_sharding(!self.is_offline);
         true
     }

@@ -44,5 +44,10 @@ pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
         engine.drop_filters(replaced);
     }
     engine.advise_compression(|segments| outlooks(state, engine.log_time(), segments));
+    if let Some(erasure) = state.erasure() {
+        engine.purge(&erasure, |round| state.store.rewrite_outdated(round));
+        #[cfg(feature = "sim")]
+        super::sim::ERASURE.with(|it| it.update(|(seconds, round)| (seconds, round.max(erasure.purged))));
+    }
     state.evict_rows(engine.resident_bytes_max());
 }

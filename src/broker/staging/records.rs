@@ -7,7 +7,7 @@ use crate::broker::operation::steps;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
@@ -17,7 +17,7 @@ use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, Delta};
 use crate::format::ledger::LedgerDelta;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
-use crate::types::{IdHash, LeaseId, MessageId, Offset, PartitionId};
+use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId};
 
 impl<J: Journal> Staging<'_, J> {
     /// Stages a record and applies it. Under a contract a cursor does not move alone.
@@ -139,11 +139,28 @@ impl<J: Journal> Staging<'_, J> {
         self.backlogs.observe(self.state, delta);
         match delta {
             Delta::Cursor(cursor) => self.clear_passed(cursor),
-            Delta::PartitionStart { partition, start } => self.watch_expired_audiences(*partition, *start),
+            Delta::PartitionStart { partition, start } => {
+                self.watch_expired_audiences(*partition, *start);
+                self.clear_expired(*partition, *start);
+            }
             Delta::QueueDeleted(_) | Delta::GroupDeleted(_) => {
                 self.meters.groups.forget_deleted(self.state, delta)
             }
             _ => {}
+        }
+    }
+
+    /// Removes the last errors of messages that are gone, because an error can quote the payload.
+    fn clear_expired(&mut self, partition: PartitionId, start: Offset) {
+        let key = |group| Key::from(Owner::Cursor(partition, GroupId(group)));
+        let histories = self.state.attributes.range::<FailureHistory>(key(0)..=key(u64::MAX));
+        let expired: Vec<_> =
+            histories.filter(|(_, history)| history.offset < start).map(|(key, _)| key).collect();
+        for key in expired {
+            // If the commit is full, the error stays until the group's next ack or the partition's next expiry.
+            if self.room(DELTA_BYTES).is_ok() {
+                self.remove_attribute::<FailureHistory>(key);
+            }
         }
     }
 

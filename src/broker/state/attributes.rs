@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
-use super::{State, Touched, impossible};
+use super::{Partition, State, Touched, impossible};
 use crate::engine::machine::Impossible;
 use crate::format::attribute::delivery::Subscriber;
+use crate::format::attribute::erasure::{DeletedAt, Erasure};
 use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
 use crate::types::{GroupId, PartitionId};
@@ -162,6 +163,17 @@ impl Attributes {
 }
 
 impl State {
+    #[inline]
+    pub(in crate::broker) fn erasure(&self) -> Option<Erasure> {
+        self.attributes.get(Owner::Log).copied()
+    }
+
+    /// Whether a partition was deleted, and has had no push since.
+    pub(in crate::broker) fn is_deleted(&self, partition: &Partition) -> bool {
+        let deleted = self.attributes.get::<DeletedAt>(Owner::Partition(partition.id));
+        deleted.is_some_and(|deleted| deleted.0 > partition.last_created)
+    }
+
     pub(super) fn has_owner(&self, owner: Owner) -> bool {
         match owner {
             Owner::Log => true,
@@ -179,12 +191,16 @@ impl State {
         let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
         if has_owner || record.value.is_none() {
             self.attributes.apply(record);
-        } else if !self.catching_up {
+        } else if !self.catching_up && self.store.focus.is_none() {
             return Err(impossible(format!("{} of unknown {:?}", record.name(), key.owner)));
         }
         self.store.groups_version += u64::from(matches!(record.kind, Subscriber::KIND | FormerName::KIND));
         if record.kind == Subscriber::KIND && record.value.is_none() {
             self.subscriptions.remove(&Subscriber::subscription(key));
+        }
+        if let (Owner::Partition(id), Some(DeletedAt(until))) = (key.owner, record.value()) {
+            self.note_stamp(*until);
+            self.traces.remove_of(id, *until);
         }
         if has_owner && let Owner::Cursor(partition, group) = key.owner {
             self.touched.push(Touched::Cursor(partition, group));

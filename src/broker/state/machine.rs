@@ -17,6 +17,9 @@ use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset};
 
 impl Machine for State {
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+        if self.store.focus.is_some() && self.skips(delta) {
+            return Ok(());
+        }
         self.before_delta(delta)?;
         match delta {
             Delta::Queue(def) => self.apply_queue(def)?,
@@ -165,6 +168,9 @@ impl Machine for State {
             && end > partition.start
             && (!has_spans || partition.spans.overlap(place.segment, run.base, end) > 0);
         self.index.add(&mut partition.spans, run, ids, place, readable);
+        if readable && run.base < partition.start {
+            self.index.trim(run.partition, &mut partition.spans, run.base, partition.start);
+        }
         if readable && partition.dead_letters_of().is_some() {
             // Only the copies of existing dead letters count, and a tally finds out which those are.
             partition.spans.set_bytes(run.base, None);
@@ -271,6 +277,21 @@ impl Machine for State {
 }
 
 impl State {
+    /// Whether a state that is recovered for the messages of one partition does without a record.
+    fn skips(&mut self, delta: &Delta<'_>) -> bool {
+        match delta {
+            Delta::Partition(def) => {
+                self.next_partition = self.next_partition.max(PartitionId(def.partition.0 + 1));
+                self.store.focus.as_deref() != Some(def.name)
+            }
+            Delta::PartitionStart { partition, .. } => {
+                self.resident(*partition).is_none() && !self.is_cold(*partition)
+            }
+            Delta::Cursor(_) | Delta::DeadLetter(_) | Delta::Ledger(_) | Delta::Trace(_) => true,
+            _ => false,
+        }
+    }
+
     /// Adds the part of a span that retention has left.
     fn attach_kept(
         &mut self,

@@ -9,6 +9,7 @@ mod agenda;
 pub(crate) mod duplicates;
 mod fire;
 pub(crate) mod query;
+pub(super) mod removal;
 pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Traces in the state: kept by time, found by message and by name.
 //!
 //! Invariants:
-//! - The oldest go first. So every list of traces is in order of time, grows at its end and shrinks at its front.
+//! - Every list of traces is in order of time.
 //! - `bytes` counts no less than what the traces take in memory with everything that finds them; `tests/process/memory.rs`
 //!   measures it.
 //!
@@ -238,27 +238,46 @@ impl Traces {
         self.kept.insert(def.created, Kept { trace: Trace(record.into()), logged: def.logged });
     }
 
+    /// When the traces of a partition were recorded, oldest first.
+    pub(in crate::broker) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
+        let messages = self.messages.range((partition, IdHash(0))..=(partition, IdHash(u128::MAX)));
+        let mut times: Vec<_> = messages.flat_map(|(_, times)| times).copied().collect();
+        times.sort_unstable();
+        times
+    }
+
+    pub(in crate::broker) fn remove_of(&mut self, partition: PartitionId, until: WallTime) {
+        self.times_of(partition)
+            .into_iter()
+            .take_while(|time| *time <= until)
+            .for_each(|time| self.remove(time));
+    }
+
     pub(in crate::broker) fn remove_until(&mut self, until: WallTime) {
-        while let Some(oldest) = self.kept.first_entry().filter(|oldest| *oldest.key() <= until) {
-            let Kept { trace, .. } = oldest.remove();
-            self.bytes -= TRACE_BYTES + trace.bytes();
-            let def = trace.def();
-            let message = (def.partition, id_hash(self.log, def.transaction_id));
-            if let Some(times) = self.messages.get_mut(&message) {
-                times.pop_front();
-                if times.is_empty() {
-                    self.messages.remove(&message);
-                    self.bytes -= MESSAGE_BYTES;
-                }
-            }
-            for name in def.names {
-                self.remove_from_name(name, message);
-            }
+        while let Some(oldest) = self.kept.keys().next().copied().filter(|oldest| *oldest <= until) {
+            self.remove(oldest);
         }
     }
 
-    /// The oldest trace of a name, which was about this message, is gone.
-    fn remove_from_name(&mut self, name: &str, message: Message) {
+    /// Removes a trace, which must be the oldest of its message.
+    fn remove(&mut self, created: WallTime) {
+        let Some(Kept { trace, .. }) = self.kept.remove(&created) else { return };
+        self.bytes -= TRACE_BYTES + trace.bytes();
+        let def = trace.def();
+        let message = (def.partition, id_hash(self.log, def.transaction_id));
+        if let Some(times) = self.messages.get_mut(&message) {
+            times.pop_front();
+            if times.is_empty() {
+                self.messages.remove(&message);
+                self.bytes -= MESSAGE_BYTES;
+            }
+        }
+        for name in def.names {
+            self.remove_from_name(name, message, created);
+        }
+    }
+
+    fn remove_from_name(&mut self, name: &str, message: Message, created: WallTime) {
         let Some((name, _)) = self.names.get_key_value(name) else { return };
         let pair = (Arc::clone(name), message);
         let Some(known) = self.names.get_mut(&pair.0) else { return };
@@ -271,13 +290,15 @@ impl Traces {
                 self.bytes -= PAIR_BYTES;
             }
         }
-        let gone = known.traces.pop_front();
-        if known.traces.is_empty() {
+        known.traces.remove(known.traces.partition_point(|time| *time < created));
+        let newest = known.traces.back().copied();
+        if newest < Some(created) {
+            self.recent.remove(&(created, Arc::clone(&pair.0)));
+            self.recent.extend(newest.map(|time| (time, Arc::clone(&pair.0))));
+        }
+        if newest.is_none() {
             self.names.remove(&pair.0);
             self.bytes -= NAME_BYTES + pair.0.len() as u64;
-            if let Some(last) = gone {
-                self.recent.remove(&(last, pair.0));
-            }
         }
     }
 }

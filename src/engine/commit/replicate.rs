@@ -135,7 +135,7 @@ impl<R: Ring> Engine<R> {
         (LogTime(self.log_time_base), self.boot_base)
     }
 
-    pub(super) fn follows(&self) -> bool {
+    pub(in crate::engine) fn follows(&self) -> bool {
         self.replication.as_ref().is_some_and(|replication| !replication.leads())
     }
 

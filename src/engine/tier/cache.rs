@@ -136,6 +136,11 @@ impl Cache {
         self.removed.push(entry.block);
     }
 
+    /// The segment of each chunk.
+    pub(super) fn segments(&self) -> impl Iterator<Item = FileNumber> {
+        self.entries.keys().map(|(_, segment, _)| *segment)
+    }
+
     pub(super) fn remove_segment(&mut self, segment: FileNumber) {
         for half in Half::BOTH {
             while let Some((&key, _)) =

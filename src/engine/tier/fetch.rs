@@ -335,6 +335,17 @@ impl Fetcher {
         self.state.lock().cache.remove_segment(segment);
     }
 
+    /// Frees the cached chunks of dropped segments.
+    pub(in crate::engine) fn evict_dropped(&self) {
+        let mut state = self.state.lock();
+        let dropped: Vec<_> = state.cache.segments().filter(|it| !state.copies.contains_key(it)).collect();
+        dropped.into_iter().for_each(|segment| state.cache.remove_segment(segment));
+        let removed = std::mem::take(&mut state.cache.removed);
+        state.publish();
+        drop(state);
+        drop(removed);
+    }
+
     pub(crate) fn copies(&self) -> Vec<Arc<RemoteCopy>> {
         self.state.lock().copies.values().cloned().collect()
     }

@@ -224,7 +224,7 @@ impl<F: Fs> Offloader<F> {
         if self.budget == 0 || node.clock.boot_us() < known.retry_us {
             return;
         }
-        let result = work(node, known);
+        let (is_repeated, result) = (known.pause_us > 0, work(node, known));
         known.pause_us = match result {
             Ok(Step::Idle) => return,
             Ok(Step::Taken) => 0,
@@ -232,7 +232,11 @@ impl<F: Fs> Offloader<F> {
             Err(_) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1),
         };
         known.retry_us = node.clock.boot_us() + known.pause_us;
-        known.failure = result.err().map(|error| error.to_string());
+        // Compaction may have removed the segment since the survey.
+        known.failure = result
+            .err()
+            .filter(|error| is_repeated || error.kind() != io::ErrorKind::NotFound)
+            .map(|error| error.to_string());
         self.budget -= 1;
     }
 

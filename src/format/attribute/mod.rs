@@ -10,6 +10,7 @@ pub(crate) mod delivery;
 pub(crate) mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod ephemeral;
+pub(crate) mod erasure;
 pub(crate) mod excuse;
 pub(crate) mod former_name;
 pub(crate) mod id_times;
@@ -71,6 +72,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
     Kind::of::<partitions::FirstOffset>(partitions::FirstOffset::SINCE_FORMAT),
     Kind::of::<id_times::IdTimes>(id_times::IdTimes::SINCE_FORMAT),
+    Kind::of::<erasure::Erasure>(erasure::SINCE_FORMAT),
+    Kind::of::<erasure::DeletedAt>(erasure::SINCE_FORMAT),
     Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
     Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
     Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),

@@ -376,6 +376,13 @@ impl<F: Fs> Consensus<F> {
         self.review_format();
         self.compare_settings();
         self.tend_data();
+        if let Some(meters) = self.data.open_data().map(|data| &data.status.meters().erasure)
+            && let round = meters.raft_wanted.get()
+            && round > meters.raft_erased.get()
+            && self.me.raft.log_mut().erase(round)?
+        {
+            meters.raft_erased.set(round);
+        }
         let last_index = self.me.raft.last_index();
         if std::mem::replace(&mut self.quiet_index, last_index) == last_index
             && self.me.raft.log_mut().promise(0)

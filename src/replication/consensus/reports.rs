@@ -62,6 +62,12 @@ impl<F: Fs> Consensus<F> {
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,
+            erased: Appended(
+                self.data
+                    .open_data()
+                    .map(|data| *data.status.meters().erasure.erased.lock())
+                    .unwrap_or_default(),
+            ),
             archive: Appended(
                 findings
                     .map(|it| Finding { code: it.code.name().into(), message: it.message().into() })

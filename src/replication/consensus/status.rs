@@ -98,6 +98,11 @@ impl<F: Fs> Consensus<F> {
                         (state.is_some() && !self.exchanges_reports(member.id)).then(|| "0.2.0".to_owned())
                     }
                 },
+                erased: health
+                    .filter(|health| health.is_ready())
+                    .map(|health| health.erased.0)
+                    .or_else(|| Some(status.members.iter().find(|it| it.id == member.id)?.erased))
+                    .unwrap_or_default(),
                 heard: if member.id == raft.id() {
                     self.peers.now()
                 } else {

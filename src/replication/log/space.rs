@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::{FILE_BYTES, FILES, Place, RaftLog};
 use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, remove_if_there};
+use crate::types::FileNumber;
 
 /// Maximum number of files that are kept for absent members. Each start adds one.
 const FILES_MAX: usize = 4096;
@@ -30,11 +31,20 @@ pub(super) struct Budget {
     purgeable: u64,
     /// Every reachable member has the entries up to here.
     replicated: u64,
+    /// The last round of erasure, and the last file that can hold what it erases.
+    erasing: (u64, FileNumber),
 }
 
 impl Default for Budget {
     fn default() -> Budget {
-        Budget { free_bytes: u64::MAX, promised_bytes: 0, ample_bytes: 0, purgeable: 0, replicated: u64::MAX }
+        Budget {
+            free_bytes: u64::MAX,
+            promised_bytes: 0,
+            ample_bytes: 0,
+            purgeable: 0,
+            replicated: u64::MAX,
+            erasing: Default::default(),
+        }
     }
 }
 
@@ -123,6 +133,23 @@ impl<F: Fs> RaftLog<F> {
         if obsolete >= worthwhile { self.roll() } else { Ok(()) }
     }
 
+    /// Replaces all files for a round of erasure, and returns whether they are gone. A reused file has old entries after
+    /// its new ones, so nothing is reused until then. Entries are not kept for absent members, which get a snapshot.
+    pub(in crate::replication) fn erase(&mut self, round: u64) -> io::Result<bool> {
+        if self.budget.erasing.0 != round {
+            self.budget.erasing = (round, self.files.back().map_or(FileNumber(0), |file| file.number));
+            remove_if_there(&self.place.fs, &self.place.spare())?;
+            self.roll()?;
+        } else if self.is_erasing() && self.obsolete().0 > 0 {
+            self.roll()?;
+        }
+        Ok(!self.is_erasing())
+    }
+
+    fn is_erasing(&self) -> bool {
+        self.files.front().is_some_and(|file| file.number <= self.budget.erasing.1)
+    }
+
     pub(super) fn measure(&mut self) -> io::Result<()> {
         self.budget.free_bytes = self.place.fs.free_bytes(self.place.layout.root())?;
         Ok(())
@@ -134,7 +161,7 @@ impl<F: Fs> RaftLog<F> {
 
     /// Whether an obsolete file of this size should be kept for reuse.
     pub(super) fn recycles(&self, bytes: u64) -> bool {
-        !self.is_short() && bytes <= 4 * self.place.file_bytes()
+        !self.is_short() && !self.is_erasing() && bytes <= 4 * self.place.file_bytes()
     }
 
     /// The size at which a file ends. Files grow with the log, and shrink with the free space.
@@ -155,7 +182,10 @@ impl<F: Fs> RaftLog<F> {
         for file in &self.files {
             let (last, files) = (self.entries.last_in(file.number), self.files.len() - obsolete);
             bytes -= file.file_bytes;
-            let is_retained = bytes < retained_bytes && free_bytes >= ample_bytes && files <= FILES_MAX;
+            let is_retained = bytes < retained_bytes
+                && free_bytes >= ample_bytes
+                && files <= FILES_MAX
+                && file.number > self.budget.erasing.1;
             // At most half of the space that the data directory can spare.
             let held_bytes =
                 free_bytes.saturating_sub(ample_bytes).max(self.place.file_bytes().min(free_bytes / 2));

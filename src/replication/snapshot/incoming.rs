@@ -79,6 +79,8 @@ pub(in crate::replication) fn resume(fs: &impl Fs, layout: &Layout) -> io::Resul
 
 fn exchange(fs: &impl Fs, layout: &Layout, manifest: &Manifest) -> io::Result<()> {
     remove_if_there(fs, &layout.root().join("SCRUB"))?;
+    // The donor may not have erased yet.
+    remove_if_there(fs, &crate::engine::purge::marker_path(layout))?;
     fs.sync_dir(layout.root())?;
     // The history continues the old cursor files, not the new ones.
     history::list(fs, layout)?.iter().try_for_each(|retired| remove_if_there(fs, &retired.path))?;

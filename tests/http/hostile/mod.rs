@@ -128,6 +128,13 @@ impl Bench {
                 .await;
             assert_eq!(self.beside.answer().await.unwrap().status, 200);
         }
+        if answer.status == 200 && case.bytes.starts_with(b"POST /api/v1/compaction") {
+            // Its commits follow in the background.
+            testkit::wait::until(async || {
+                self.beside.get("/api/v1/compaction").await.json()["running"] == false
+            })
+            .await;
+        }
         let commits = self.commits().await;
         if answer.status >= 500 && !matches!(answer.status, 503 | 507) {
             self.fault(case, &answer, "a fault of the daemon");

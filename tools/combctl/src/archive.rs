@@ -88,10 +88,11 @@ impl MessageSource {
     pub(crate) fn read(
         &self,
         data: &Path,
+        selection: &crate::export::Selection,
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let Some(remote) = self.source.open()? else {
-            return command(&mut Directory::open_confirmed(data)?);
+            return command(&mut selection.loading().during(|| Directory::open_confirmed(data))?);
         };
         let work = remote.temporary_dir()?;
         let point = self.as_of.map_or(Point::Latest, Point::Time);

@@ -420,13 +420,15 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
                 return live::export(&args.connection, &selection, printer);
             }
             let keys = args.keys.load()?;
-            archive.read(&args.data, |directory| export::run(directory, &selection, *order, &keys, printer))
+            archive.read(&args.data, &selection, |directory| {
+                export::run(directory, &selection, *order, &keys, printer)
+            })
         }
         Command::Import { file, skip, target } => {
             push::import(file, *skip, target, &args.connection, &args.keys, &output)
         }
         Command::Replay { selection, target, progress_file, archive } => {
-            archive.read(&args.data, |directory| {
+            archive.read(&args.data, selection, |directory| {
                 push::replay(
                     directory,
                     selection,

@@ -25,6 +25,8 @@ pub(crate) enum Loading {
     Paged,
     /// The default: `Paged` if the tables are complete. Otherwise `All`, which needs only their current rows.
     Checked,
+    /// Like `Checked`, for reading the messages of the partitions with this name and nothing else.
+    Only(&'static str),
     /// Like `All`, with replacements for lost rows.
     Salvage,
 }
@@ -53,11 +55,14 @@ pub(crate) fn recover_state(
         let tables = TableFiles::listed(view, layout, block.log, block.checkpoint);
         !tables.is_empty() && tables.iter().all(TableFiles::is_complete)
     };
-    let paged = || recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION);
+    let paged = |focus| recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
     match CURRENT.get() {
-        Loading::Paged => paged(),
-        Loading::Checked if is_complete() => paged(),
-        Loading::All | Loading::Checked => recover(view, layout, &settings, block.log, progress),
+        Loading::Paged => paged(None),
+        Loading::Checked if is_complete() => paged(None),
+        Loading::Only(name) if is_complete() => paged(Some(name)).or_else(|_| paged(None)),
+        Loading::All | Loading::Checked | Loading::Only(_) => {
+            recover(view, layout, &settings, block.log, progress)
+        }
         Loading::Salvage => recover_salvaging(view, layout, &settings, block.log, progress),
     }
 }

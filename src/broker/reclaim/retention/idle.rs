@@ -1,12 +1,13 @@
 //! Removes empty partitions after `partitionIdleSeconds`, or at once under memory pressure (`docs/adr/0053`).
 //!
-//! Only the sweep removes partitions, never a request that expires messages on demand.
+//! Only the sweep and a deletion remove partitions, never a request that expires messages on demand.
 
 use super::{Retention, UNITS_PER_RECORD};
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::Staging;
 use crate::broker::staging::tombstones::{PREDECESSORS_MAX, Tombstones};
 use crate::broker::state::cursors::live_lease;
+use crate::broker::state::expiry::is_swept;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::attribute::Owner;
@@ -30,7 +31,10 @@ const REMOVAL_BYTES: u64 = 80;
 
 /// When an empty partition is due, without and with memory pressure. It is removed after that time.
 fn deadlines(state: &State, queue: &Queue, partition: &Partition) -> (LogTime, LogTime) {
-    empty_deadlines(state, queue, partition.last_logged)
+    match state.is_deleted(partition) {
+        true => (partition.last_logged, partition.last_logged),
+        false => empty_deadlines(state, queue, partition.last_logged),
+    }
 }
 
 /// The same by the time of its last push.
@@ -104,6 +108,17 @@ pub(super) fn forget_predecessors(cx: &mut Staging<'_, impl Journal>, id: Partit
 }
 
 impl Retention {
+    /// Removes a deleted partition now, or has the sweeps remove it once nothing holds it.
+    pub(in crate::broker) fn remove_deleted(&mut self, cx: &mut Staging<'_, impl Journal>, id: PartitionId) {
+        if cx.state.resident(id).is_some_and(is_swept) {
+            let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
+            self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
+            self.check_idle(cx, id, &mut 0);
+            // Without room in this commit, the next step of the sweep removes it.
+            let _ = self.remove_idle(cx);
+        }
+    }
+
     /// Adds a partition to `self.idle` if it can be removed now. Otherwise, if it is empty, schedules the next check.
     pub(super) fn check_idle(&mut self, cx: &Staging<'_, impl Journal>, id: PartitionId, units: &mut usize) {
         let Some((queue, partition)) = empty(cx.state, id) else { return };

@@ -103,6 +103,9 @@ pub(crate) struct Retention {
     /// The last changed partition that the current sweep has visited.
     walk: Option<PartitionId>,
     stored: stored::StoredSweep,
+    /// When the current or last sweep began, and the last complete one.
+    begun: LogTime,
+    swept: LogTime,
     /// When the next sweep begins.
     due: Option<LogTime>,
     /// Queues with a limit.
@@ -309,7 +312,7 @@ impl Retention {
     ) -> Result<(), NoRoom> {
         save_downtime(cx);
         if self.walk.is_none() && self.next_sweep(cx.view()).is_some_and(|due| due <= cx.now) {
-            self.walk = Some(PartitionId(0));
+            (self.walk, self.begun) = (Some(PartitionId(0)), cx.now);
             self.next_empty = None;
             self.due = Some(cx.now.plus_us(cx.settings.retention_sweep_us));
         }
@@ -323,6 +326,18 @@ impl Retention {
             self.end_sweep(cx.view());
         }
         self.forget_settled(cx, &mut units)
+    }
+
+    /// Whether the messages that had expired at a time are removed. If not, this hastens the sweeps.
+    pub(super) fn sweep_since(&mut self, cx: View<'_>, time: LogTime) -> bool {
+        if self.limited.is_empty() {
+            return true;
+        }
+        if self.begun < time {
+            self.due = Some(cx.now);
+        }
+        let has_stored = !cx.state.store.is_used() || self.stored.sweep_since(time);
+        has_stored && self.swept >= time && self.waiting.is_empty() && self.again.is_empty()
     }
 
     fn next_sweep(&self, cx: View<'_>) -> Option<LogTime> {
@@ -430,6 +445,7 @@ impl Retention {
         if self.walk.take().is_none() {
             return;
         }
+        self.swept = self.begun;
         let is_fruitless = !std::mem::take(&mut self.hurry.has_freed) && cx.memory_pressure();
         let doubled = if is_fruitless { 2 * self.hurry.pause_us } else { 0 };
         self.hurry.pause_us = doubled.clamp(HURRY_PAUSE_US, HURRY_PAUSE_MAX_US);

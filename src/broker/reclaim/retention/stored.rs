@@ -29,11 +29,20 @@ pub(super) struct StoredSweep {
     /// When the sweep last advanced. The pause counts from its end, so that a slow one cannot run all the time.
     advanced: LogTime,
     unchanged: u64,
+    /// When the current or last sweep began, and the one before it.
+    begun: LogTime,
+    swept: LogTime,
 }
 
 impl StoredSweep {
     pub(super) fn new(now: LogTime) -> StoredSweep {
         StoredSweep { advanced: now, ..StoredSweep::default() }
+    }
+
+    /// Whether a sweep has begun since a time, and has ended. If none has begun, the next one is urgent.
+    pub(super) fn sweep_since(&mut self, time: LogTime) -> bool {
+        self.is_urgent |= self.begun < time;
+        time <= if self.zone.is_none() { self.begun } else { self.swept }
     }
 }
 
@@ -75,7 +84,12 @@ impl Retention {
             return Ok(());
         }
         if self.stored.zone.is_none() {
-            self.stored = StoredSweep { zone: Some(Default::default()), ..StoredSweep::new(cx.now) };
+            self.stored = StoredSweep {
+                zone: Some(Default::default()),
+                begun: cx.now,
+                swept: self.stored.begun,
+                ..StoredSweep::new(cx.now)
+            };
         }
         self.stored.advanced = cx.now;
         while units > 0

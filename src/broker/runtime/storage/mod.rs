@@ -276,8 +276,8 @@ impl<R: Ring> Storage<R> {
         self.core.tick();
         self.handle_signals();
         self.look_up_wanted();
-        self.core.with(|cx, _| {
-            self.space.tend_space(cx);
+        self.core.with(|cx, features| {
+            self.space.tend_space(cx, &mut features.rounds);
             self.timeline.record(cx);
         });
         self.handle_signals();

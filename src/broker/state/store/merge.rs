@@ -28,6 +28,8 @@ pub(super) struct Merge {
     /// Tables that could not be merged or whose filter could not be read, until `retry`.
     failed: Vec<u64>,
     pub(super) retry: Option<LogTime>,
+    /// The last round of erasure, and the tables that it has rewritten.
+    outdated: (u64, Vec<u64>),
 }
 
 impl Store {
@@ -107,6 +109,20 @@ impl Store {
         }
     }
 
+    /// Has the tables with outdated rows rewritten for a round of erasure. Returns whether that is complete.
+    pub(in crate::broker) fn rewrite_outdated(&mut self, round: u64) -> bool {
+        let merged = self.merge.running.as_ref().map(|(number, _)| *number);
+        if self.merge.outdated.0 != round {
+            // A table that is being written can have rows that were deleted since it was begun.
+            if self.is_flushing() || self.letters.is_flushing() {
+                return false;
+            }
+            let outdated = self.tables.iter().filter(|open| open.live.len() < open.table.file.rows);
+            self.merge.outdated = (round, outdated.map(OpenTable::number).chain(merged).collect());
+        }
+        !self.tables.iter().map(OpenTable::number).chain(merged).any(|it| self.merge.outdated.1.contains(&it))
+    }
+
     /// Every filter saves one read for a new name, so the smallest are kept.
     fn tend_filters(&mut self) {
         let mut bytes = 0;
@@ -152,7 +168,12 @@ impl Store {
             rows <= rows_max && bytes <= BYTES_MAX && tables.iter().all(|open| 2 * open.live.len() <= rows)
         });
         let sparse = || {
-            usable.chunks(1).find(|table| table.iter().all(|open| 3 * open.live.len() < open.table.file.rows))
+            usable.chunks(1).find(|table| {
+                table.iter().all(|open| {
+                    3 * open.live.len() < open.table.file.rows
+                        || self.merge.outdated.1.contains(&open.number())
+                })
+            })
         };
         similar.or_else(sparse).unwrap_or_default().to_vec()
     }

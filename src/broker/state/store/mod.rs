@@ -171,6 +171,8 @@ pub(in crate::broker) struct Store {
     failure: Option<(String, LogTime)>,
     /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
     pub(super) is_read_only: bool,
+    /// An offline command needs only the messages of the partitions with this name.
+    pub(in crate::broker) focus: Option<String>,
     /// The first code that expected a partition in memory while it was on disk.
     pub(in crate::broker) missed_load: OnceLock<&'static Location<'static>>,
 }
@@ -241,6 +243,11 @@ impl Store {
 
     pub(in crate::broker) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.tables.iter().map(|open| &open.table)
+    }
+
+    /// The queue of a stored partition.
+    pub(in crate::broker) fn queue_of(&self, id: PartitionId) -> Option<QueueId> {
+        self.queues.iter().find(|(_, stored)| stored.summary.stored.contains(id)).map(|(queue, _)| *queue)
     }
 
     fn table_of(&self, id: PartitionId) -> Option<usize> {

@@ -21,19 +21,15 @@ use crate::types::{FileNumber, LogId, PartitionId, Seq};
 
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Loads the partitions of the queues that have a contract.
+/// Loads the partitions of the queues that have a contract, unless their summary counts their messages.
 ///
 /// # Errors
 /// A table is unreadable.
 pub fn load_contracted(state: &mut State) -> io::Result<()> {
     let groups = state.ledger.contracts.keys().filter_map(|group| state.groups.get(group));
     for queue in groups.map(|group| group.queue).collect::<Vec<_>>() {
-        state
-            .store
-            .stored_in(queue)
-            .iter()
-            .try_for_each(|id| state.will_change(id))
-            .map_err(io::Error::other)?;
+        state.update_summary(queue);
+        state.uncounted(queue).iter().try_for_each(|id| state.will_change(id)).map_err(io::Error::other)?;
     }
     Ok(())
 }

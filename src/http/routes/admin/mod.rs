@@ -1,10 +1,12 @@
 //! Managing queues, consumer groups and dead letters.
 
+pub(crate) mod compaction;
 mod configure;
 mod consumer_groups;
 mod controls;
 mod dlq;
 mod messages;
+mod partitions;
 mod policies;
 mod recreation;
 mod rename;
@@ -19,6 +21,8 @@ pub(super) fn routes() -> Vec<Route> {
     [
         resources::routes(),
         configure::routes(),
+        partitions::routes(),
+        compaction::routes(),
         policies::routes(),
         consumer_groups::routes(),
         controls::routes(),

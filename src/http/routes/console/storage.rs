@@ -22,6 +22,8 @@ pub(super) struct StorageReport {
     durable_commit: u64,
     disk: Option<DiskSpace>,
     files: Vec<FileSet>,
+    /// What compaction could free.
+    reclaimable_bytes: u64,
     compressed: CompressedSegments,
     /// Null without tiering.
     remote: Option<RemoteSegments>,
@@ -133,6 +135,7 @@ pub(super) async fn storage(request: &mut Request) -> Reply {
         durable_commit: app.status.positions().1,
         disk: DiskSpace::read(app),
         files,
+        reclaimable_bytes: app.meters().rewrites.reclaimable_bytes.get(),
         compressed: CompressedSegments {
             segments: compression.segments,
             bytes: compression.stored_bytes,

@@ -36,6 +36,7 @@ const PLAIN: &[&str] = &[
     "offset",
     "skip",
     "force",
+    "erase",
     "deleteMetadata",
     "dryRun",
     "limit",

@@ -27,6 +27,7 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
 use crate::output::Lines;
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::range::Range;
 
@@ -54,6 +55,15 @@ pub(crate) struct Selection {
     /// Resume after this message, in partition and offset order.
     #[arg(long, value_name = "PARTITION:OFFSET")]
     pub(crate) after: Option<After>,
+}
+
+impl Selection {
+    /// One partition is read without recovering the others.
+    pub(crate) fn loading(&self) -> Loading {
+        let only =
+            self.partition.clone().filter(|name| self.after.as_ref().is_none_or(|it| it.partition == *name));
+        only.map_or(Loading::Checked, |name| Loading::Only(name.leak()))
+    }
 }
 
 /// The order of exported messages.

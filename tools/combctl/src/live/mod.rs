@@ -3,6 +3,7 @@
 #![expect(clippy::indexing_slicing, reason = "reading a missing member of a JSON value yields null")]
 
 mod client;
+mod compact;
 mod config;
 mod confirm;
 mod connection;
@@ -55,6 +56,9 @@ pub(crate) enum Command {
     /// List, show, configure and delete queues.
     #[command(subcommand, alias = "queue")]
     Queues(queues::Command),
+    /// Free the space of deleted messages now, or erase them from every file.
+    #[command(after_help = "Exit status: 0 complete, 1 a segment or a member is left, or --wait has passed.")]
+    Compact(compact::Compact),
     /// Force options and set quotas by queue pattern.
     #[command(subcommand, alias = "policy")]
     Policies(policies::Command),
@@ -161,6 +165,7 @@ impl Command {
         match self {
             Command::Status(command) => command.run(session),
             Command::Queues(command) => command.run(session),
+            Command::Compact(command) => command.run(session),
             Command::Policies(command) => command.run(session),
             Command::Config(command) => command.run(session),
             Command::Push(command) => command.run(session),

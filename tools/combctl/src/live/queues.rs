@@ -100,6 +100,22 @@ Examples:
         #[command(flatten)]
         confirm: Confirm,
     },
+    /// Delete one partition with its messages, dead letters, timers and traces.
+    ///
+    /// Deduplication and evidence stay. To remove the data from disk too, run `combctl compact --erase` afterwards.
+    DeletePartition {
+        /// Queue name.
+        #[arg(value_parser = name)]
+        queue: String,
+        /// Partition name.
+        #[arg(value_parser = name)]
+        partition: String,
+        /// Terminate open operations, and skip messages without evidence, instead of failing.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
 }
 
 impl Command {
@@ -131,6 +147,9 @@ impl Command {
                 configure(session, queue, edits, *replace, *confirm)
             }
             Command::Delete { queue, force, confirm } => delete(session, queue, *force, *confirm),
+            Command::DeletePartition { queue, partition, force, confirm } => {
+                delete_partition(session, queue, partition, *force, *confirm)
+            }
         }
     }
 }
@@ -287,6 +306,50 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     confirm.run(session, plan, || {
         let response = client.change(Method::DELETE, &route(queue).with("force", force), "")?;
         print::result(session.output, &response, &[format!("Deleted queue {queue:?}.")])
+    })
+}
+
+fn delete_partition(
+    session: &Session,
+    queue: &str,
+    name: &str,
+    force: bool,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let route = Route::api(&["resources", "queues", queue, "partitions", name]);
+    let current: Value = session.client.get(&route)?;
+    if current["existed"] == false {
+        return Err(Failure::NotFound(format!(
+            "queue {queue:?} has no partition {name:?}; see `combctl queues show`"
+        )));
+    }
+    let describe = |found: &Value| {
+        let kinds = [
+            ("messages", "message"),
+            ("deadLetters", "dead letter"),
+            ("timers", "timer"),
+            ("traces", "trace"),
+        ];
+        let counts = kinds.map(|(key, noun)| count(number(&found[key]), noun));
+        format!("partition {name:?} of queue {queue:?} with {}", counts.join(", "))
+    };
+    let (open, unproven) = (number(&current["openOperations"]), number(&current["unprovenMessages"]));
+    let work =
+        format!("{} and {} without evidence", count(open, "open operation"), count(unproven, "message"));
+    let ending = match open + unproven {
+        0 => String::new(),
+        _ if force => format!(", and terminate {work}"),
+        _ => {
+            return Err(Failure::Plain(format!(
+                "the partition has {work}; let its consumers finish, or add --force"
+            )));
+        }
+    };
+    let details = rows(&current["warnings"]).iter().map(text).collect();
+    let plan = Plan { action: format!("delete {}{ending}", describe(&current)), details, affected: current };
+    confirm.run(session, plan, || {
+        let response = session.client.change(Method::DELETE, &route.with("force", force), "")?;
+        print::result(session.output, &response, &[format!("Deleted {}.", describe(&response))])
     })
 }
 

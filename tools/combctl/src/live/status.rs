@@ -38,6 +38,8 @@ const OVERVIEW: &[Column] = &[
     ("processed", "/throughput/processedPerSecond", rate),
 ];
 
+const DISK: &[Column] = &[("reclaimable disk space", "/reclaimableBytes", size)];
+
 const MEMORY: &[Column] = &[
     ("memory limit", "", limit),
     ("memory in use", "/anonymousBytes", size),
@@ -125,6 +127,8 @@ impl Status {
             None => Ok(None),
         };
         let used = memory.as_ref().ok().and_then(Option::as_ref);
+        // A scoped token may not read it.
+        let compaction = numbers.and_then(|_| super::compact::status(client).ok());
         let report = json!({
             "url": client.url,
             "ready": is_ready,
@@ -133,10 +137,12 @@ impl Status {
             "health": health,
             "overview": numbers,
             "memory": used,
+            "compaction": compaction,
         });
         let numbers = numbers.map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
         let [limit, parts] = used.map(memory_sections).unwrap_or_default();
-        print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, limit, parts])?;
+        let disk = compaction.map(|it| print::summary(DISK, &it)).unwrap_or_default();
+        print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, disk, limit, parts])?;
         problems.print();
         // Release 0.2.0 has no list.
         if health["problems"].is_null() {

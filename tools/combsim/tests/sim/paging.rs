@@ -1,6 +1,6 @@
 //! Every kind of history, with memory for only one to three partitions.
 
-use comb::broker::sim::{Loads, with_debt, with_few_partitions};
+use comb::broker::sim::{Loads, with_debt, with_erasure, with_few_partitions};
 use combsim::history::History;
 use combsim::profile::FEW_PARTITIONS;
 
@@ -47,6 +47,15 @@ fn main_histories_with_delayed_pushes() {
 }
 
 #[test]
+fn main_histories_with_erasure() {
+    let run =
+        |history: History| history.run().map(drop).map_err(|broken| format!("{history}: {}", broken.failure));
+    let ((), rounds) =
+        with_erasure(4, || check(seeds() / 2, |seed| History::of(FEW_PARTITIONS + seed).try_for_each(run)));
+    assert!(rounds > 1, "{rounds} rounds");
+}
+
+#[test]
 fn queue_policies() {
     check(seeds() / 20, combsim::policies::run);
 }
@@ -84,6 +93,12 @@ fn every_task_type() {
 #[test]
 fn clusters() {
     check(seeds() / 5, combsim::cluster::run);
+}
+
+#[test]
+fn clusters_with_erasure() {
+    let ((), rounds) = with_erasure(10, || check(seeds() / 10, combsim::cluster::run));
+    assert!(rounds > 1, "{rounds} rounds");
 }
 
 /// 57 fills the disk while a table is due. In 548, a cold partition needs an index lookup.

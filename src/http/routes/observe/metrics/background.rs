@@ -81,6 +81,11 @@ fn rewrites(page: &mut Page, meters: &Rewrites) {
         "Sparse segments that wait for compaction.",
         meters.waiting_segments.get() as f64,
     );
+    page.gauge(
+        "queen_compaction_reclaimable_bytes",
+        "Local disk space that compaction could free.",
+        meters.reclaimable_bytes.get() as f64,
+    );
 }
 
 pub(super) fn compression(page: &mut Page, service: &Service) {

@@ -3,6 +3,7 @@
 use super::queues::duration;
 use crate::http::App;
 use crate::http::model::archive::ArchiveHealth;
+use crate::http::routes::admin::compaction::missed_deadlines;
 use crate::http::routes::cluster::unavailable_because;
 use crate::http::routes::observe::health::phase;
 use crate::memory::mib;
@@ -10,7 +11,7 @@ use crate::problems::{Code, Problem};
 use crate::service::Phase;
 
 const SOURCES: &[fn(&App, &mut Vec<Problem>)] =
-    &[storage, memory, tables, quotas, timers, corruption, partition_tables, archive, keys];
+    &[storage, memory, tables, quotas, timers, corruption, partition_tables, archive, keys, missed_deadlines];
 
 pub(super) fn list(app: &App) -> Vec<Problem> {
     let mut list = Vec::new();

@@ -1,7 +1,8 @@
 //! Messages that are kept among others that expire: how often they are moved, and how much space they hold.
 
 use comb::broker::command::{Configure, OptionsPatch, Patch, Source};
-use comb::broker::sim::with_few_partitions;
+use comb::broker::sim::{with_erasure, with_few_partitions};
+use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::unstable::{SimStore, SimTiering};
 
 use super::*;
@@ -193,4 +194,89 @@ fn expired_ids_do_not_hold_a_segment() {
     steady.wait(200, 60 * SECOND_US);
     assert!(steady.segments() + 3 <= with_ids, "{with_ids} segments became {}", steady.segments());
     steady.assert_complete();
+}
+
+/// Writes about 40 segments, of which `q` has 30%.
+fn interleaved(expiry: u32) -> Steady {
+    let mut steady = Steady::new();
+    let options = OptionsPatch { max_wait_seconds: Patch::Set(expiry), ..OptionsPatch::default() };
+    steady.bench.call(Command::Configure(Configure {
+        queue: "q".to_owned(),
+        options,
+        ..Configure::default()
+    }));
+    (0..200).for_each(|_| steady.commit(43, 0));
+    steady.wait(4000, 10_000);
+    steady
+}
+
+#[test]
+fn the_log_shrinks_to_one_and_a_half_times_its_live_data() {
+    for resident in [10_000, 40] {
+        with_few_partitions(resident, || {
+            let mut steady = interleaved(0);
+            let (live, moved) = (320 * steady.kept, steady.bench.process.moved_messages());
+            // Up to three files are active or prepared, and frames are padded.
+            assert!(
+                steady.segments() <= 3 * live / 2 / (SEGMENT_BYTES * 7 / 8) + 4 || resident == 40,
+                "{}",
+                steady.segments()
+            );
+            assert!((steady.kept / 2..=steady.kept).contains(&moved), "{moved} moves of {}", steady.kept);
+            steady.assert_complete();
+        });
+    }
+}
+
+#[test]
+fn messages_that_expire_soon_are_not_moved() {
+    assert_eq!(interleaved(300).bench.process.moved_messages(), 0);
+}
+
+#[test]
+fn an_erasure_survives_a_power_cut_at_every_step() {
+    let has_expired_payload = |bench: &Bench| {
+        bench.disk.files().iter().any(|path| {
+            let file = bench.disk.fs().open(path, OpenMode::Read).unwrap();
+            let bytes = file.read_at(0, file.bytes().unwrap() as usize).unwrap();
+            bytes.chunks(1024).any(|chunk| chunk == [b'0'; 1024])
+        })
+    };
+    for operations in 0.. {
+        let mut steady = Steady::new();
+        (0..2).for_each(|_| steady.commit(50, 0));
+        steady.wait(8, SECOND_US);
+        let marker = steady.bench.settings.data.join("ERASED");
+        assert!(has_expired_payload(&steady.bench));
+        let (was_cut, _) = with_erasure(1000, || {
+            let bench = &mut steady.bench;
+            bench.restart(true);
+            bench.disk.crash_after(operations);
+            for _ in 0..100 {
+                bench.hands.advance_us(SECOND_US / 10);
+                while !bench.disk.crashed() && bench.process.maintain() {}
+                if bench.disk.crashed() || bench.process.step_awake().is_some() {
+                    break;
+                }
+            }
+            let was_cut = bench.disk.crashed();
+            bench.disk.settle(Crash::Power);
+            bench.disk.crash_after(u64::MAX);
+            assert!(
+                !bench.disk.files().contains(&marker) || !has_expired_payload(bench),
+                "after {operations}"
+            );
+            bench.restart(false);
+            steady.wait(100, SECOND_US / 10);
+            was_cut
+        });
+        assert!(
+            steady.bench.disk.files().contains(&marker) && !has_expired_payload(&steady.bench),
+            "after {operations}"
+        );
+        steady.assert_complete();
+        if !was_cut {
+            return assert!(operations > 30);
+        }
+    }
 }

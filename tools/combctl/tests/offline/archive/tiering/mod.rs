@@ -3,6 +3,7 @@
 mod checks;
 mod copies;
 mod corruption;
+mod erasure;
 mod lifetime;
 mod owners;
 mod reads;

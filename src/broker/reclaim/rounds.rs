@@ -1,0 +1,283 @@
+//! Compaction on request, and the leader's part of a round of erasure (`docs/adr/0099`).
+//!
+//! A pass waits for a sweep of retention, notes the segments that then have deleted messages, and hands them to `Space`
+//! in batches. Whatever is deleted later belongs to the next pass, so a pass ends under any load. A new leader repeats an
+//! unfinished round, and finds only the segments that are still left.
+
+use std::collections::BTreeSet;
+
+use super::garbage::{BATCH_MAX, Garbage};
+use super::retention::Retention;
+use crate::broker::protocol::step::{Interrupt, NoRoom};
+use crate::broker::staging::feature::Feature;
+use crate::broker::staging::task::tasks;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::engine::commit::Engine;
+use crate::format::attribute::Owner;
+use crate::format::attribute::erasure::{Erasure, SINCE_FORMAT};
+use crate::io::Ring;
+use crate::types::{FileNumber, LogTime, Seq};
+
+/// How often a pass checks what it waits for, in microseconds.
+const POLL_US: u64 = 50_000;
+
+/// A pass skips its remaining segments when none of them could be compacted for this long.
+const BLOCKED_US: u64 = 30_000_000;
+
+/// Without erasure, a segment is compacted if that frees one part in so many.
+const WORTHWHILE: u64 = 20;
+
+/// The schedule follows the wall clock, so it is checked at least this often.
+const SCHEDULE_US: u64 = 10_000_000;
+
+#[derive(Debug)]
+enum Stage {
+    Sweeping,
+    Swept,
+    Compacting(BTreeSet<FileNumber>),
+    /// The dropped files wait for checkpoints after this commit.
+    Releasing(Seq),
+}
+
+#[derive(Debug)]
+struct Pass {
+    /// The round as it was requested, if this is an erasure.
+    erasure: Option<Erasure>,
+    /// The last request without erasure that this pass serves.
+    request: u64,
+    begun: LogTime,
+    stage: Stage,
+    blocked_since: Option<LogTime>,
+}
+
+/// What a pass needs from `Space`.
+pub(super) enum Work {
+    Weigh(FileNumber),
+    Compact(Vec<FileNumber>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Rounds {
+    /// `log.erase_within_seconds`.
+    pub(in crate::broker) within_seconds: u64,
+    pass: Option<Pass>,
+    due: Option<LogTime>,
+    /// `Space` should call `advance` when it is idle.
+    is_polling: bool,
+}
+
+fn stored(state: &State) -> Erasure {
+    state.erasure().unwrap_or_default()
+}
+
+/// Starts a compaction or an erasure, and returns its id.
+pub(crate) struct RequestCompaction {
+    pub(crate) erase: bool,
+}
+
+tasks! {
+    impl Task for RequestCompaction => u64 {
+        |RequestCompaction { erase }, cx, rounds: Rounds| rounds.request(cx, *erase);
+    }
+}
+
+impl Feature for Rounds {
+    type Uses<'a> = &'a mut Retention;
+
+    fn open(cx: View<'_>) -> Rounds {
+        let due = cx.state.erasure().map(|_| cx.now);
+        Rounds { within_seconds: 0, pass: None, due, is_polling: false }
+    }
+
+    fn due(&self, _: View<'_>) -> Option<LogTime> {
+        self.due
+    }
+
+    #[inline]
+    fn maintain(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        retention: Self::Uses<'_>,
+    ) -> Result<(), NoRoom> {
+        if self.due.map_or(self.within_seconds > 0, |due| due <= cx.now) {
+            self.tend(cx, retention)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Rounds {
+    fn request(&mut self, cx: &mut Staging<'_, impl Journal>, erase: bool) -> Result<u64, Interrupt> {
+        self.due = Some(cx.now);
+        let (now, erasure) = (cx.wall_of(cx.now), stored(cx.state));
+        if !erase {
+            // An id is a time, so that a client can tell that a restart has forgotten its request.
+            let requests = &mut *cx.meters.all.erasure.requests.lock();
+            requests.requested = now.0.max(requests.requested + 1);
+            return Ok(requests.requested);
+        }
+        cx.require_format(SINCE_FORMAT, "erasure")?;
+        cx.room(DELTA_BYTES)?;
+        cx.set_attribute(
+            Owner::Log,
+            Erasure { requested: erasure.requested + 1, requested_at: now, ..erasure },
+        );
+        cx.meters.all.erasure.requested.set(erasure.requested + 1);
+        Ok(erasure.requested + 1)
+    }
+
+    /// Requests rounds by the schedule, and takes a pass up to its compaction.
+    fn tend(&mut self, cx: &mut Staging<'_, impl Journal>, retention: &mut Retention) -> Result<(), NoRoom> {
+        let (now, mut erasure, is_on) = (cx.wall_of(cx.now), stored(cx.state), self.within_seconds > 0);
+        // Data that is deleted just after one round has begun leaves with the next, so two must fit in the deadline.
+        let interval_us = self.within_seconds * 1_000_000 / if erasure.skipped > 0 { 8 } else { 2 };
+        let wait_us = interval_us.saturating_sub(now.0.abs_diff(erasure.requested_at.0));
+        if is_on && wait_us == 0 && erasure.requested == erasure.compacted {
+            (erasure.requested, erasure.requested_at) = (erasure.requested + 1, now);
+        }
+        erasure.enabled = is_on.then(|| erasure.enabled.map_or(now, |time| time.min(now)));
+        erasure.purged = erasure.purged.max(cx.meters.all.erasure.erased.lock().round);
+        if erasure != stored(cx.state) && cx.allows_format(SINCE_FORMAT) {
+            cx.room(DELTA_BYTES)?;
+            cx.set_attribute(Owner::Log, erasure);
+        }
+        let (erasure, requests) = (stored(cx.state), cx.meters.all.erasure.requests.lock().clone());
+        let pending = Some(erasure).filter(|it| it.requested > it.compacted);
+        if self.pass.is_none() && (pending.is_some() || requests.requested > requests.finished) {
+            let (request, begun) = (requests.requested, cx.now);
+            self.pass =
+                Some(Pass { erasure: pending, request, begun, stage: Stage::Sweeping, blocked_since: None });
+        }
+        if let Some(pass @ Pass { stage: Stage::Sweeping, .. }) = &mut self.pass
+            && retention.sweep_since(cx.view(), pass.begun)
+            // The messages of a deleted queue count as live until its remains are freed.
+            && !cx.state.has_remains()
+        {
+            pass.stage = Stage::Swept;
+        }
+        self.is_polling = self.pass.is_some();
+        self.due = match self.is_polling || erasure.purged < erasure.compacted {
+            true => Some(cx.now.plus_us(POLL_US)),
+            false => is_on.then(|| cx.now.plus_us(wait_us.clamp(POLL_US, SCHEDULE_US))),
+        };
+        Ok(())
+    }
+
+    /// Whether a pass has asked for a turn since the last call.
+    pub(super) fn take_turn(&mut self) -> bool {
+        std::mem::take(&mut self.is_polling)
+    }
+
+    pub(super) fn is_erasing(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| pass.erasure.is_some())
+    }
+
+    /// Continues a pass while no compaction runs. `is_usable` says whether a segment has not failed since a time.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Staging<'_, Engine<impl Ring>>,
+        garbage: &Garbage,
+        is_usable: impl Fn(FileNumber, LogTime) -> bool,
+    ) -> Option<Work> {
+        let pass = self.pass.as_mut()?;
+        let (erases, begun) = (pass.erasure.is_some(), pass.begun);
+        if let Stage::Swept = pass.stage {
+            let active = cx.journal.active_segment();
+            let targets = cx.state.index.segments().filter(|(number, segment)| {
+                let has_deleted = segment.live() < segment.messages();
+                match erases {
+                    true => has_deleted,
+                    false => {
+                        !cx.tier.is_remote(*number)
+                            && (has_deleted || (segment.bare() > 0 && *number != active))
+                    }
+                }
+            });
+            let targets: BTreeSet<_> = targets.map(|(number, _)| number).collect();
+            cx.journal.meters.erasure.requests.lock().segments = targets.len() as u64;
+            if targets.contains(&active) {
+                cx.journal.roll_soon();
+            }
+            pass.stage = Stage::Compacting(targets);
+        }
+        if let Stage::Compacting(targets) = &mut pass.stage {
+            let work =
+                next_work(cx, targets, (!erases).then_some((garbage, begun)), |it| is_usable(it, begun));
+            let skipped = targets.len() as u64;
+            let before = std::mem::replace(&mut cx.journal.meters.erasure.requests.lock().remaining, skipped);
+            pass.blocked_since.take_if(|_| skipped != before);
+            let is_blocked =
+                work.is_none() && pass.blocked_since.get_or_insert(cx.now).plus_us(BLOCKED_US) <= cx.now;
+            if work.is_some() || (skipped > 0 && !is_blocked) || cx.room(DELTA_BYTES).is_err() {
+                return work;
+            }
+            if let Some(first) = targets.first() {
+                tracing::error!(
+                    "{skipped} segments could not be compacted, starting with segment {first}; check the free disk \
+                     space and the archive, and run `combctl verify`"
+                );
+            }
+            if let Some(round) = pass.erasure {
+                let erasure = stored(cx.state);
+                let covers = if skipped == 0 { round.requested_at } else { erasure.covers };
+                cx.set_attribute(
+                    Owner::Log,
+                    Erasure { compacted: round.requested, skipped, covers, ..erasure },
+                );
+            }
+            pass.stage = Stage::Releasing(cx.journal.staged());
+        }
+        // An erasure takes its checkpoints on every member instead.
+        if let Stage::Releasing(seq) = pass.stage
+            && (erases || cx.journal.renew_after(seq))
+        {
+            let requests = &mut *cx.journal.meters.erasure.requests.lock();
+            (requests.finished, requests.skipped) = (pass.request, std::mem::take(&mut requests.remaining));
+            self.pass = None;
+        }
+        None
+    }
+}
+
+/// Removes the targets that are done, and chooses the next ones. With `thrift`, a segment that has lost messages is first
+/// weighed after that time, and then kept if it has little garbage.
+fn next_work(
+    cx: &mut Staging<'_, Engine<impl Ring>>,
+    targets: &mut BTreeSet<FileNumber>,
+    thrift: Option<(&Garbage, LogTime)>,
+    is_usable: impl Fn(FileNumber) -> bool,
+) -> Option<Work> {
+    let (mut batch, mut bytes, mut after) = (Vec::new(), 0, FileNumber(0));
+    let batch_max = if cx.journal.is_full() { 1 } else { BATCH_MAX };
+    while batch.len() < batch_max
+        && bytes < cx.journal.segment_bytes()
+        && let Some(&number) = targets.range(after.next()..).next()
+    {
+        after = number;
+        let Some(segment) = cx.state.index.segment(number) else {
+            targets.remove(&number);
+            continue;
+        };
+        if !segment.is_indexed() || !is_usable(number) {
+            continue;
+        }
+        if let Some((garbage, begun)) = thrift {
+            if segment.live() > 0 && segment.is_lighter() && segment.weighed() < Some(begun) {
+                return Some(Work::Weigh(number));
+            }
+            if garbage.bytes(cx, number, segment) * WORTHWHILE < segment.packed_bytes() {
+                targets.remove(&number);
+                continue;
+            }
+        }
+        let moved = segment.useful_bytes() + segment.dead_bytes().1;
+        if cx.journal.can_move(moved) {
+            batch.push(number);
+            bytes += moved;
+        }
+    }
+    (!batch.is_empty()).then_some(Work::Compact(batch))
+}

@@ -1,0 +1,68 @@
+//! Finds and cancels the timers of one partition, in bounded steps.
+
+use super::{Timers, timer_of};
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::queue::push::routing::auto_partitions;
+use crate::broker::rules::auto_partitions::destination;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::{Row, record_bytes};
+use crate::format::row::Space;
+use crate::format::timer::row_key;
+
+const ROWS_PER_STEP: usize = 512;
+
+#[derive(Default)]
+pub(in crate::broker) struct PartitionTimers {
+    /// The last row that the search has visited.
+    last: Option<Row>,
+    is_searched: bool,
+    found: Vec<Row>,
+    cancelled: u64,
+}
+
+impl PartitionTimers {
+    /// Returns how many there are. Call it again after a wait.
+    pub(in crate::broker) fn find(
+        &mut self,
+        cx: &Staging<'_, impl Journal>,
+        queue: &str,
+        partition: &str,
+    ) -> Result<u64, Wait> {
+        if !self.is_searched {
+            let (prefix, after, count) = (row_key(queue, ""), self.last.take(), auto_partitions(cx, queue));
+            let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_ref().map(Row::key));
+            let mut rows = rows.inspect(|row| {
+                if timer_of(row).is_some_and(|it| destination(it.partition, it.entry, count) == partition) {
+                    self.found.push(Row::clone(row));
+                }
+            });
+            self.last = rows.nth(ROWS_PER_STEP).cloned();
+            self.is_searched = self.last.is_none();
+        }
+        if self.is_searched { Ok(self.found.len() as u64) } else { Err(Wait::Yield) }
+    }
+
+    /// Cancels those that have neither fired nor been replaced since, and returns their number.
+    pub(in crate::broker) fn cancel(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        timers: &mut Timers,
+        queue: &str,
+    ) -> Result<u64, Interrupt> {
+        for _ in 0..ROWS_PER_STEP {
+            let Some(row) = self.found.last() else {
+                timers.update_reservation(cx, queue);
+                return Ok(self.cancelled);
+            };
+            cx.room(record_bytes(row.key().len(), 0))?;
+            if cx.state.rows(Space::Timers).get(row.key()).is_some_and(|it| it.version() == row.version()) {
+                timers.agenda.remove(row);
+                cx.remove_row(Space::Timers, row.key());
+                self.cancelled += 1;
+            }
+            self.found.pop();
+        }
+        Err(Wait::Yield.into())
+    }
+}

@@ -1,0 +1,205 @@
+//! A node's own part of an erasure: removes the obsolete files that can hold deleted data (`docs/adr/0099`).
+//!
+//! The leader has compacted the segments. This node now rewrites its outdated tables, begins a cursor file and takes two
+//! checkpoints, after which the ordinary removal deletes all older files. It then has the Raft log start new files, and
+//! deletes what the ordinary removal keeps. Only after checking the directory does it write the file `ERASED`, so a
+//! purge that is interrupted anywhere starts again.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::Receiver;
+
+use super::Layout;
+use super::commit::Engine;
+use super::extraction::Request;
+use super::maintenance::Maintenance;
+use crate::format::attribute::erasure::Erasure;
+use crate::format::file_header::FileKind;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, Ring, remove_if_there};
+use crate::meters::erasure::Erased;
+use crate::types::{FileNumber, Seq};
+
+/// How often a purge checks what it waits for, in microseconds.
+const POLL_US: u64 = 50_000;
+
+/// The pause after an obsolete file was found.
+const RETRY_US: u64 = 500_000;
+
+pub(crate) fn marker_path(layout: &Layout) -> PathBuf {
+    layout.root().join("ERASED")
+}
+
+/// `None` if the file is missing or invalid.
+fn read_marker(fs: &impl Fs, layout: &Layout) -> Option<Erased> {
+    let block = fs.open(&marker_path(layout), OpenMode::Read).ok()?.read_at(0, BLOCK_BYTES).ok()?;
+    let (line, _) = std::str::from_utf8(&block).ok()?.split_once('\n')?;
+    let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    let [round, covers_us, finished_us, history_until_us] = numbers.try_into().ok()?;
+    Some(Erased { round, covers_us, finished_us, history_until_us })
+}
+
+fn write_marker(fs: &impl Fs, layout: &Layout, erased: Erased) -> io::Result<()> {
+    let Erased { round, covers_us, finished_us, history_until_us } = erased;
+    let mut block =
+        AlignedBuf::from(format!("{round} {covers_us} {finished_us} {history_until_us}\n").as_bytes());
+    block.pad_to_block();
+    remove_if_there(fs, &marker_path(layout))?;
+    let file = fs.open(&marker_path(layout), OpenMode::Create)?;
+    file.write_at(0, &block)?;
+    file.sync_data()?;
+    fs.sync_dir(layout.root())
+}
+
+/// The last commit and the last cursor file that can hold deleted data.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Boundary(Seq, FileNumber);
+
+#[derive(Debug, Default)]
+enum Step {
+    #[default]
+    Idle,
+    Tables,
+    Checkpoints(Boundary),
+    RaftLog(Boundary),
+    Files(Boundary, Receiver<io::Result<Erased>>),
+}
+
+/// The storage thread's side.
+#[derive(Debug, Default)]
+pub(super) struct Purge {
+    step: Step,
+    /// The round in progress, or else the last one.
+    round: Erased,
+    /// The boot time of the next step.
+    pub(super) due_us: Option<u64>,
+}
+
+impl<R: Ring> Engine<R> {
+    /// Reads which round this directory has finished. `compacted` is that of the recovered state.
+    pub(crate) fn open_purge<F: Fs>(&mut self, maintenance: &Maintenance<F>, compacted: u64) {
+        let marker = (compacted > 0).then(|| read_marker(&maintenance.fs, &maintenance.layout)).flatten();
+        self.purge.round = marker.filter(|erased| erased.round <= compacted).unwrap_or_default();
+        *self.meters.erasure.erased.lock() = self.purge.round;
+    }
+
+    /// Whether this node has finished a round.
+    fn has_purged(&self, round: u64) -> bool {
+        matches!(self.purge.step, Step::Idle) && self.purge.round.round == round
+    }
+
+    /// One step. `tables` has the tables rewritten for a round, and returns whether that is complete.
+    pub(crate) fn purge(&mut self, erasure: &Erasure, tables: impl FnOnce(u64) -> bool) {
+        let meters = &self.meters.erasure;
+        meters.requested.set(erasure.requested);
+        meters.purged.set(erasure.purged);
+        meters.skipped.set(erasure.skipped);
+        meters.enabled_us.set(erasure.enabled.unwrap_or_default().0);
+        if self.has_purged(erasure.compacted) || self.purge.due_us > Some(self.clock.boot_us()) {
+            return;
+        }
+        let (round, mut pause_us) = (self.purge.round, POLL_US);
+        self.purge.step = match std::mem::take(&mut self.purge.step) {
+            Step::Idle => {
+                self.purge.round =
+                    Erased { round: erasure.compacted, covers_us: erasure.covers.0, ..Erased::default() };
+                self.waits_for("partition tables are being rewritten");
+                Step::Tables
+            }
+            Step::Tables => match tables(round.round) {
+                true => {
+                    self.restart_renewal();
+                    Step::Checkpoints(Boundary(self.staged(), self.cursors.active.number()))
+                }
+                false => Step::Tables,
+            },
+            Step::Checkpoints(boundary) => {
+                self.waits_for("a new cursor file and two checkpoints are being written");
+                if self.renew_after(boundary.0) {
+                    Step::RaftLog(boundary)
+                } else {
+                    Step::Checkpoints(boundary)
+                }
+            }
+            Step::RaftLog(boundary)
+                if (self.leads() || self.follows())
+                    && self.meters.erasure.raft_erased.get() < round.round =>
+            {
+                self.meters.erasure.raft_wanted.set(round.round);
+                self.waits_for("the Raft log is kept for a member that is catching up");
+                Step::RaftLog(boundary)
+            }
+            Step::RaftLog(boundary) => {
+                let erased = Erased { finished_us: self.clock.wall_us(), ..round };
+                Step::Files(boundary, self.request(|reply| Request::Purge(boundary, erased, reply)))
+            }
+            Step::Files(boundary, reply) => match reply.try_recv() {
+                Err(_) => Step::Files(boundary, reply),
+                Ok(Err(error)) => {
+                    self.waits_for(&error.to_string());
+                    pause_us = RETRY_US;
+                    Step::RaftLog(boundary)
+                }
+                Ok(Ok(erased)) => {
+                    tracing::info!(round = erased.round, "finished a round of erasure");
+                    *self.meters.erasure.obstacle.lock() = None;
+                    *self.meters.erasure.erased.lock() = erased;
+                    Step::Idle
+                }
+            },
+        };
+        self.purge.due_us = (!self.has_purged(erasure.compacted)).then(|| self.clock.boot_us() + pause_us);
+    }
+
+    fn waits_for(&self, obstacle: &str) {
+        *self.meters.erasure.obstacle.lock() = Some(obstacle.to_owned());
+    }
+}
+
+impl<F: Fs> Maintenance<F> {
+    /// Deletes the files that are kept for reuse or inspection. Fails while an obsolete file is left.
+    pub(super) fn purge(
+        &mut self,
+        Boundary(seq, cursor_file): Boundary,
+        erased: Erased,
+    ) -> io::Result<Erased> {
+        self.remove_dropped();
+        let (fs, layout) = (&self.fs, &self.layout);
+        let has_up_to = |kind, last| io::Result::Ok(layout.numbers(fs, kind)?.0.iter().any(|it| *it <= last));
+        if self.removal.keeps_files_of(seq)
+            || has_up_to(FileKind::Cursor, cursor_file)?
+            || has_up_to(FileKind::Checkpoint, FileNumber(seq.0))?
+        {
+            return Err(io::Error::other(match self.pins().held_bytes() {
+                0 => "obsolete files could not be removed",
+                _ => "obsolete files are kept until the archive or a snapshot has read them",
+            }));
+        }
+        self.removal.recyclable.clear();
+        let segments = layout.numbers(fs, FileKind::Segment)?.0;
+        for entry in fs.list(&layout.spare_dir())? {
+            // Compression may still be writing a copy of a segment that is gone. It then discards its result.
+            let copied = entry.name.split_once(".seg.").and_then(|(number, _)| number.parse().ok());
+            if entry.name.ends_with(".dead.tmp")
+                || copied.is_some_and(|it| !segments.contains(&FileNumber(it)))
+            {
+                remove_if_there(fs, &layout.spare_dir().join(entry.name))?;
+            }
+        }
+        fs.create_dir(&layout.quarantine_dir())?;
+        for entry in fs.list(&layout.quarantine_dir())? {
+            let failed = |error: io::Error| {
+                io::Error::other(format!("cannot delete quarantine/{}: {}", entry.name, error.kind()))
+            };
+            fs.remove(&layout.quarantine_dir().join(&entry.name)).map_err(failed)?;
+            tracing::warn!(file = entry.name, "erasure deleted a file from quarantine/");
+        }
+        let kinds = [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind));
+        kinds
+            .iter()
+            .chain(&[layout.spare_dir(), layout.quarantine_dir()])
+            .try_for_each(|it| fs.sync_dir(it))?;
+        self.removal.tier.fetcher.evict_dropped();
+        let erased = Erased { history_until_us: self.removal.history.end_us(), ..erased };
+        write_marker(fs, layout, erased).map(|()| erased)
+    }
+}

@@ -1,0 +1,82 @@
+//! Shows what one partition has, and deletes it.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::http::codec::parameters::parameters;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
+use crate::service::deletion::Mode;
+
+pub(super) fn routes() -> Vec<Route> {
+    const PATH: &str = "/api/v1/resources/queues/{queue}/partitions/{partition}";
+    vec![
+        Route::get(PATH, preview)
+            .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("getPartition")
+            .summary("What deleting a partition would remove")
+            .returns::<PartitionContents>(),
+        Route::delete(PATH, delete)
+            .rules(Level::Admin, Scope::Named, Audit::As("partition.delete"), Limit::Drain)
+            .id("deletePartition")
+            .summary("Delete a partition's messages, dead letters, timers and traces")
+            .query::<DeletePartitionQuery>()
+            .returns::<PartitionContents>()
+            .example_query("force=false"),
+    ]
+}
+
+/// What a partition has, or had before it was deleted.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PartitionContents {
+    queue: String,
+    partition: String,
+    /// False for a preview.
+    deleted: bool,
+    /// Whether there was such a partition, or a timer for it.
+    existed: bool,
+    messages: u64,
+    dead_letters: u64,
+    timers: u64,
+    traces: u64,
+    /// Unless this and `unprovenMessages` are 0, the deletion needs `force`.
+    open_operations: u64,
+    /// Messages that a group with a contract has not finished.
+    unproven_messages: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<&'static str>,
+}
+
+parameters!(DeletePartitionQuery {
+    /// Terminate open operations, and skip messages without evidence.
+    "force" force: bool,
+});
+
+async fn preview(request: &mut Request) -> Reply {
+    respond(request, Mode::Preview).await
+}
+
+async fn delete(request: &mut Request) -> Reply {
+    let DeletePartitionQuery { force } = DeletePartitionQuery::read(&request.query()?)?;
+    respond(request, if force { Mode::Force } else { Mode::Delete }).await
+}
+
+async fn respond(request: &mut Request, mode: Mode) -> Reply {
+    const STREAM_STATE: &str = "a stream keeps its state for this partition; delete those keys in the stream, or run `combctl streams reset`";
+    let (queue, partition) = (request.param("queue")?, request.param("partition")?);
+    let found = request.app.delete_partition(&queue, &partition, mode).await?;
+    Ok(json_value(&PartitionContents {
+        queue,
+        partition,
+        deleted: mode != Mode::Preview,
+        existed: found.exists || found.timers > 0,
+        messages: found.messages,
+        dead_letters: found.dead_letters,
+        timers: found.timers,
+        traces: found.traces,
+        open_operations: found.open_operations,
+        unproven_messages: found.unproven_messages,
+        warnings: Vec::from_iter(found.has_stream_state.then_some(STREAM_STATE)),
+    }))
+}

@@ -1,0 +1,140 @@
+//! `combctl compact`
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use hyper::Method;
+use serde_json::Value;
+
+use super::confirm::{Confirm, Plan};
+use super::print::{self, Column, count, number, plain, rows, size};
+use super::{Client, Route, Session, input};
+use crate::failure::Failure;
+use crate::output::warn;
+use crate::progress::Progress;
+
+/// How long the command waits for a daemon, a member or an archive that does not respond.
+const OUTAGE: Duration = Duration::from_secs(30);
+
+/// A wait of this length is explained on standard error.
+const NOTICE: Duration = Duration::from_secs(10);
+
+const MEMBERS: &[Column] = &[
+    ("MEMBER", "/address", plain),
+    ("ERASED IF DELETED BEFORE", "/erasedBefore", plain),
+    ("RECOVERY WINDOW KEEPS IT UNTIL", "/recoveryWindowUntil", plain),
+];
+
+#[derive(Debug, Args)]
+pub(crate) struct Compact {
+    /// Remove every deleted payload from the files of all members. This also empties quarantine/.
+    #[arg(long)]
+    erase: bool,
+    /// Stop waiting after this time. The daemon continues.
+    #[arg(long, value_name = "DURATION", value_parser = input::duration)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(super) fn status(client: &Client) -> Result<Value, Failure> {
+    client.get(&Route::api(&["compaction"]))
+}
+
+impl Compact {
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let before = status(&session.client)?;
+        if number(&before["recoveryWindowSeconds"]) > 0 {
+            warn(&format!(
+                "the directory will grow at first: the recovery window keeps the old files for {}, or until the disk needs the space",
+                print::seconds(&before["recoveryWindowSeconds"])
+            ));
+        }
+        let verb = if self.erase { "erase deleted data" } else { "compact the log" };
+        let action = format!("{verb}, and free about {}", size(&before["reclaimableBytes"]));
+        let plan = Plan { action, details: String::new(), affected: before };
+        self.confirm.only_if(false).run(session, plan, || {
+            let (mut last, missing) = self.follow(&session.client)?;
+            missing.iter().for_each(|text| warn(text));
+            last["complete"] = missing.is_empty().into();
+            let headline = match (missing.is_empty(), self.erase) {
+                (false, _) => "Not complete.".to_owned(),
+                (true, true) => "Erased the deleted data.".to_owned(),
+                (true, false) => {
+                    format!("Compacted the log; {} is still reclaimable.", size(&last["reclaimableBytes"]))
+                }
+            };
+            let kept = if self.erase { remaining_copies(&last["erasure"]) } else { String::new() };
+            print::result(session.output, &last, &[headline, kept]).map(|_| missing.is_empty())
+        })
+    }
+
+    /// Starts the work and waits for it. Returns the last status, and what is incomplete.
+    fn follow(&self, client: &Client) -> Result<(Value, Vec<String>), Failure> {
+        let route = Route::api(&["compaction"]).with("erase", self.erase);
+        let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
+        let (mut id, progress, begun) = (start()?, Progress::new("compacting"), Instant::now());
+        let (mut active, mut noticed) = (begun, begun);
+        loop {
+            std::thread::sleep(Duration::from_millis(200));
+            let now = match status(client) {
+                Err(_) if active.elapsed() < OUTAGE => continue,
+                now => now?,
+            };
+            // A restart forgets a compaction, but not an erasure.
+            if !self.erase && number(&now["requested"]) < id {
+                id = start()?;
+                continue;
+            }
+            let (erasure, all, left) =
+                (&now["erasure"], number(&now["segments"]), number(&now["remainingSegments"]));
+            progress.set(all.saturating_sub(left), all);
+            let mut is_running = !self.erase && number(&now["finished"]) < id;
+            let mut missing = Vec::from_iter(is_running.then(|| format!("{left} of {all} segments remain")));
+            for member in
+                rows(&erasure["members"]).iter().filter(|it| self.erase && number(&it["round"]) < id)
+            {
+                let name = member["address"].as_str().unwrap_or("the daemon");
+                is_running |= member["reachable"] == true;
+                missing.push(match erasure["waitsFor"].as_str() {
+                    _ if member["reachable"] == false => {
+                        format!("{name} does not respond; it erases when it returns")
+                    }
+                    _ if left > 0 => format!("{left} of {all} segments remain"),
+                    Some(cause) => format!("the erasure has not finished: {cause}"),
+                    None => format!("{name} has not finished"),
+                });
+            }
+            if self.erase && erasure["holds"].is_null() {
+                missing.push("the archive has not listed its holds; see `combctl status`".to_owned());
+            }
+            missing.dedup();
+            active = if is_running { Instant::now() } else { active };
+            if missing.is_empty()
+                || active.elapsed() >= OUTAGE
+                || self.wait.is_some_and(|it| begun.elapsed() >= it)
+            {
+                if let skipped @ 1.. = number(&if self.erase { erasure } else { &now }["skippedSegments"]) {
+                    missing.push(format!(
+                        "{} could not be compacted; check the daemon's log, the free disk space and the archive",
+                        count(skipped, "segment")
+                    ));
+                }
+                return Ok((now, missing));
+            }
+            if noticed.elapsed() >= NOTICE {
+                noticed = Instant::now();
+                warn(&format!("waiting: {}", missing.join("; ")));
+            }
+        }
+    }
+}
+
+fn remaining_copies(erasure: &Value) -> String {
+    let mut lines = Vec::new();
+    lines.extend(erasure["archiveUntil"].as_str().map(|time| format!("The archive keeps it until {time}.")));
+    let held = |hold| format!("The hold {} keeps offloaded segments until it is released.", plain(hold));
+    lines.extend(rows(&erasure["holds"]).iter().map(held));
+    lines.push("Earlier backups and exports still have it, as does any archive that this log was restored or moved from.".to_owned());
+    print::sections(&[print::sparse_table(MEMBERS, rows(&erasure["members"])), lines.join("\n")])
+}
