@@ -191,3 +191,17 @@ test("a scoped token lists only the state of its queues", async () => {
     assert.deepEqual(await firstColumn(), ["mine"], path);
   }
 });
+
+test("a partition is deleted after a preview", async () => {
+  const items = ["ann/1", "ann/1", "bo"].map((partition) => ({ queue: "people", partition, payload: 1 }));
+  await daemon.call("push", { items });
+  await signIn("/queues");
+  await follow("people");
+  await click("Delete partition");
+  await field("Partition").fill("ann");
+  await confirm("Preview", "no partition with this name");
+  await field("Partition").fill("ann/1");
+  await confirm("Preview", "deletes 2 messages");
+  await confirm("Delete", "Deleted partition ann/1");
+  assert.equal((await pop("people", "worker", "batch=9&partitions=9")).length, 1);
+});

@@ -304,6 +304,7 @@ export interface Storage {
   durableCommit: number;
   disk: Disk | null;
   files: FileSet[];
+  reclaimableBytes: number;
   compressed: { segments: number; bytes: number; originalBytes: number; pendingSegments: number };
   /** Null without tiering. */
   remote: { segments: number; bytes: number; cacheBytes: number } | null;

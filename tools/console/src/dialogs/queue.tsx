@@ -1,5 +1,6 @@
 // Changes to a queue: create, configure, push and delete.
-import { api, send } from "../api/client";
+import { useState } from "preact/hooks";
+import { api, get, send } from "../api/client";
 import type { Queue } from "../api/types";
 import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
@@ -126,6 +127,51 @@ export function DeleteQueue({ queue }: { queue: Queue }) {
         {plural(queue.deadLetters, "dead letter")} and {plural(queue.groups, "consumer group")}, and ends its contracts.
       </Notice>
       <Field label="Type the queue's name to confirm" name="name" required />
+    </Confirm>
+  );
+}
+
+interface PartitionContents {
+  partition: string;
+  existed: boolean;
+  messages: number;
+  deadLetters: number;
+  timers: number;
+  traces: number;
+  openOperations: number;
+  unprovenMessages: number;
+  warnings?: string[];
+}
+
+export function DeletePartition({ queue }: { queue: string }) {
+  const [found, setFound] = useState<PartitionContents>();
+  const run = async ({ partition = "" }: Values) => {
+    const path = api(["resources", "queues", queue, "partitions", partition]);
+    if (found?.partition === partition) {
+      await send("DELETE", path);
+      return `Deleted partition ${partition}.`;
+    }
+    const contents = await get<PartitionContents>(path);
+    if (!contents.existed) throw new Error("The queue has no partition with this name.");
+    if (contents.openOperations + contents.unprovenMessages) {
+      throw new Error("A group with a contract has unfinished work in this partition. Let it finish, or resolve it.");
+    }
+    setFound(contents);
+    return null;
+  };
+  const summary = found && (
+    <Notice tone="warn">
+      This permanently deletes {plural(found.messages, "message")}, {plural(found.deadLetters, "dead letter")},{" "}
+      {plural(found.timers, "timer")} and {plural(found.traces, "trace")}. {found.warnings?.join(" ")}
+    </Notice>
+  );
+  const verb = found ? "Delete" : "Preview";
+  return (
+    <Confirm title="Delete partition" verb={verb} danger summary={summary} onEdit={() => setFound(undefined)} run={run}>
+      <p>
+        Deletes one partition of <Code value={queue} />. Deduplication and evidence stay.
+      </p>
+      <Field label="Partition" name="partition" required />
     </Confirm>
   );
 }

@@ -9,7 +9,7 @@ import { Card, Empty, Loaded, Page, Stat, Tabs } from "../components/layout";
 import { ProblemNotices } from "../components/problems";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Badge, Code, countAge, Link, Time } from "../components/text";
-import { DeleteQueue, EditOptions, PushMessage } from "../dialogs/queue";
+import { DeletePartition, DeleteQueue, EditOptions, PushMessage } from "../dialogs/queue";
 import { bytes, count, duration } from "../format";
 import { OPTIONS, optionText } from "../options";
 import { here, links, params } from "../router";
@@ -115,6 +115,11 @@ export function QueuePage({ name }: { name: string }) {
       {can.push && (
         <Action label="Push message">
           <PushMessage queue={name} />
+        </Action>
+      )}
+      {can.admin && (
+        <Action label="Delete partition" kind="danger">
+          <DeletePartition queue={name} />
         </Action>
       )}
       {can.admin && (

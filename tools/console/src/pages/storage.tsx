@@ -68,6 +68,7 @@ function Details({ storage }: { storage: Storage }) {
     <>
       <div class="stats">
         <Stat label="Local" value={bytes(used + (remote?.cacheBytes ?? 0))} note="all data files, with preallocation" />
+        <Stat label="Reclaimable" value={bytes(storage.reclaimableBytes)} note="combctl compact frees it now" />
         <Stat label="Compressed" value={bytes(compressed.bytes)} note={compressionNote(compressed)} />
         <Stat
           label="Remote"
