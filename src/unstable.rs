@@ -56,6 +56,16 @@ pub fn gather_index(
     crate::engine::index_file::gather_spans(fs, layout, log, segment, frames, spans)
 }
 
+/// Passes each block of the index that a segment should have to `each`, and returns the number of its runs.
+pub fn index_blocks(
+    fs: &view::View,
+    layout: &crate::engine::Layout,
+    (log, segment): (crate::types::LogId, crate::types::FileNumber),
+    each: &mut dyn FnMut(&[u8]) -> std::io::Result<()>,
+) -> Result<u32, crate::engine::index_file::IndexFileError> {
+    Ok(crate::engine::index_file::scan(fs, layout, log, segment)?.finish(each)?.runs)
+}
+
 /// Sets how many index files a worker keeps open.
 pub fn set_open_indexes_max<F: crate::io::Fs>(
     worker: &mut crate::engine::lookup::LookupWorker<F>,

@@ -180,6 +180,16 @@ pub fn rebuild<F: Fs>(
     log: LogId,
     segment: FileNumber,
 ) -> Result<(), IndexFileError> {
+    Ok(store(fs, layout, segment, scan(fs, layout, log, segment)?)?)
+}
+
+/// Collects the rows of a segment's index from the segment.
+pub(crate) fn scan(
+    fs: &impl Fs,
+    layout: &Layout,
+    log: LogId,
+    segment: FileNumber,
+) -> Result<Builder, IndexFileError> {
     let path = layout.path(FileKind::Segment, segment);
     let file = fs.open(&path, OpenMode::Read)?;
     let mut walk = Walk::open(file, log, FileKind::Segment, segment)
@@ -192,8 +202,7 @@ pub fn rebuild<F: Fs>(
             detail: error.to_string(),
         })?;
     }
-    store(fs, layout, segment, builder)?;
-    Ok(())
+    Ok(builder)
 }
 
 /// Writes the index file of a segment that was copied to another log, from the one that it had: for a segment that is

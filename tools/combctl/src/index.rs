@@ -45,28 +45,35 @@ pub(crate) fn compare(
     log: LogId,
     segment: FileNumber,
 ) -> Result<Option<Difference>, Failure> {
-    let path = layout.index(segment);
-    // What is built here goes with the view.
+    const CHUNK_BYTES: u64 = 1 << 20;
     let view = View::new(Horizon::default());
-    let read = || -> io::Result<Bytes> {
-        let file = view.open(&path, OpenMode::Read)?;
-        file.read_at(0, usize::try_from(file.bytes()?).unwrap_or(usize::MAX))
+    let file = match view.open(&layout.index(segment), OpenMode::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        file => Some(file?),
     };
-    let there = match read() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Bytes::new(),
-        there => there?,
-    };
-    let known = known_runs(&view, layout, log, segment);
-    index_file::rebuild(&view, layout, log, segment).map_err(|error| Failure::Plain(error.to_string()))?;
-    let wanted = read()?;
-    if there == wanted {
-        return Ok(None);
-    }
-    if known > known_runs(&view, layout, log, segment) {
-        return Ok(Some(Difference::SegmentIsShort));
-    }
-    let same = there.iter().zip(&wanted).take_while(|(one, other)| one == other).count();
-    Ok(Some(Difference::From(same as u64)))
+    let size = file.as_ref().map_or(Ok(0), |file| file.bytes())?;
+    // An index can be as large as its segment, so neither version is held in memory.
+    let (mut same, mut differs, mut chunk) = (0, false, Bytes::new());
+    let runs = comb::unstable::index_blocks(&view, layout, (log, segment), &mut |wanted| {
+        if differs {
+            return Ok(());
+        }
+        if let Some(file) = file.as_ref().filter(|_| chunk.is_empty() && same < size) {
+            chunk = file.read_at(same, CHUNK_BYTES.min(size - same) as usize)?;
+        }
+        let there = chunk.split_to(wanted.len().min(chunk.len()));
+        differs = there != wanted;
+        same += match differs {
+            true => there.iter().zip(wanted).take_while(|(one, other)| one == other).count(),
+            false => wanted.len(),
+        } as u64;
+        Ok(())
+    });
+    let runs = runs.map_err(|error| Failure::Plain(error.to_string()))?;
+    Ok((differs || same < size).then(|| match known_runs(&view, layout, log, segment) > Some(runs) {
+        true => Difference::SegmentIsShort,
+        false => Difference::From(same),
+    }))
 }
 
 /// The corrupt parts of a compressed segment and its index that reads can do without: file, position and description.

@@ -11,7 +11,7 @@ use comb::format::FORMAT_VERSION;
 use comb::format::superblock::Superblock;
 use comb::types::{PartitionId, QueueId};
 use comb::unstable::tables::{
-    TableFiles, is_on_disk, load_partitions, recover_paged, recover_salvaging, release_partitions,
+    TableFiles, is_on_disk, load_named, load_partitions, recover_paged, recover_salvaging, release_partitions,
 };
 use comb::wiring::broker_settings;
 
@@ -25,8 +25,8 @@ pub(crate) enum Loading {
     Paged,
     /// The default: `Paged` if the tables are complete. Otherwise `All`, which needs only their current rows.
     Checked,
-    /// Like `Checked`, for reading the messages of the partitions with this name and nothing else.
-    Only(&'static str),
+    /// Like `Checked`, for reading the messages of this queue and partition and nothing else.
+    Only(&'static str, &'static str),
     /// Like `All`, with replacements for lost rows.
     Salvage,
 }
@@ -56,11 +56,16 @@ pub(crate) fn recover_state(
         !tables.is_empty() && tables.iter().all(TableFiles::is_complete)
     };
     let paged = |focus| recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
+    if let Loading::Only(queue, name) = CURRENT.get()
+        && let Ok(mut recovered) = paged(Some(name))
+        && load_named(&mut recovered.machine, queue, name).is_ok()
+    {
+        return Ok(recovered);
+    }
     match CURRENT.get() {
         Loading::Paged => paged(None),
-        Loading::Checked if is_complete() => paged(None),
-        Loading::Only(name) if is_complete() => paged(Some(name)).or_else(|_| paged(None)),
-        Loading::All | Loading::Checked | Loading::Only(_) => {
+        Loading::Checked | Loading::Only(..) if is_complete() => paged(None),
+        Loading::All | Loading::Checked | Loading::Only(..) => {
             recover(view, layout, &settings, block.log, progress)
         }
         Loading::Salvage => recover_salvaging(view, layout, &settings, block.log, progress),

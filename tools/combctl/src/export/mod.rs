@@ -62,7 +62,7 @@ impl Selection {
     pub(crate) fn loading(&self) -> Loading {
         let only =
             self.partition.clone().filter(|name| self.after.as_ref().is_none_or(|it| it.partition == *name));
-        only.map_or(Loading::Checked, |name| Loading::Only(name.leak()))
+        only.map_or(Loading::Checked, |name| Loading::Only(self.queue.clone().leak(), name.leak()))
     }
 }
 
