@@ -14,6 +14,10 @@ use crate::openapi::OpenApi;
 /// Longest time for one request; a long poll is shorter.
 const REQUEST_MAX: Duration = Duration::from_secs(40);
 
+/// Less than the daemon's `limits.idle_timeout_ms`. A test that blocks its thread does not notice that the daemon has
+/// closed a connection, and its next request on it would fail.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
 /// A daemon and a connection pool to it.
 #[derive(Clone)]
 pub struct Api {
@@ -144,7 +148,7 @@ impl Api {
     pub fn of(daemon: Arc<Daemon>) -> Api {
         // Loading the system's certificates takes longer than most tests.
         let builder = reqwest::Client::builder().tls_built_in_root_certs(false);
-        let http = builder.timeout(REQUEST_MAX).no_proxy().build().unwrap();
+        let http = builder.timeout(REQUEST_MAX).pool_idle_timeout(IDLE_MAX).no_proxy().build().unwrap();
         Api { openapi: daemon.is_child().then(OpenApi::get), daemon, http }
     }
 
@@ -192,7 +196,7 @@ impl Api {
 
     /// A GET.
     pub async fn get(&self, path: &str) -> Answer {
-        self.try_get(path).await.unwrap()
+        self.send(self.http.get(format!("{}{path}", self.daemon.url()))).await.unwrap()
     }
 
     /// A GET that may get no answer.

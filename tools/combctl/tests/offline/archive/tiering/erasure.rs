@@ -165,12 +165,17 @@ async fn no_member_and_no_object_has_a_mark_after_the_deadline() {
     let [leader, follower, absent] = cluster.roles().await;
     let (planted, lane) = (plant(&leader.daemon).await, Lane::on(Arc::clone(&leader.daemon), "history"));
     fill(std::slice::from_ref(&lane), MESSAGES).await;
+    // Segments are sealed early at varying points, so the test looks for a mark and not for a segment's number.
+    let has_mark = |path: &Path| marks_in(path).contains("partition");
     for node in &cluster.nodes {
-        offloaded(&node.daemon, 1).await;
+        until(async || !has_mark(&node.daemon.data().join("segments"))).await;
         fs::write(node.daemon.data().join("quarantine/torn"), mark("queue")).unwrap();
     }
-    assert!(fs::read(archive.path().join(&copy_of(&archive, 1)[2])).unwrap().starts_with(b"CbZs"));
-    assert!(marks_in(&archive.path().join("segments")).contains("partition"));
+    until(async || {
+        let mut copies = archive.objects("segments").into_iter().map(|name| archive.path().join(name));
+        copies.any(|copy| fs::read(&copy).is_ok_and(|it| it.starts_with(b"CbZs")) && has_mark(&copy))
+    })
+    .await;
     push(&planted.queues[3], "queue").await;
     until(async || {
         marks_in(&archive.path()).union(&marks_in(&leader.daemon.data())).count() == WAYS.len() + 1
