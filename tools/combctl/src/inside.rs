@@ -8,6 +8,15 @@ use crate::directory::identify;
 use crate::failure::Failure;
 use crate::keys::KeySource;
 
+/// By default the broker keeps partitions and caches in memory for consumers, and here there are none. Unlike a lower
+/// `memory.limit`, these settings reject no large message or directory.
+const SETTINGS: [(&str, &str); 4] = [
+    ("memory.partitions", "30000"),
+    ("log.tail_cache_bytes", "0"),
+    ("log.resident_index_bytes", "0"),
+    ("io.index_reads", "positional"),
+];
+
 /// A data directory that is locked until this is dropped.
 pub(crate) struct Inside(pub(crate) Comb);
 
@@ -27,10 +36,9 @@ impl Inside {
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             identify(path)?;
         }
-        keys.configure(Comb::builder(path))
-            .open()
-            .map(Inside)
-            .map_err(|error| Failure::Plain(error.to_string()))
+        let builder =
+            SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));
+        keys.configure(builder).open().map(Inside).map_err(|error| Failure::Plain(error.to_string()))
     }
 
     /// Sets `encryptionEnabled` on a queue.

@@ -12,7 +12,7 @@ use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::run::RUN_HEADER_BYTES;
 use comb::index::runs::Run;
-use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::types::{FileNumber, Offset};
 
 use super::Message;
@@ -37,9 +37,9 @@ pub(super) struct Piece {
 }
 
 impl Piece {
-    /// The size of its messages once they are decompressed.
+    /// The memory that reading it takes: its decompressed messages, in a buffer of at least one block.
     pub(super) fn bytes(&self) -> u64 {
-        self.run.header(self.stretch.partition).read_bytes()
+        self.run.header(self.stretch.partition).read_bytes().max(BLOCK_BYTES as u64)
     }
 
     fn stored_bytes(&self) -> usize {
