@@ -7,6 +7,7 @@ use super::start::StartError;
 use crate::broker::state::State;
 use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::broker::state::memory::{Meter, READY_BYTES};
+use crate::broker::state::store::focus::Focus;
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, read_only};
 use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
@@ -60,7 +61,7 @@ pub(super) fn recover<F: Fs>(
 }
 
 /// For offline commands: recovers without a limit, and leaves stored partitions in their tables. With a `focus`,
-/// the state is valid only for reading the messages of the partitions with that name.
+/// the state is valid only for reading the messages of that queue and partition.
 ///
 /// # Errors
 /// A start would be refused.
@@ -71,7 +72,7 @@ pub fn recover_paged<F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     version: u16,
-    focus: Option<&str>,
+    focus: Option<(&str, &str)>,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let budget = Budget::default();
     let mut guard = Guard {
@@ -113,7 +114,7 @@ struct Guard<'a> {
     reasons: LongReasons,
     /// The caller reads the public fields of the state.
     is_offline: bool,
-    focus: Option<&'a str>,
+    focus: Option<(&'a str, &'a str)>,
 }
 
 impl<'a> Guard<'a> {
@@ -185,7 +186,7 @@ impl MemoryGuard<State> for Guard<'_> {
         self.salt = self.salt.wrapping_add(1 << 32);
         state.store.attach(&self.directory, self.salt);
         state.set_format_version(self.version);
-        state.store.focus = self.focus.map(str::to_owned);
+        state.store.focus = self.focus.map(Focus::new);
         state.allow_sharding(!self.is_offline);
         true
     }

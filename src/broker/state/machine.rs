@@ -125,9 +125,12 @@ impl Machine for State {
             // Ids without messages change no partition.
             if run.form != RunForm::Bare && (is_resident || self.is_cold(run.partition)) {
                 self.will_change(run.partition)?;
-                self.mark_changed(run.partition);
-                self.store.note_push_to_stored();
-                return self.apply_run(run, ids, place);
+                // With a focus, other partitions stay on disk.
+                if self.resident(run.partition).is_some() {
+                    self.store.note_push_to_stored();
+                    self.mark_changed(run.partition);
+                    return self.apply_run(run, ids, place);
+                }
             }
             if run.partition < self.next_partition {
                 // Deleted since. The index of its segment has the run all the same: that follows from the segment alone.
@@ -277,21 +280,6 @@ impl Machine for State {
 }
 
 impl State {
-    /// Whether a state that is recovered for the messages of one partition does without a record.
-    fn skips(&mut self, delta: &Delta<'_>) -> bool {
-        match delta {
-            Delta::Partition(def) => {
-                self.next_partition = self.next_partition.max(PartitionId(def.partition.0 + 1));
-                self.store.focus.as_deref() != Some(def.name)
-            }
-            Delta::PartitionStart { partition, .. } => {
-                self.resident(*partition).is_none() && !self.is_cold(*partition)
-            }
-            Delta::Cursor(_) | Delta::DeadLetter(_) | Delta::Ledger(_) | Delta::Trace(_) => true,
-            _ => false,
-        }
-    }
-
     /// Adds the part of a span that retention has left.
     fn attach_kept(
         &mut self,

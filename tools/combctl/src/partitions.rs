@@ -57,7 +57,7 @@ pub(crate) fn recover_state(
     };
     let paged = |focus| recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
     if let Loading::Only(queue, name) = CURRENT.get()
-        && let Ok(mut recovered) = paged(Some(name))
+        && let Ok(mut recovered) = paged(Some((queue, name)))
         && load_named(&mut recovered.machine, queue, name).is_ok()
     {
         return Ok(recovered);

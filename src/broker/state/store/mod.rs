@@ -14,6 +14,7 @@ pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
 mod flush;
+pub(in crate::broker) mod focus;
 mod letters;
 pub(in crate::broker) mod loads;
 mod merge;
@@ -171,8 +172,8 @@ pub(in crate::broker) struct Store {
     failure: Option<(String, LogTime)>,
     /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
     pub(super) is_read_only: bool,
-    /// An offline command needs only the messages of the partitions with this name.
-    pub(in crate::broker) focus: Option<String>,
+    /// An offline command needs only the messages of one partition.
+    pub(in crate::broker) focus: Option<Box<focus::Focus>>,
     /// The first code that expected a partition in memory while it was on disk.
     pub(in crate::broker) missed_load: OnceLock<&'static Location<'static>>,
 }

@@ -88,7 +88,7 @@ impl State {
             return Ok(());
         }
         if self.is_cold(id) {
-            self.load_now(id)?;
+            if self.store.focus.is_some() { self.load_focus() } else { self.load_now(id) }?;
         }
         self.mark_changed(id);
         Ok(())
