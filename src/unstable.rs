@@ -18,7 +18,7 @@ pub mod tables {
         PartitionsBySegment, is_on_disk, load_letters, load_named, load_partitions, peek_partition,
         release_partitions,
     };
-    pub use crate::broker::state::store::offline::{TableFiles, copy_tables, load_contracted};
+    pub use crate::broker::state::store::offline::{TableFiles, copy_tables, list_tables, load_contracted};
     pub use crate::broker::state::store::salvage::recover_salvaging;
     pub use crate::format::table::manifest::reencode_manifest;
 }

@@ -248,11 +248,12 @@ fn copy(
     Ok(damaged)
 }
 
-/// Makes the changed state of a cleanly stopped copy its only checkpoint. The state must have every partition.
+/// Makes the changed state of a cleanly stopped copy its only checkpoint.
 ///
 /// # Errors
 /// The directory cannot be written.
-pub(crate) fn save_state(directory: &Directory) -> Result<(), Failure> {
+pub(crate) fn save_state(directory: &mut Directory) -> Result<(), Failure> {
+    let manifest = comb::unstable::tables::list_tables(&mut directory.state, directory.segment_end.0);
     let (layout, seq) = (&directory.layout, directory.last_seq);
     let copy =
         Copy { from: directory, fs: OsFs::new(layout.root())?, to: layout.clone(), log: directory.log() };
@@ -263,7 +264,7 @@ pub(crate) fn save_state(directory: &Directory) -> Result<(), Failure> {
     for number in layout.numbers(&copy.fs, FileKind::Checkpoint)?.0 {
         copy.fs.remove(&layout.path(FileKind::Checkpoint, number))?;
     }
-    copy.checkpoint(directory.cursor_file, &[])?;
+    copy.checkpoint(directory.cursor_file, &manifest)?;
     Ok(superblock::write(&copy.fs, layout, &mut block, |block| {
         (block.checkpoint, block.previous_checkpoint) = (seq, Seq(0))
     })?)

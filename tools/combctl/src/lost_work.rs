@@ -46,10 +46,12 @@ impl LostWork {
     }
 
     /// Extends the marks to messages that were added to the copy.
-    pub(crate) fn extend(&mut self, copy: &mut Directory) {
+    pub(crate) fn extend(&mut self, copy: &mut Directory) -> Result<(), Failure> {
+        comb::unstable::tables::load_contracted(&mut copy.state)?;
         let mut groups = mark_lost_interval(&mut copy.state, copy.log_time, []).groups;
         groups.iter_mut().zip(&self.0).for_each(|(group, before)| group.confirmed += before.confirmed);
         self.0 = groups;
+        Ok(())
     }
 
     pub(crate) fn rows(&self) -> Vec<Value> {

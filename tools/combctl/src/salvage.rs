@@ -176,9 +176,9 @@ fn import_in_doubt(
     in_doubt: &mut LostWork,
 ) -> Result<(), Failure> {
     crate::push::import_into(file, target, keys)?;
-    let mut copy = Loading::All.during(|| Directory::open(target))?;
-    in_doubt.extend(&mut copy);
-    save_state(&copy)?;
+    let mut copy = Directory::open(target)?;
+    in_doubt.extend(&mut copy)?;
+    save_state(&mut copy)?;
     Ok(fs::remove_file(file)?)
 }
 

@@ -34,6 +34,11 @@ pub fn load_contracted(state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
+/// Like [`copy_tables`], for a checkpoint in the directory that has the tables.
+pub fn list_tables(state: &mut State, active_segment: FileNumber) -> Vec<Record<'static>> {
+    state.store.freeze(&state.index, active_segment).records().collect()
+}
+
 /// Copies the tables of a state. Returns the first records of its checkpoint, which a snapshot of the unchanged state
 /// completes.
 ///

@@ -1,15 +1,17 @@
 //! Commands that leave stored partitions on disk, and exports in log order.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use testkit::cluster::{eventually, metric};
 use testkit::desk::Desk;
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
-use crate::ctl::ctl;
+use crate::ctl::{Said, ctl};
+use crate::lost_work::unowned;
 use crate::setups::{FIRST_SEGMENT, lane_on, small, target, write};
 use crate::tables::{PAGED, PARTITIONS, backed_up, fill, push_round, run, table};
 
@@ -58,21 +60,92 @@ async fn selections_and_listings_cover_stored_partitions() {
 }
 
 #[tokio::test]
+async fn the_export_of_one_partition_follows_its_changes_since_it_was_stored() {
+    let (lane, data) = backed_up().await;
+    let lane = lane_on(Daemon::start_on(data.path(), SMALL_FILES), &lane);
+    let twin = Lane::on(Arc::clone(&lane.api.daemon), "twin");
+    twin.partition("order-2").push(&["twin"]).await;
+    for name in ["order-1", "order-2", "order-3", "new"] {
+        lane.partition(name).push(&["later"]).await;
+    }
+    for name in ["order-3", "order-4", "order-5"] {
+        let path = format!("/api/v1/resources/queues/{}/partitions/{name}", lane.queue);
+        assert_eq!(lane.api.delete(&path).await.json()["existed"], true);
+    }
+    for name in ["order-3", "order-4"] {
+        lane.partition(name).push(&["again"]).await;
+    }
+    lane.api.daemon.kill();
+    let data = lane.api.daemon.data();
+    let all = run(&data, &["export", &lane.queue]);
+    for (name, count) in
+        [("order-1", 2), ("order-2", 2), ("order-3", 1), ("order-4", 1), ("order-6", 1), ("new", 1)]
+    {
+        let expected = Vec::from_iter(all.lines().filter(|line| line.contains(&format!("\"{name}\""))));
+        let one = run(&data, &["export", &lane.queue, "--partition", name]);
+        assert_eq!((Vec::from_iter(one.lines()), expected.len()), (expected, count), "{name}");
+    }
+    assert_eq!(ctl(&data, &["export", &lane.queue, "--partition=order-5"]).status, 2);
+}
+
+#[tokio::test]
+async fn the_export_of_one_partition_fails_only_if_its_own_row_is_lost() {
+    let (lane, data) = backed_up().await;
+    let lane = lane_on(Daemon::start_on(data.path(), SMALL_FILES), &lane);
+    for name in ["order-0", "order-150"] {
+        lane.partition(name).push(&["later"]).await;
+    }
+    lane.api.daemon.kill();
+    let data = lane.api.daemon.data();
+    table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
+    assert_eq!(places(&data, &lane, &["--partition=order-150"]), ["order-150:0", "order-150:1"]);
+    let said = ctl(&data, &["export", &lane.queue, "--partition=order-0"]);
+    assert!(said.status == 2 && said.out.is_empty() && said.error.contains("table"), "{said:?}");
+}
+
+#[tokio::test]
+async fn salvage_keeps_the_tables_when_it_imports_under_a_contract() {
+    let desk = Desk::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "paid", json!({})).await;
+    let (_home, backup) = target();
+    fill(&desk.lane).await;
+    run(&desk.lane.api.daemon.data(), &["backup", backup.to_str().unwrap()]);
+    let desk = Desk { lane: lane_on(Daemon::start_on(&backup, SMALL_FILES), &desk.lane) };
+    for partition in ["order-1", "new-partition", "order-2", "order-3"] {
+        desk.partition(partition).push("later", json!(1)).await;
+    }
+    let (said, _home, saved) = salvage_from_new_partition(&desk.lane.api.daemon);
+    let imported = said.json()["messagesImported"].as_u64().unwrap();
+    assert_eq!(said.json()["inDoubt"][0]["messagesInDoubt"], PARTITIONS as u64 + 1 + imported, "{said:?}");
+    assert!(imported >= 2 && ctl(&saved, &["--json", "inspect"]).json()["checkpoints"][0]["tables"] != 0);
+    run(&saved, &["verify"]);
+    assert_eq!(places(&saved, &desk.lane, &["--partition=order-2"]), ["order-2:0", "order-2:1"]);
+    let desk = Desk { lane: lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane) };
+    for partition in ["order-2", "order-200"] {
+        assert_eq!(unowned(&desk.partition(partition)).await["state"], "effect_indeterminate");
+    }
+}
+
+/// Kills the daemon, corrupts the commit that created `new-partition`, and salvages the directory.
+fn salvage_from_new_partition(daemon: &Daemon) -> (Said, TempDir, PathBuf) {
+    daemon.kill();
+    let (data, (home, saved)) = (daemon.data(), target());
+    for path in testkit::fixtures::children(&data.join("cursors")) {
+        if let Some(at) = std::fs::read(&path).unwrap().windows(13).position(|it| it == b"new-partition") {
+            write(&data, path.to_str().unwrap(), at as u64, b"damage");
+        }
+    }
+    (ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]), home, saved)
+}
+
+#[tokio::test]
 async fn salvage_keeps_the_tables_and_names_later_messages_of_stored_partitions() {
     let (lane, data) = backed_up().await;
     let lane = lane_on(Daemon::start_on(data.path(), SMALL_FILES), &lane);
     for partition in ["order-1", "new-partition", "order-2", "order-3"] {
         lane.partition(partition).push(&["later"]).await;
     }
-    lane.api.daemon.kill();
-    let (data, (_home, saved)) = (lane.api.daemon.data(), target());
-    for path in testkit::fixtures::children(&data.join("cursors")) {
-        if let Some(at) = std::fs::read(&path).unwrap().windows(13).position(|it| it == b"new-partition") {
-            write(&data, path.to_str().unwrap(), at as u64, b"damage");
-        }
-    }
-    let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
-    assert_eq!((said.status, table(&saved)), (1, table(&data)), "{said:?}");
+    let (said, _home, saved) = salvage_from_new_partition(&lane.api.daemon);
+    assert_eq!((said.status, table(&saved)), (1, table(&lane.api.daemon.data())), "{said:?}");
     assert_eq!(places(&saved, &lane, &[]).len(), PARTITIONS + 1);
     let later = std::fs::read_to_string(saved.with_extension("ndjson")).unwrap();
     assert!(later.contains(r#""partition":"order-2""#), "{later}");
@@ -111,5 +184,37 @@ async fn log_order_keeps_the_order_of_a_partition_whose_oldest_message_was_moved
     for flags in [["--after", &expected[0]], ["--output", file.to_str().unwrap()]] {
         let said = ctl(&data, &[&["export", &lane.queue, "--order=log"], &flags[..]].concat());
         assert!(said.status == 2 && said.error.contains("cannot be resumed") && !file.exists(), "{said:?}");
+    }
+}
+
+#[tokio::test]
+async fn verify_compares_all_of_an_index_that_it_reads_in_chunks() {
+    const INDEX: &str = "segments/0000000000000001.idx";
+    const CHUNK: usize = 1 << 20;
+    let lane = Lane::on(
+        Arc::new(Daemon::start(&[&SMALL_FILES[1..], &["--log-segment-bytes=2MiB"]].concat())),
+        "tiny",
+    );
+    let (data, mut next) = (lane.api.daemon.data(), 0..);
+    while !data.join(INDEX).exists() {
+        let item = |number: u32| json!({"queue": lane.queue, "partition": number.to_string(), "payload": 1});
+        lane.api.push_items(next.by_ref().take(1000).map(item).collect()).await;
+    }
+    lane.api.daemon.kill();
+    run(&data, &["verify"]);
+    let valid = std::fs::read(data.join(INDEX)).unwrap();
+    let (mut changed, at) = (valid.clone(), CHUNK + 5000);
+    changed[at] ^= 1;
+    for (bytes, position) in
+        [(changed, at), (valid[..CHUNK].to_vec(), CHUNK), ([&valid[..], &[7; 4096]].concat(), valid.len())]
+    {
+        std::fs::write(data.join(INDEX), bytes).unwrap();
+        let said = ctl(&data, &["--json", "verify"]);
+        let finding = said.json()["findings"][0].clone();
+        assert_eq!(
+            (said.status, &finding["file"], &finding["position"]),
+            (1, &json!(INDEX), &json!(position)),
+            "{said:?}"
+        );
     }
 }
