@@ -349,6 +349,12 @@ fn delete_partition(
     let plan = Plan { action: format!("delete {}{ending}", describe(&current)), details, affected: current };
     confirm.run(session, plan, || {
         let response = session.client.change(Method::DELETE, &route.with("force", force), "")?;
+        if let open @ 1.. = number(&response["openOperations"]) {
+            warn(&format!(
+                "terminated {}; an attempt may still have had its effect, so check `combctl operations list --verdict indeterminate`",
+                count(open, "open operation")
+            ));
+        }
         print::result(session.output, &response, &[format!("Deleted {}.", describe(&response))])
     })
 }
