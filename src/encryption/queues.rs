@@ -97,6 +97,14 @@ impl Encryption {
         modes.needed.entry(key).or_default().insert(queue.to_owned());
     }
 
+    /// Forgets each key and queue that `note_missing` recorded and that `is_needed` rejects.
+    pub(crate) fn retain_missing(&self, is_needed: impl Fn(KeyId, &str) -> bool) {
+        self.modes.write().unwrap_or_else(PoisonError::into_inner).needed.retain(|key, queues| {
+            queues.retain(|queue| is_needed(*key, queue));
+            !queues.is_empty()
+        });
+    }
+
     /// The errors that requests get because keys are missing.
     pub(crate) fn missing_keys(&self) -> Vec<EncryptionError> {
         let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);

@@ -111,13 +111,24 @@ impl<R: Ring> Engine<R> {
     /// Whether so many bytes of runs can be moved: on a full disk, only into what is left of the last segment. If they cannot,
     /// one is asked for that may take more.
     pub fn can_move(&mut self, bytes: u64) -> bool {
-        // Groups of a quarter of a megabyte, each padded to blocks.
-        let frames = bytes + bytes / 32 + 2 * BLOCK_BYTES as u64;
-        let can = !self.lacks_segment() || frames < self.segments.active.room();
+        let can = self.has_room_to_move(bytes);
         if !can {
             self.want_relief();
         }
         can
+    }
+
+    /// Like `can_move`, without asking for a segment.
+    pub(crate) fn has_room_to_move(&self, bytes: u64) -> bool {
+        // Groups of a quarter of a megabyte, each padded to blocks.
+        let frames = bytes + bytes / 32 + 2 * BLOCK_BYTES as u64;
+        !self.lacks_segment() || frames < self.segments.active.room()
+    }
+
+    /// Whether the disk is full, but pushes still have a good part of the last segment. Beginning a segment from the reserve
+    /// would end that, because it takes no pushes.
+    pub(crate) fn is_in_last_segment(&self) -> bool {
+        self.lacks_segment() && !self.is_in_reserve() && self.segment_room() > self.segment_bytes() / 16
     }
 
     /// Something has to be moved and finds no room: asks for a segment out of the space that is kept free.

@@ -1,8 +1,9 @@
 //! Compaction on request, and the leader's part of a round of erasure (`docs/adr/0099`).
 //!
-//! A pass waits for a sweep of retention, notes the segments that then have deleted messages, and hands them to `Space`
-//! in batches. Whatever is deleted later belongs to the next pass, so a pass ends under any load. A new leader repeats an
-//! unfinished round, and finds only the segments that are still left.
+//! A pass waits for the sweeps that remove what is already invisible: expired messages and keys, and unreachable stream
+//! state. It then notes the segments that have deleted messages, and hands them to `Space` in batches. Whatever is deleted
+//! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
+//! the segments that are still left.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,9 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::engine::commit::Engine;
 use crate::format::attribute::Owner;
 use crate::format::attribute::erasure::{Erasure, SINCE_FORMAT};
+use crate::format::row::Space;
 use crate::io::Ring;
-use crate::types::{FileNumber, LogTime, Seq};
+use crate::types::{FileNumber, LogTime, Seq, WallTime};
 
 /// How often a pass checks what it waits for, in microseconds.
 const POLL_US: u64 = 50_000;
@@ -35,6 +37,9 @@ const SCHEDULE_US: u64 = 10_000_000;
 #[derive(Debug)]
 enum Stage {
     Sweeping,
+    /// The sweep of stream state has yet to begin, or is running.
+    StreamsDue,
+    Streams,
     Swept,
     Compacting(BTreeSet<FileNumber>),
     /// The dropped files wait for checkpoints after this commit.
@@ -48,6 +53,8 @@ struct Pass {
     /// The last request without erasure that this pass serves.
     request: u64,
     begun: LogTime,
+    /// The same on the clock of keys.
+    keys_until: WallTime,
     stage: Stage,
     blocked_since: Option<LogTime>,
 }
@@ -148,15 +155,17 @@ impl Rounds {
         let pending = Some(erasure).filter(|it| it.requested > it.compacted);
         if self.pass.is_none() && (pending.is_some() || requests.requested > requests.finished) {
             let (request, begun) = (requests.requested, cx.now);
+            let (keys_until, stage) = (cx.view().steady_now(), Stage::Sweeping);
             self.pass =
-                Some(Pass { erasure: pending, request, begun, stage: Stage::Sweeping, blocked_since: None });
+                Some(Pass { erasure: pending, request, begun, keys_until, stage, blocked_since: None });
         }
         if let Some(pass @ Pass { stage: Stage::Sweeping, .. }) = &mut self.pass
             && retention.sweep_since(cx.view(), pass.begun)
             // The messages of a deleted queue count as live until its remains are freed.
             && !cx.state.has_remains()
+            && cx.state.rows(Space::KeyValue).next_deadline().is_none_or(|next| next > pass.keys_until)
         {
-            pass.stage = Stage::Swept;
+            pass.stage = Stage::StreamsDue;
         }
         self.is_polling = self.pass.is_some();
         self.due = match self.is_polling || erasure.purged < erasure.compacted {
@@ -164,6 +173,18 @@ impl Rounds {
             false => is_on.then(|| cx.now.plus_us(wait_us.clamp(POLL_US, SCHEDULE_US))),
         };
         Ok(())
+    }
+
+    /// Whether a pass waits for a new sweep of stream state, which the caller then begins.
+    pub(in crate::broker) fn begin_stream_sweep(&mut self) -> bool {
+        let due = self.pass.as_mut().filter(|pass| matches!(pass.stage, Stage::StreamsDue));
+        due.map(|pass| pass.stage = Stage::Streams).is_some()
+    }
+
+    pub(in crate::broker) fn end_stream_sweep(&mut self) {
+        if let Some(pass @ Pass { stage: Stage::Streams, .. }) = &mut self.pass {
+            pass.stage = Stage::Swept;
+        }
     }
 
     /// Whether a pass has asked for a turn since the last call.
@@ -184,8 +205,9 @@ impl Rounds {
     ) -> Option<Work> {
         let pass = self.pass.as_mut()?;
         let (erases, begun) = (pass.erasure.is_some(), pass.begun);
+        let active = cx.journal.active_segment();
         if let Stage::Swept = pass.stage {
-            let active = cx.journal.active_segment();
+            cx.review_missing_keys();
             let targets = cx.state.index.segments().filter(|(number, segment)| {
                 let has_deleted = segment.live() < segment.messages();
                 match erases {
@@ -198,12 +220,12 @@ impl Rounds {
             });
             let targets: BTreeSet<_> = targets.map(|(number, _)| number).collect();
             cx.journal.meters.erasure.requests.lock().segments = targets.len() as u64;
-            if targets.contains(&active) {
-                cx.journal.roll_soon();
-            }
             pass.stage = Stage::Compacting(targets);
         }
         if let Stage::Compacting(targets) = &mut pass.stage {
+            if targets.contains(&active) && !cx.journal.is_in_last_segment() {
+                cx.journal.roll_soon();
+            }
             let work =
                 next_work(cx, targets, (!erases).then_some((garbage, begun)), |it| is_usable(it, begun));
             let skipped = targets.len() as u64;
@@ -251,7 +273,9 @@ fn next_work(
     is_usable: impl Fn(FileNumber) -> bool,
 ) -> Option<Work> {
     let (mut batch, mut bytes, mut after) = (Vec::new(), 0, FileNumber(0));
-    let batch_max = if cx.journal.is_full() { 1 } else { BATCH_MAX };
+    // A batch can take two segments before it frees any.
+    let is_short = cx.journal.is_full() || cx.journal.spare_bytes() < 2 * cx.journal.segment_bytes();
+    let batch_max = if is_short { 1 } else { BATCH_MAX };
     while batch.len() < batch_max
         && bytes < cx.journal.segment_bytes()
         && let Some(&number) = targets.range(after.next()..).next()
@@ -274,7 +298,8 @@ fn next_work(
             }
         }
         let moved = segment.useful_bytes() + segment.dead_bytes().1;
-        if cx.journal.can_move(moved) {
+        let would_stop_pushes = cx.journal.is_in_last_segment() && !cx.journal.has_room_to_move(moved);
+        if !would_stop_pushes && cx.journal.can_move(moved) {
             batch.push(number);
             bytes += moved;
         }

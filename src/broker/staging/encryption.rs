@@ -55,6 +55,15 @@ impl<J: Journal> Staging<'_, J> {
         }
     }
 
+    /// Stops reporting the missing keys whose messages are gone. This visits all partitions in memory, but only while a
+    /// key is missing.
+    pub(in crate::broker) fn review_missing_keys(&self) {
+        if !self.encryption.missing_keys().is_empty() {
+            let needed = self.state.encrypted_messages();
+            self.encryption.retain_missing(|key, queue| needed.contains_key(&(key, queue)));
+        }
+    }
+
     /// Logs the queues that store plaintext although their options or the defaults ask for encryption.
     fn warn_about_plaintext_queues(&self, by_default: bool) {
         let mut plaintext = self.state.queues.values().filter(|queue| {

@@ -3,6 +3,7 @@
 use super::queries::Stream;
 use super::source;
 use crate::broker::protocol::step::NoRoom;
+use crate::broker::reclaim::rounds::Rounds;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
@@ -30,7 +31,7 @@ impl StreamSweep {
 }
 
 impl Feature for StreamSweep {
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut Rounds;
 
     fn open(cx: View<'_>) -> StreamSweep {
         StreamSweep { next_pass: cx.now, position: None }
@@ -41,8 +42,8 @@ impl Feature for StreamSweep {
         (!cx.state.rows(Space::Streams).is_empty()).then_some(due)
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
-        if self.position.is_none() && self.next_pass <= cx.now {
+    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, rounds: Self::Uses<'_>) -> Result<(), NoRoom> {
+        if self.position.is_none() && (rounds.begin_stream_sweep() || self.next_pass <= cx.now) {
             self.position = Some(STATE.to_vec());
             self.next_pass = cx.now.plus_seconds(INTERVAL_SECONDS);
         }
@@ -50,6 +51,7 @@ impl Feature for StreamSweep {
         for _ in 0..UNITS_PER_STEP {
             let Some(row) = cx.state.rows(Space::Streams).scan(STATE, Some(position)).next().cloned() else {
                 self.position = None;
+                rounds.end_stream_sweep();
                 break;
             };
             let live = StateId::split(row.key()).filter(|(id, partition, _)| {

@@ -93,6 +93,23 @@ async fn status_reports_a_missing_key_until_it_is_added_or_its_queue_is_deleted(
 }
 
 #[tokio::test]
+async fn a_compaction_stops_reporting_a_key_that_only_a_deleted_partition_needed() {
+    let keys = KeyFile::new(&[1]);
+    let lane = encrypted(&keys).await;
+    lane.api.daemon.kill();
+    keys.write(&[2]);
+    lane.api.daemon.restart();
+    let cli = Cli::of(&lane);
+    for is_missing in [true, false] {
+        cli.text("compact");
+        assert_eq!(lane.api.get("/health").await.text.contains(FIRST_KEY_ID), is_missing);
+        lane.api
+            .delete(&format!("/api/v1/resources/queues/{}/partitions/{}", lane.queue, lane.partition))
+            .await;
+    }
+}
+
+#[tokio::test]
 async fn salvage_writes_no_plaintext() {
     let keys = KeyFile::new(&[1]);
     let lane = encrypted(&keys).await;

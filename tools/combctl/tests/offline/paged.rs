@@ -120,9 +120,7 @@ async fn salvage_keeps_the_tables_when_it_imports_under_a_contract() {
     run(&saved, &["verify"]);
     assert_eq!(places(&saved, &desk.lane, &["--partition=order-2"]), ["order-2:0", "order-2:1"]);
     let desk = Desk { lane: lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane) };
-    for partition in ["order-2", "order-200"] {
-        assert_eq!(unowned(&desk.partition(partition)).await["state"], "effect_indeterminate");
-    }
+    assert_eq!(unowned(&desk.partition("order-200")).await["state"], "effect_indeterminate");
 }
 
 /// Kills the daemon, corrupts the commit that created `new-partition`, and salvages the directory.

@@ -264,6 +264,45 @@ async fn the_command_erases_and_reports_what_is_still_kept() {
 }
 
 #[tokio::test]
+async fn erasure_waits_for_the_removal_of_unreachable_stream_state() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "source");
+    lane.push(&["a"]).await;
+    let query = json!({"name": "sums", "source_queue": lane.queue, "config_hash": "h"});
+    let query = lane.api.post("/streams/v1/queries", &query).await.json()["query_id"].clone();
+    let cycle = json!({"query_id": query, "partition_id": lane.pop(1).await.partition_id, "consumer_group": "sums",
+        "state_ops": [{"type": "upsert", "key": "k", "value": mark("key")}]});
+    assert_eq!(lane.api.post("/streams/v1/cycle", &cycle).await.json()["success"], true);
+    for is_kept in [true, false] {
+        Cli::of(&lane).text("compact --erase");
+        assert_eq!(marks_in(&lane.api.daemon.data()).contains("key"), is_kept);
+        lane.api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await;
+    }
+}
+
+#[tokio::test]
+async fn erasure_leaves_the_last_segment_of_a_full_disk_to_producers() {
+    let lane =
+        Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &["--log-compression=off"]].concat())), "orders");
+    let daemon = &lane.api.daemon;
+    push(&lane, "partition").await;
+    fill(&[lane.partition("kept")], 250).await;
+    // No further segment fits, except one from the reserve.
+    let disk = rustix::fs::statvfs(daemon.data()).unwrap();
+    daemon.add_flag(&format!("--log-reserve-bytes={}", disk.f_bavail * disk.f_frsize / 2 * 3));
+    daemon.kill();
+    daemon.restart();
+    let mut numbers = 250..;
+    while lane.api.health().await["phase"] != "full" {
+        lane.api.push_items(json!([item(&lane.partition("kept"), numbers.next().unwrap())])).await;
+    }
+    lane.api.push_items((1000..1020).map(|number| item(&lane.partition("kept"), number)).collect()).await;
+    let cli = Cli::of(&lane);
+    cli.text("queues delete-partition Q P --yes");
+    cli.fails("compact --erase --wait 3s", 1, "segments remain");
+    lane.push(&["accepted"]).await;
+}
+
+#[tokio::test]
 async fn a_missed_deadline_is_a_problem_until_the_files_are_gone() {
     let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "erased");
     let daemon = &lane.api.daemon;
