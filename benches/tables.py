@@ -6,7 +6,7 @@ import argparse
 from compare import comparison
 from features import archive, compressed, contracts, pool, security
 from load import aged, steady
-from scale import partitions
+from scale import offline, partitions
 
 from replication import cluster, failover
 
@@ -16,5 +16,5 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    for module in (partitions, aged, steady, contracts, security, archive, compressed, pool, cluster):
+    for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, cluster):
         module.BENCHMARK.publish(check)

@@ -1,49 +1,67 @@
 """Memory and CPU time of the offline commands with millions of partitions, and the bytes that an export fetches.
 
-Each partition has one message of 80 bytes; --scale=10 gives 20 million. The history has 200 interleaved partitions and
-three times the size of the commands' cache. It needs SeaweedFS, as `tiering` does. Needs combctl beside combd.
+Each partition has one message of 80 bytes. The history has 200 interleaved partitions and three times the size of the
+commands' cache. It needs SeaweedFS, as `tiering` does. A run takes half an hour and 40 GB, needs combctl beside combd,
+and root for the cgroup.
 """
 
 import os
 import shutil
+import signal
+import statistics
 import subprocess
 import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import cached_property
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from features import tiering
-from harness import Benchmark, BenchmarkError, Daemon, Json, Options, median_range, running, scaled
+from harness import Benchmark, BenchmarkError, Daemon, Json, Options, memory_cgroup, running, scaled
 
+SIZES = {"2 million": 2_000_000, "20 million": 20_000_000}
 COMMANDS = {
     "inspect": "inspect",
     "listing": "inspect --queue load",
-    "one": "export load --partition p0000001",
     "export": "export load",
     "log-order": "export load --order log",
     "verify": "verify",
     "keys": "keys",
     "dump": "dump",
     "backup": "backup copy",
+    "restore": "restore copy",
     "salvage": "salvage copy",
+    "replay": "replay load --to-data copy",
+    "replay-limited": "replay load --to-data copy",
+    "one": "export load --partition p0000001",
+    # This changes the directories, so it comes last.
+    "one-killed": "export load --partition p0000001",
 }
 HISTORY = {"history": "export load", "history-log-order": "export load --order log"}
 TITLES = {name: f"`{command}`" for name, command in COMMANDS.items()}
 TITLES |= {name: f"`{command}` of the history" for name, command in HISTORY.items()}
-FIGURES = {"peak MiB": 0, "CPU seconds": 2, "lines": 0, "fetched per stored byte": 2}
+TITLES["replay-limited"] += ", in a cgroup of 256 MiB"
+TITLES["one-killed"] += ", after 700,000 pushes to stored partitions and SIGKILL"
+FIGURES = {f"{size}: {name}": digits for size in SIZES for name, digits in (("peak MiB", 0), ("CPU seconds", 1))}
+FIGURES["fetched per stored byte"] = 2
 
 
 def cells(rounds: list[Json]) -> list[str]:
-    return [median_range([it[name] for it in rounds], digits) for name, digits in FIGURES.items() if name in rounds[0]]
+    return [
+        f"{statistics.median(it[name] for it in rounds):,.{digits}f}" if name in rounds[0] else "–"
+        for name, digits in FIGURES.items()
+    ]
 
 
 BENCHMARK = Benchmark("offline", TITLES, list(FIGURES), cells)
 
 
-def combctl(daemon: Daemon, command: str, environment: Mapping[str, str]) -> Json:
+def combctl(daemon: Daemon, command: str, environment: Mapping[str, str], cgroup: Path | None = None) -> Json:
     """Runs a command on the directory of a stopped daemon."""
     words = [(daemon.options.bin / "combctl").absolute(), "--data", daemon.home.absolute() / "data", *command.split()]
+    if cgroup:
+        words = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', cgroup / "cgroup.procs", *words]
     with tempfile.TemporaryDirectory(dir=daemon.home.absolute()) as work:
         process = subprocess.Popen(words, stdout=subprocess.PIPE, cwd=work, env={**environment, "TMPDIR": work})
         lines = int(subprocess.check_output(["wc", "-l"], stdin=process.stdout))
@@ -58,12 +76,15 @@ class Scenarios:
         self.options, self.stack = options, stack
 
     @cached_property
-    def partitions(self) -> Daemon:
-        daemon, count = self.stack.enter_context(running(self.options)), scaled(self.options, 2_000_000)
-        daemon.fill(count, count, payload=80, connections=8)
-        daemon.settle()
-        daemon.stop()
-        return daemon
+    def partitions(self) -> dict[str, Daemon]:
+        """A stopped daemon for each size."""
+        daemons = {}
+        for size, count in SIZES.items():
+            daemon = daemons[size] = self.stack.enter_context(running(self.options))
+            daemon.fill(scaled(self.options, count), scaled(self.options, count), payload=80, connections=8)
+            daemon.settle()
+            daemon.stop()
+        return daemons
 
     @cached_property
     def history(self) -> tuple[Daemon, dict[str, str], int]:
@@ -81,17 +102,32 @@ class Scenarios:
         daemon.stop()
         return daemon, store, stored
 
-    def measure(self, name: str) -> Json:
-        if name in COMMANDS:
-            return combctl(self.partitions, COMMANDS[name], {})
+    def on_partitions(self, name: str) -> Json:
+        figures = {}
+        for size, daemon in self.partitions.items():
+            if name == "one-killed":
+                daemon.start()
+                daemon.fill(scaled(self.options, 700_000), scaled(self.options, SIZES[size]), payload=80, connections=8)
+                daemon.stop(signal.SIGKILL)
+            with ExitStack() as stack:
+                cgroup = stack.enter_context(memory_cgroup(256 << 20)) if name == "replay-limited" else None
+                sample = combctl(daemon, COMMANDS[name], {}, cgroup)
+            figures |= {f"{size}: {figure}": value for figure, value in sample.items()}
+        return figures
+
+    def on_history(self, name: str) -> Json:
         daemon, store, stored = self.history
         proxy = tiering.Proxy(urlsplit(store["AWS_ENDPOINT_URL"]).port or 0)
         sample = combctl(daemon, HISTORY[name], store | {"AWS_ENDPOINT_URL": proxy.url})
         return sample | {"fetched per stored byte": sum(proxy.received) / stored}
 
+    def measure(self, name: str) -> list[Json]:
+        measure = self.on_partitions if name in COMMANDS else self.on_history
+        # The export of one partition is short enough for noise to matter.
+        return [measure(name) for _ in range(self.options.rounds * (5 if name.startswith("one") else 1))]
+
 
 if __name__ == "__main__":
     arguments = tiering.parse(BENCHMARK.parser(__doc__, seconds=1.0, rounds=1))
     with ExitStack() as resources:
-        scenarios = Scenarios(arguments, resources)
-        BENCHMARK.run(arguments, lambda name: [scenarios.measure(name) for _ in range(arguments.rounds)])
+        BENCHMARK.run(arguments, Scenarios(arguments, resources).measure)
