@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::headers::{self, Headers};
-use crate::inside::Inside;
+use crate::inside::{Inside, explain};
 use crate::live::{Client, Route};
 use crate::output::warn;
 
@@ -177,7 +177,7 @@ fn write(Inside(comb): &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejectio
         _ => comb.push_batch(&items.iter().map(Item::to_push).collect::<Vec<_>>()),
     };
     let results = result.map_err(|error| {
-        let cause = format!("{error} ({})", error.code());
+        let cause = format!("{} ({})", explain(&error), error.code());
         match error.kind() {
             ErrorKind::TooLarge => Rejection::TooLarge(cause),
             kind if kind == ErrorKind::StorageFull || error.retry_after().is_some() => {
