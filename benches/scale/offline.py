@@ -1,8 +1,7 @@
 """Memory and CPU time of the offline commands with millions of partitions, and the bytes that an export fetches.
 
 Each partition has one message of 80 bytes. The history has 200 interleaved partitions and three times the size of the
-commands' cache. It needs SeaweedFS, as `tiering` does. A run takes half an hour and 40 GB, needs combctl beside combd,
-and root for the cgroup.
+commands' cache. It needs SeaweedFS, as `tiering` does. A run takes half an hour and 40 GB, and needs combctl beside combd.
 """
 
 import os
@@ -14,11 +13,10 @@ import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import cached_property
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from features import tiering
-from harness import Benchmark, BenchmarkError, Daemon, Json, Options, memory_cgroup, running, scaled
+from harness import Benchmark, BenchmarkError, Daemon, Json, Options, running, scaled
 
 SIZES = {"2 million": 2_000_000, "20 million": 20_000_000}
 COMMANDS = {
@@ -33,7 +31,6 @@ COMMANDS = {
     "restore": "restore copy",
     "salvage": "salvage copy",
     "replay": "replay load --to-data copy",
-    "replay-limited": "replay load --to-data copy",
     "one": "export load --partition p0000001",
     # This changes the directories, so it comes last.
     "one-killed": "export load --partition p0000001",
@@ -41,7 +38,6 @@ COMMANDS = {
 HISTORY = {"history": "export load", "history-log-order": "export load --order log"}
 TITLES = {name: f"`{command}`" for name, command in COMMANDS.items()}
 TITLES |= {name: f"`{command}` of the history" for name, command in HISTORY.items()}
-TITLES["replay-limited"] += ", in a cgroup of 256 MiB"
 TITLES["one-killed"] += ", after 700,000 pushes to stored partitions and SIGKILL"
 FIGURES = {f"{size}: {name}": digits for size in SIZES for name, digits in (("peak MiB", 0), ("CPU seconds", 1))}
 FIGURES["fetched per stored byte"] = 2
@@ -57,11 +53,9 @@ def cells(rounds: list[Json]) -> list[str]:
 BENCHMARK = Benchmark("offline", TITLES, list(FIGURES), cells)
 
 
-def combctl(daemon: Daemon, command: str, environment: Mapping[str, str], cgroup: Path | None = None) -> Json:
+def combctl(daemon: Daemon, command: str, environment: Mapping[str, str]) -> Json:
     """Runs a command on the directory of a stopped daemon."""
     words = [(daemon.options.bin / "combctl").absolute(), "--data", daemon.home.absolute() / "data", *command.split()]
-    if cgroup:
-        words = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', cgroup / "cgroup.procs", *words]
     with tempfile.TemporaryDirectory(dir=daemon.home.absolute()) as work:
         process = subprocess.Popen(words, stdout=subprocess.PIPE, cwd=work, env={**environment, "TMPDIR": work})
         lines = int(subprocess.check_output(["wc", "-l"], stdin=process.stdout))
@@ -103,15 +97,13 @@ class Scenarios:
         return daemon, store, stored
 
     def on_partitions(self, name: str) -> Json:
-        figures = {}
+        figures: Json = {}
         for size, daemon in self.partitions.items():
             if name == "one-killed":
                 daemon.start()
                 daemon.fill(scaled(self.options, 700_000), scaled(self.options, SIZES[size]), payload=80, connections=8)
                 daemon.stop(signal.SIGKILL)
-            with ExitStack() as stack:
-                cgroup = stack.enter_context(memory_cgroup(256 << 20)) if name == "replay-limited" else None
-                sample = combctl(daemon, COMMANDS[name], {}, cgroup)
+            sample = combctl(daemon, COMMANDS[name], {})
             figures |= {f"{size}: {figure}": value for figure, value in sample.items()}
         return figures
 
