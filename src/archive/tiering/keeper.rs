@@ -19,8 +19,13 @@ use crate::engine::tier::offload::{Node, Offloader, Policy, Trust, Uploader};
 use crate::io::Fs;
 use crate::meters::Meters;
 use crate::problems::{Code, Problem};
+use crate::sync::Mutex;
 
 const FILE: &str = "TIERING";
+
+/// Held while the file is read, and while holds change. A member that installs a snapshot starts a second keeper while
+/// the first may still be running. The second would never release a hold that the first places after this read.
+static HOLDS: Mutex<()> = Mutex::new(());
 
 /// The pause before a check or a hold that failed is repeated.
 const RETRY_US: u64 = 5_000_000;
@@ -64,7 +69,10 @@ impl<F: Fs> Keeper<F> {
         interval_us: u64,
         directory: u64,
     ) -> Keeper<F> {
-        let mut memory: Memory = memo::read(&node.fs, &node.layout.root().join(FILE)).unwrap_or_default();
+        let mut memory: Memory = {
+            let _turn = HOLDS.lock();
+            memo::read(&node.fs, &node.layout.root().join(FILE)).unwrap_or_default()
+        };
         if std::mem::replace(&mut memory.directory, directory) != directory {
             memory.holds.clear();
         }
@@ -102,7 +110,7 @@ impl<F: Fs> Keeper<F> {
             };
             now_us >= ended_us + pause_us.max(self.check.listed as u64 * OBJECT_US)
         });
-        if is_due {
+        if is_due && !self.is_replaced() {
             self.run_check(objects, standing, now_us);
         }
         if let Some((_, then)) = self.checked.as_mut().filter(|_| standing != Standing::Owned) {
@@ -121,6 +129,9 @@ impl<F: Fs> Keeper<F> {
         self.check.run(&self.node, objects, samples, standing == Standing::Owned);
         self.checked = Some((self.node.clock.boot_us(), standing));
         self.meters.tiering.checked_us.set(self.node.clock.wall_us());
+        if self.is_replaced() {
+            return;
+        }
         self.remember(Memory { suspects: self.check.suspects.clone(), ..self.memory.clone() });
         if self.check.repaired > 0 {
             let cause = "the archive had lost objects under segments/, which this node has uploaded again";
@@ -195,6 +206,10 @@ impl<F: Fs> Keeper<F> {
 
     /// Places a hold in each archive that has segments of this node and another owner, and releases the others.
     fn update_holds(&mut self, objects: &dyn Objects, standing: Standing) -> io::Result<()> {
+        let _turn = HOLDS.lock();
+        if self.is_replaced() {
+            return Ok(());
+        }
         let mut needed = BTreeMap::<String, BTreeSet<u64>>::new();
         for copy in self.node.tier.fetcher.copies() {
             let is_foreign = match standing {
@@ -235,6 +250,11 @@ impl<F: Fs> Keeper<F> {
         }
         self.remember(memory);
         result
+    }
+
+    /// Whether its engine has ended. Its segments and its memory are outdated then.
+    fn is_replaced(&self) -> bool {
+        self.node.tier.fetcher.is_closed()
     }
 
     fn remember(&mut self, memory: Memory) {

@@ -222,6 +222,8 @@ async fn no_member_and_no_object_has_a_mark_after_the_deadline() {
     until(async || only_kept(&archive.path())).await;
     planted.assert_kept().await;
     assert_eq!(drain(&lane).await, MESSAGES);
+    // A member that is behind the archive holds its segments there, but only until it has caught up.
+    until(async || archive.objects("holds").is_empty()).await;
     let (_home, restored) = {
         archived(&Lane { api: cluster.leader().await.api(), ..lane.clone() }).await;
         cluster.nodes.iter().for_each(|node| node.daemon.kill());
