@@ -13,7 +13,7 @@ pub use crate::log::content::{Content, compress_segment};
 
 /// Partition tables, for offline commands.
 pub mod tables {
-    pub use crate::broker::runtime::start_memory::recover_paged;
+    pub use crate::broker::runtime::start_memory::{recover_focused, recover_paged};
     pub use crate::broker::state::store::browse::{
         PartitionsBySegment, is_on_disk, load_letters, load_named, load_partitions, peek_partition,
         release_partitions,

@@ -74,7 +74,7 @@ pub(super) fn init_at<F: Fs>(
         Err(error) => return Err(io::Error::other(error)),
     }
     let log_id = LogId(place.ids.random_u128());
-    let parts = recover_paged(&place.fs, &place.layout, engine, log_id, &|_, _| (), format, None)
+    let parts = recover_paged(&place.fs, &place.layout, engine, log_id, &|_, _| (), format)
         .map_err(io::Error::other)?
         .parts;
     let cluster = place.ids.random_u128().max(1);

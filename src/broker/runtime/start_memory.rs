@@ -60,12 +60,26 @@ pub(super) fn recover<F: Fs>(
     ))
 }
 
-/// For offline commands: recovers without a limit, and leaves stored partitions in their tables. With a `focus`,
-/// the state is valid only for reading the messages of that queue and partition.
+/// For offline commands: recovers without a limit, and leaves stored partitions in their tables.
 ///
 /// # Errors
 /// A start would be refused.
 pub fn recover_paged<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    settings: &EngineSettings,
+    new_log: LogId,
+    progress: Progress<'_>,
+    version: u16,
+) -> Result<Recovered<State, F::File>, RecoveryError> {
+    recover_focused(fs, layout, settings, new_log, progress, version, None)
+}
+
+/// Like [`recover_paged`]. With a `focus`, the state is valid only for reading the messages of that queue and partition.
+///
+/// # Errors
+/// A start would be refused.
+pub fn recover_focused<F: Fs>(
     fs: &F,
     layout: &Layout,
     settings: &EngineSettings,

@@ -11,7 +11,8 @@ use comb::format::FORMAT_VERSION;
 use comb::format::superblock::Superblock;
 use comb::types::{PartitionId, QueueId};
 use comb::unstable::tables::{
-    TableFiles, is_on_disk, load_named, load_partitions, recover_paged, recover_salvaging, release_partitions,
+    TableFiles, is_on_disk, load_named, load_partitions, recover_focused, recover_salvaging,
+    release_partitions,
 };
 use comb::wiring::broker_settings;
 
@@ -55,7 +56,7 @@ pub(crate) fn recover_state(
         let tables = TableFiles::listed(view, layout, block.log, block.checkpoint);
         !tables.is_empty() && tables.iter().all(TableFiles::is_complete)
     };
-    let paged = |focus| recover_paged(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
+    let paged = |focus| recover_focused(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
     if let Loading::Only(queue, name) = CURRENT.get()
         && let Ok(mut recovered) = paged(Some((queue, name)))
         && load_named(&mut recovered.machine, queue, name).is_ok()
