@@ -21,7 +21,7 @@ use crate::format::superblock::Superblock;
 use crate::index::id_map::Member;
 use crate::index::rows::SegmentRows;
 use crate::index::tiers::{self, Tiers};
-use crate::io::{Fs, Waker, remove_if_there};
+use crate::io::{Fs, IDLE_RELEASE, Waker, release_thread_memory, remove_if_there};
 use crate::log::files::{Blank, Layout, prepare_as};
 use crate::log::sealed::IndexError;
 use crate::types::{Epoch, FileNumber, LogId, Seq};
@@ -232,7 +232,7 @@ impl<F: Fs> Maintenance<F> {
 
     /// Waits for a job. Meanwhile it trims the history and measures the free space.
     fn next_job(&mut self, jobs: &mpsc::Receiver<Job<F::File>>) -> Option<Job<F::File>> {
-        let reserve_bytes = self.settings.reserve_bytes;
+        let (reserve_bytes, mut idle) = (self.settings.reserve_bytes, std::time::Duration::ZERO);
         loop {
             let wanted_bytes = reserve_bytes.max(self.removal.headroom.wanted_bytes(reserve_bytes));
             if !self.removal.history.is_empty() {
@@ -241,8 +241,12 @@ impl<F: Fs> Maintenance<F> {
             self.make_space(wanted_bytes);
             self.removal.headroom.set_free_bytes(self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX));
             match jobs.recv_timeout(EXPIRY_INTERVAL) {
-                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                Err(mpsc::RecvTimeoutError::Timeout) => idle += EXPIRY_INTERVAL,
                 job => return job.ok(),
+            }
+            if idle >= IDLE_RELEASE {
+                idle -= IDLE_RELEASE;
+                release_thread_memory();
             }
         }
     }

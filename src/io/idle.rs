@@ -37,7 +37,7 @@ impl IdleThread {
                 super::spawn(self.name, move || {
                     super::schedule::run_when_idle();
                     let mut divisor = DIVISOR_MIN;
-                    for job in jobs {
+                    while let Some(job) = super::receive_job(&jobs) {
                         let (cpu, began) = (cpu_time(), Instant::now());
                         job();
                         std::thread::sleep(rest(

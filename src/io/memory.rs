@@ -6,7 +6,8 @@
 //!
 //! Must not: be needed. With another C library all of it does nothing.
 
-use std::sync::OnceLock;
+use std::sync::{OnceLock, mpsc};
+use std::time::Duration;
 
 use super::spawn;
 
@@ -19,6 +20,21 @@ pub fn set_memory_release(release: fn()) {
 
 pub(crate) fn release_thread_memory() {
     RELEASE.get().inspect(|release| release());
+}
+
+/// A thread without work returns its free memory at this interval.
+pub(crate) const IDLE_RELEASE: Duration = Duration::from_secs(5);
+
+/// Waits for a thread's next job. Other threads free its results later, and only it can return that memory, so it
+/// does that several times before it sleeps for good.
+pub(crate) fn receive_job<T>(jobs: &mpsc::Receiver<T>) -> Option<T> {
+    for _ in 0..6 {
+        match jobs.recv_timeout(IDLE_RELEASE) {
+            Err(mpsc::RecvTimeoutError::Timeout) => release_thread_memory(),
+            job => return job.ok(),
+        }
+    }
+    jobs.recv().ok()
 }
 
 /// Blocks of at least so many bytes are mapped one by one, and given back when they are freed.

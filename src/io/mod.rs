@@ -57,7 +57,7 @@ pub use buffer::{AlignedBuf, shared_bytes};
 pub use clock::{Clock, IdSource, ManualClock};
 pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};
-pub(crate) use memory::release_thread_memory;
+pub(crate) use memory::{IDLE_RELEASE, receive_job, release_thread_memory};
 pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
 pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};

@@ -12,7 +12,7 @@ use crate::engine::tier::Tier;
 use crate::format::index::{RunRow, id_key};
 use crate::index::runs::{Place, Run};
 use crate::index::{Found, IdHit, Lookup, RUNS_PER_LOOKUP};
-use crate::io::{Fs, Unavailable, Waker};
+use crate::io::{Fs, Unavailable, Waker, receive_job};
 use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, RunSearch};
 use crate::meters::Meters;
@@ -117,7 +117,7 @@ impl<F: Fs> LookupWorker<F> {
                 Err(_) => self.files.release_mapped(),
             }
         }
-        asks.recv().ok()
+        receive_job(asks)
     }
 
     /// Does what is asked.
