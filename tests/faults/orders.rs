@@ -17,6 +17,10 @@ const POLL: Duration = Duration::from_millis(200);
 /// How far memory may stay above idle after the backlog has drained.
 const RETAINED_MAX: u64 = 20 * MIB;
 
+/// And how much further for each order. Deduplication keeps filters of 9 bytes for its id and its removed partition, and
+/// a fast machine sends five times as many orders as a slow one.
+const RETAINED_PER_ORDER: u64 = 16;
+
 /// Maximum time for that. It covers two retention sweeps and the shrinking of tables.
 const REST_MAX: Duration = Duration::from_secs(180);
 
@@ -102,8 +106,9 @@ fn a_partition_per_order_survives_in_a_small_container() {
     let report: Value = serde_json::from_reader(load.0.stdout.take().unwrap()).unwrap();
     println!("{report:#}");
 
+    let allowed = idle + RETAINED_MAX + RETAINED_PER_ORDER * report["results"]["confirmed"].as_u64().unwrap();
     let resting = Instant::now();
-    while anonymous_bytes(&daemon) > idle + RETAINED_MAX && resting.elapsed() < REST_MAX {
+    while anonymous_bytes(&daemon) > allowed && resting.elapsed() < REST_MAX {
         sleep(POLL);
     }
     let (after, results) = (anonymous_bytes(&daemon), &report["results"]);
@@ -121,7 +126,7 @@ fn a_partition_per_order_survives_in_a_small_container() {
         (load.0.wait().unwrap().success(), "combload failed"),
         (results["storedPartitionsMax"].as_u64() >= Some(stored), "the backlog did not outgrow the memory"),
         (results["counts"]["deadLetters"].as_u64() > Some(0), "nothing was dead-lettered"),
-        (after <= idle + RETAINED_MAX, "memory did not return to within 20 MiB of idle"),
+        (after <= allowed, "memory did not return to near its idle size"),
         (unaccounted.is_some_and(|mib| mib <= tolerance), "accounted memory is too far off"),
     ];
     let failed: Vec<&str> = checks.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text).collect();
