@@ -162,7 +162,7 @@ fn authority_params(key: &KeyPair) -> CertificateParams {
 
 /// Sets the name and the validity, which begins yesterday in case a node's clock is behind.
 fn describe(params: &mut CertificateParams, name: &str, days: u16) {
-    let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+    let today = Timestamp::now().to_zoned_datetime(TimeZone::UTC).date();
     let midnight = |days: i32| {
         let date = today.saturating_add(days.days());
         rcgen::date_time_ymd(date.year().into(), date.month().unsigned_abs(), date.day().unsigned_abs())
