@@ -30,6 +30,7 @@ mod options;
 pub mod packed;
 pub(crate) mod reason;
 pub mod record;
+pub(crate) mod recurrence;
 pub mod row;
 pub mod run;
 pub(crate) mod stream;

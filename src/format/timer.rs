@@ -1,11 +1,15 @@
 //! The key and value of a row in the timers table.
 
 use super::DecodeError;
+use super::recurrence::Recurrence;
 use super::wire::Reader;
 use crate::types::WallTime;
 
 /// Separates the queue from the timer's key. It does not occur in UTF-8.
 const SEPARATOR: u8 = 0xFF;
+
+/// The same for a schedule's name.
+const SCHEDULE_SEPARATOR: u8 = 0xFE;
 
 const CLIENT_ENCRYPTED: u8 = 1;
 const REPEATS_ID: u8 = 2;
@@ -32,6 +36,8 @@ pub struct Timer<'a> {
     pub partition: &'a str,
     /// The message, as an encoded [`Entry`](super::entry::Entry).
     pub entry: &'a [u8],
+    /// Makes it a schedule, whose name is `key`.
+    pub(crate) recurrence: Option<Recurrence<'a>>,
 }
 
 /// The row key of a timer. A prefix of a timer's key gives a prefix of its row key.
@@ -39,9 +45,24 @@ pub(crate) fn row_key(queue: &str, key: &str) -> Vec<u8> {
     [queue.as_bytes(), &[SEPARATOR], key.as_bytes()].concat()
 }
 
+/// The row key of a schedule. A queue's schedules sort immediately before its timers.
+pub(crate) fn schedule_key(queue: &str, name: &str) -> Vec<u8> {
+    [queue.as_bytes(), &[SCHEDULE_SEPARATOR], name.as_bytes()].concat()
+}
+
 /// The queue name in a row key.
 pub(crate) fn queue_of(row_key: &[u8]) -> &[u8] {
-    row_key.split(|byte| *byte == SEPARATOR).next().unwrap_or_default()
+    row_key.split(|byte| *byte >= SCHEDULE_SEPARATOR).next().unwrap_or_default()
+}
+
+pub(crate) fn is_schedule(row_key: &[u8]) -> bool {
+    row_key.get(queue_of(row_key).len()) == Some(&SCHEDULE_SEPARATOR)
+}
+
+/// The key of a delayed push. Without a partition, it is the prefix of the keys of all partitions, and ends in a colon.
+pub(crate) fn delayed_key(transaction_id: &str, partition: Option<&str>) -> String {
+    let escaped = |text: &str| text.replace('%', "%25").replace(':', "%3A");
+    format!("push:{}:{}", escaped(transaction_id), escaped(partition.unwrap_or_default()))
 }
 
 impl<'a> Timer<'a> {
@@ -61,6 +82,7 @@ impl<'a> Timer<'a> {
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(self.partition.as_bytes());
         out.extend_from_slice(self.entry);
+        self.recurrence.inspect(|recurrence| recurrence.encode(&mut out));
         out
     }
 
@@ -70,8 +92,8 @@ impl<'a> Timer<'a> {
     /// The row is not a timer.
     pub fn decode(row_key: &'a [u8], value: &'a [u8]) -> Result<Timer<'a>, DecodeError> {
         let mut names = Reader::new("timer key", row_key);
-        let queue = names.text("queue", memchr::memchr(SEPARATOR, row_key).unwrap_or(row_key.len()))?;
-        names.u8()?;
+        let queue = names.text("queue", queue_of(row_key).len())?;
+        let is_schedule = names.u8()? == SCHEDULE_SEPARATOR;
         let key = names.text("key", names.rest().len())?;
         let mut reader = Reader::new("timer", value);
         let (due_us, deliver_at, created) = (reader.u64()?, WallTime(reader.u64()?), WallTime(reader.u64()?));
@@ -82,7 +104,19 @@ impl<'a> Timer<'a> {
         let length = reader.u32()?;
         let partition = reader.text("partition", length as usize)?;
         let entry = reader.bytes(super::entry::skip(reader.rest())?)?;
+        let recurrence = is_schedule.then(|| Recurrence::read(&mut reader)).transpose()?;
         reader.end()?;
-        Ok(Timer { queue, key, due_us, deliver_at, created, client_encrypted, repeats_id, partition, entry })
+        Ok(Timer {
+            queue,
+            key,
+            due_us,
+            deliver_at,
+            created,
+            client_encrypted,
+            repeats_id,
+            partition,
+            entry,
+            recurrence,
+        })
     }
 }

@@ -23,6 +23,10 @@ impl JsonPush {
     pub fn render(queue: &str, verdicts: &[PushVerdict]) -> Vec<u8> {
         let place = |item| Place { group: 0, item, queue: queue.into(), transaction_id: queue.into() };
         let places: Vec<Place<'_>> = (0..verdicts.len()).map(place).collect();
-        answer(&places, &[verdicts.to_vec()], &[]).unwrap_or_default()
+        answer(
+            &places,
+            &crate::service::push::Stored { verdicts: vec![verdicts.to_vec()], ..Default::default() },
+        )
+        .unwrap_or_default()
     }
 }

@@ -8,6 +8,8 @@ pub(crate) struct TimerMeters {
     pub(crate) fired: Number,
     /// Fired timers whose transaction id was already stored.
     pub(crate) duplicates: Number,
+    /// Occurrences of schedules that stored no message.
+    pub(crate) skipped: Number,
     pub(crate) failed_attempts: Number,
     pub(crate) oldest_late_us: Number,
 }

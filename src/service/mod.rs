@@ -41,6 +41,7 @@ pub(crate) mod read;
 pub(crate) mod replay;
 pub(crate) mod replay_trail;
 mod resend;
+pub(crate) mod schedules;
 pub(crate) mod scrapes;
 mod starts;
 pub(crate) mod streams;

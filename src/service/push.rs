@@ -11,6 +11,9 @@ pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{Import, Imported};
 use crate::broker::queue::push::check::{CheckPush, Handling};
 use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::queue::push::routing::Chosen;
+pub(crate) use crate::broker::queue::push::routing::is_automatic;
+use crate::types::DEFAULT_PARTITION;
 
 /// The result of a push.
 #[derive(Default)]
@@ -19,6 +22,14 @@ pub(crate) struct Stored {
     pub(crate) verdicts: Vec<Vec<PushVerdict>>,
     /// Request indexes of the duplicates whose payload differs from the stored one.
     pub(crate) differing: Vec<usize>,
+    pub(crate) chosen: Option<Chosen>,
+}
+
+impl Stored {
+    /// The partition that holds a message, if `autoPartitions` chose it.
+    pub(crate) fn partition(&self, place: &Place<'_>) -> Option<&str> {
+        self.chosen.as_ref()?.get()?.get(&(place.group, place.item)).map(|name| name.as_str())
+    }
 }
 
 impl Service {
@@ -33,14 +44,17 @@ impl Service {
             return Ok(Stored::default());
         }
         let handle = self.handle()?;
-        let verdicts = self.timed(&self.meters().requests.push_us, pin!(handle.store(groups))).await?;
+        let chosen = groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(Chosen::default);
+        let verdicts = self
+            .timed(&self.meters().requests.push_us, pin!(handle.store_naming(groups, chosen.clone())))
+            .await?;
         if verdicts.iter().flatten().all(|verdict| verdict.contracted.is_none()) {
-            return Ok(Stored { verdicts, differing: Vec::new() });
+            return Ok(Stored { verdicts, differing: Vec::new(), chosen });
         }
         let repeated = repeated(places, &verdicts, &payloads()?)?;
         // Boxed, so that this rare case does not enlarge the future of every push.
         let differing = Box::pin(differing(self, &repeated)).await?;
-        Ok(Stored { verdicts, differing })
+        Ok(Stored { verdicts, differing, chosen })
     }
 
     /// Compares a finished `PushBatch` with the stored messages as `push` does, but stores no message.
@@ -52,7 +66,7 @@ impl Service {
     ) -> Result<(Vec<Handling>, Stored), Error> {
         let (handling, verdicts) = self.run(CheckPush::new(groups)).await?;
         let differing = differing(self, &repeated(places, &verdicts, payloads)?).await?;
-        Ok((handling, Stored { verdicts, differing }))
+        Ok((handling, Stored { verdicts, differing, chosen: None }))
     }
 
     /// Queues the pushes of several requests at once. Those without a result were not stored.

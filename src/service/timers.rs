@@ -1,5 +1,6 @@
 //! Validates timer operations and encodes their messages, so that firing only copies bytes.
 
+use std::borrow::Cow;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +16,25 @@ use super::error::clip;
 use super::headers::{self, Headers};
 use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
+use super::time::{bad_time, instant};
 use super::{Error, ErrorKind, Service};
 pub(crate) use crate::broker::timers::query::ListTimers;
 use crate::broker::timers::query::{CountTimers, ListTimerQueues, Pending};
 use crate::broker::timers::schedule::{ChangeTimers, Schedule};
 pub(crate) use crate::broker::timers::schedule::{TimerOp, TimerOutcome};
+use crate::format::timer::delayed_key;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::from_text;
+use crate::types::WallTime;
 
 const KEY_BYTES_MAX: usize = 512;
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+
+/// With every byte escaped, the key of a delayed push still fits a row.
+const DELAYED_ID_BYTES_MAX: usize = 16 << 10;
+
+/// Far enough for any reminder, and it still rejects a timestamp that was sent as a delay.
+const DELAYED_HORIZON_DAYS: u32 = 3653;
 
 /// Limits the memory of the zstd decoder to 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
@@ -53,18 +63,23 @@ impl TimerLimits {
 }
 
 envelope!(
-    /// Schedules, replaces or cancels a timer. Scheduling also needs `delayMs`, `txn` and `payload`.
+    /// Schedules, replaces or cancels a timer. Scheduling also needs `timerKey`, `delayMs`, `txn` and `payload`.
     TimerOperation {
-        /// `schedule` and `reschedule` both create or replace the timer.
-        "op" op: Text<'a> [required] => {"enum": ["schedule", "reschedule", "cancel"]},
+        /// `schedule` and `reschedule` both create or replace the timer. `push` delays the message `txn` unless it is
+        /// already pending or stored, and `withdraw` cancels it; these two have no `timerKey`.
+        "op" op: Text<'a> [required] => {"enum": ["schedule", "reschedule", "cancel", "push", "withdraw"]},
         /// The destination queue, which is created when the timer fires.
         "queue" queue: Text<'a> [required] => {"minLength": 1},
         /// Identifies the timer within the queue.
-        "timerKey" key: Text<'a> [required] => {"minLength": 1, "maxLength": 512},
+        "timerKey" key: Text<'a> => {"minLength": 1, "maxLength": 512},
         /// The destination partition. The default is `Default`.
         "partition" partition: Option<Text<'a>>,
         /// The minimum delay. Zero or less fires immediately.
         "delayMs" delay_ms: Option<f64>,
+        /// For `push`, the time to use instead of `delayMs`.
+        "at" at: Option<Text<'a>>,
+        /// For `push`, the payload as plain JSON.
+        "data" data: &'a RawValue,
         /// The transaction id of the message. A cancel only echoes it.
         "txn" txn: Option<Text<'a>>,
         /// One JSON document in base64.
@@ -100,7 +115,23 @@ impl<'a> TimerOperation<'a> {
         self.key.as_ref().map_or("", Text::as_str)
     }
 
-    fn payload_bytes(&self) -> Result<Vec<u8>, Error> {
+    fn payload_bytes(&self, is_push: bool) -> Result<Cow<'a, [u8]>, Error> {
+        let bytes = match self.data.filter(|_| is_push) {
+            Some(data) => Cow::Borrowed(data.get().as_bytes()),
+            None if is_push => {
+                return Err(invalid("timers_bad_payload", "data is required; send any JSON value"));
+            }
+            None => Cow::Owned(self.decoded_payload()?),
+        };
+        if bytes.len() > PAYLOAD_BYTES_MAX {
+            return Err(too_large(format!(
+                "payload exceeds {PAYLOAD_BYTES_MAX} bytes; send a reference to the data"
+            )));
+        }
+        Ok(bytes)
+    }
+
+    fn decoded_payload(&self) -> Result<Vec<u8>, Error> {
         let bad = |why: String| {
             invalid("timers_bad_payload", format!("payload {why}; send one JSON document in base64"))
         };
@@ -110,11 +141,6 @@ impl<'a> TimerOperation<'a> {
             // The window of the decoder is freed before the next timer, and only as much of it as the payload is touched.
             bytes = temporarily(|| charge(4 * PAYLOAD_BYTES_MAX).map(|()| decompress(&bytes)))??
                 .map_err(|error| bad(format!("is not zstd, although payloadZstd is set ({error})")))?;
-        }
-        if bytes.len() > PAYLOAD_BYTES_MAX {
-            return Err(too_large(format!(
-                "payload exceeds {PAYLOAD_BYTES_MAX} bytes; send a reference to the data"
-            )));
         }
         Ok(bytes)
     }
@@ -203,7 +229,7 @@ impl Service {
             ops.push(op);
         }
         let mut seen = HashSet::with_capacity(ops.len());
-        if let Some(index) = ops.iter().position(|op| !seen.insert((&op.queue, &op.key))) {
+        if let Some(index) = ops.iter().position(|op| !op.by_id && !seen.insert((&op.queue, &op.key))) {
             let text = format!("{name}[{index}] repeats a queue and timerKey; send one operation per timer");
             return Err(invalid("timers_duplicate_key_in_call", text));
         }
@@ -218,24 +244,83 @@ impl Service {
         }
         self.check_queue(queue)?;
         check_names(queue, "", "", self.config.limits.name_bytes)?;
+        if let Some(op @ ("push" | "withdraw")) = operation.op.as_ref().map(Text::as_str) {
+            return self.delayed_op(operation, op == "push");
+        }
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Err(invalid("timers_bad_key", format!("timerKey must have 1 to {KEY_BYTES_MAX} bytes")));
         }
         let schedule = match operation.op.as_ref().map(Text::as_str) {
-            Some("schedule" | "reschedule") => Some(self.timer_schedule(operation, limits.horizon_days)?),
+            Some("schedule" | "reschedule") => {
+                Some(self.timer_schedule(operation, limits.horizon_days, false)?)
+            }
             Some("cancel") => None,
-            _ => return Err(invalid("timers_unknown_op", "op must be schedule, reschedule or cancel")),
+            _ => {
+                return Err(invalid(
+                    "timers_unknown_op",
+                    "op must be schedule, reschedule, cancel, push or withdraw",
+                ));
+            }
         };
-        Ok(TimerOp { queue: queue.to_owned(), key: key.to_owned(), schedule })
+        Ok(TimerOp { queue: queue.to_owned(), key: key.to_owned(), schedule, by_id: false })
     }
 
-    fn timer_schedule(&self, operation: &TimerOperation<'_>, horizon_days: u32) -> Result<Schedule, Error> {
+    /// A `push` or a `withdraw`.
+    fn delayed_op(&self, operation: &TimerOperation<'_>, is_push: bool) -> Result<TimerOp, Error> {
+        let id = given(&operation.txn).filter(|id| id.len() <= DELAYED_ID_BYTES_MAX).ok_or_else(|| {
+            invalid(
+                "timers_bad_txn",
+                format!("txn is required, and may have up to {DELAYED_ID_BYTES_MAX} bytes"),
+            )
+        })?;
+        if operation.key.is_some() {
+            return Err(invalid(
+                "timers_bad_key",
+                "push and withdraw find their timer by txn; remove timerKey",
+            ));
+        }
+        let (queue, partition) = (operation.queue(), given(&operation.partition));
+        check_names(queue, partition.unwrap_or_default(), "", self.config.limits.name_bytes)?;
+        let schedule =
+            is_push.then(|| self.timer_schedule(operation, DELAYED_HORIZON_DAYS, true)).transpose()?;
+        let key = delayed_key(id, schedule.as_ref().map(|timer| &*timer.message.partition).or(partition));
+        charge(3 * key.len())?;
+        Ok(TimerOp { queue: queue.to_owned(), key, schedule, by_id: true })
+    }
+
+    /// The delay in milliseconds, and the time from which it was computed.
+    fn timer_delay(
+        &self,
+        operation: &TimerOperation<'_>,
+        is_push: bool,
+    ) -> Result<(f64, Option<WallTime>), Error> {
+        let bad = |text: String| invalid("timers_bad_delay", text);
+        match (operation.delay_ms.flatten(), given(&operation.at).filter(|_| is_push)) {
+            (Some(delay_ms), None) => Ok((delay_ms, None)),
+            (None, Some(text)) => {
+                let at = instant(text).ok_or_else(|| bad(bad_time("at", text).into_text()))?;
+                Ok(((at.0 as f64 - self.wall_time()?.0 as f64) / 1000.0, Some(at)))
+            }
+            _ if is_push => Err(bad("a push needs exactly one of delayMs and at".to_owned())),
+            _ => Err(bad("delayMs is required".to_owned())),
+        }
+    }
+
+    fn timer_schedule(
+        &self,
+        operation: &TimerOperation<'_>,
+        horizon_days: u32,
+        is_push: bool,
+    ) -> Result<Schedule, Error> {
         let (queue, limits) = (operation.queue(), &self.config.limits);
-        let delay_ms =
-            operation.delay_ms.flatten().ok_or_else(|| invalid("timers_bad_delay", "delayMs is required"))?;
+        let (delay_ms, at) = self.timer_delay(operation, is_push)?;
         if delay_ms > f64::from(horizon_days) * 86_400_000.0 {
-            let text =
-                format!("delayMs exceeds {horizon_days} days; it is a delay from now, not a timestamp");
+            let text = match at {
+                Some(_) => format!("at is more than {horizon_days} days ahead; check its year"),
+                None => {
+                    format!("delayMs exceeds {horizon_days} days; it is a delay from now, not a timestamp")
+                }
+            };
             return Err(Error::forbidden("timer_horizon_exceeded", text));
         }
         let transaction_id = given(&operation.txn).ok_or_else(|| {
@@ -254,7 +339,7 @@ impl Service {
                 "the queue encrypts its payloads; omit encrypted",
             ));
         }
-        let bytes = operation.payload_bytes()?;
+        let bytes = operation.payload_bytes(is_push)?;
         let payload =
             document(&bytes, payload_depth(limits)).map_err(|why| invalid("timers_bad_payload", why))?;
         let mut batch = PushBatch::new(self.handle()?, limits);
@@ -271,7 +356,7 @@ impl Service {
             format_args!("timer"),
         )?;
         let message = batch.finish().0.pop().expect("one item makes one group");
-        Ok(Schedule { message, delay_us: (delay_ms * 1000.0).ceil() as i64, client_encrypted })
+        Ok(Schedule { message, delay_us: (delay_ms * 1000.0).ceil() as i64, at, client_encrypted })
     }
 
     /// Applies the operations atomically.

@@ -30,6 +30,9 @@ pub(crate) enum RequestError {
     /// The request uses the old name of a renamed consumer group.
     #[error("{0}")]
     GroupRenamed(String),
+    /// The request must name one thing, and matches several.
+    #[error("{0}")]
+    Ambiguous(&'static str),
     /// The request needs offloaded messages, and the archive does not deliver them.
     #[error(
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"
@@ -79,6 +82,7 @@ impl RequestError {
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
+            RequestError::Ambiguous(_) => "a request that is not ambiguous",
             RequestError::GroupRenamed(_) => "the old name of a renamed group to be freed",
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))

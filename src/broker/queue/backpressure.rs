@@ -45,6 +45,18 @@ fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> 
     })
 }
 
+/// The limit for a request that may bring the backlog to `allowed`, which is at most twice the configured one.
+///
+/// Consumers that ack and push in one transaction never free capacity, and rejecting them would stop the queue. Due
+/// timers may therefore add as much as those consumers have pushed meanwhile, and a transaction may replace what it acks.
+fn raised(limit: BacklogLimit, allowed: Size) -> BacklogLimit {
+    let raise = |limit: u64, allowed: u64| allowed.clamp(limit, limit.saturating_mul(2));
+    BacklogLimit {
+        messages: raise(limit.messages, allowed.messages),
+        bytes: raise(limit.bytes, allowed.bytes),
+    }
+}
+
 /// Checks all pushes of a request against `maxBacklog`. `moved` are the cursors that the same commit advances.
 pub(super) fn admit_pushes(
     cx: &mut Staging<'_, impl Journal>,
@@ -89,23 +101,25 @@ fn admit(
         if limit == BacklogLimit::default() {
             continue;
         }
-        let mut used = cx.backlogs.reserved(name);
+        let (mut used, mut freed, mut share) = (cx.backlogs.reserved(name), Size::default(), Size::default());
         if let Some(queue) = queue {
-            let (total, freed) = cx.backlogs.measure(cx.state, queue, &moved, &mut budget)?;
-            used = used + total - freed;
+            let total;
+            (total, freed) = cx.backlogs.measure(cx.state, queue, &moved, &mut budget)?;
+            (used, share) = (used + total - freed, *cx.backlogs.timer_share(queue));
         }
         let sizes = pushes
             .iter()
             .map(|push| Size { messages: push.items.len() as u64, bytes: push.entries.len() as u64 });
         let mut incoming = sizes.fold(Size::default(), Size::add);
         // The queue's own consumers must not wait for timers, which wait for them.
-        let is_consumer = || {
-            let mut groups = moved.keys().filter_map(|(_, group)| cx.state.groups.get(group));
-            groups.any(|group| queue.is_some_and(|queue| queue == group.queue))
-        };
-        let timers = cx.backlogs.due_timers(name).filter(|_| !are_timers && !is_consumer());
+        let mut groups = moved.keys().filter_map(|(_, group)| cx.state.groups.get(group));
+        let is_consumer = groups.any(|group| queue.is_some_and(|queue| queue == group.queue));
+        let waiting = cx.backlogs.due_timers(name);
+        let timers = waiting.filter(|_| !are_timers && !is_consumer);
+        let raised = raised(limit, used + if are_timers { share } else { freed });
         let check = |incoming| {
-            exceeded(name, limit, used, incoming).or_else(|| {
+            let over = exceeded(name, limit, used, incoming);
+            over.filter(|_| exceeded(name, raised, used, incoming).is_some()).or_else(|| {
                 let full = exceeded(name, limit, used + timers?, incoming)?;
                 Some(BacklogFull { yields_to_timers: true, ..full })
             })
@@ -127,6 +141,13 @@ fn admit(
             );
             cx.meters.all.problems.note(Code::BacklogFull.because(cause).queue(name));
             return Err(RequestError::BacklogFull(Box::new(full)).into());
+        }
+        if let Some(queue) = queue.filter(|_| are_timers || is_consumer) {
+            *cx.backlogs.timer_share(queue) = match waiting {
+                None => Size::default(),
+                Some(_) if are_timers => share - incoming,
+                Some(_) => share + incoming,
+            };
         }
         admitted.insert(name.to_owned(), incoming);
     }

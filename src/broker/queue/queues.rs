@@ -102,6 +102,9 @@ pub(in crate::broker) fn plan_change(
             cx.require_format(dispatch::SINCE_FORMAT, what)?;
         }
     }
+    if policy.auto_partitions == Patch::Set(dispatch::EACH) {
+        cx.require_format(dispatch::EACH_SINCE_FORMAT, "autoPartitions \"each\"")?;
+    }
     let known = cx.state.queue_named(&change.queue);
     let patched = |current: &AllOptions, defaults: &AllOptions| {
         let mut all = AllOptions {
@@ -113,7 +116,7 @@ pub(in crate::broker) fn plan_change(
             ),
             extensions: policy.apply(current.extensions, defaults.extensions, change.replace),
         };
-        if !cx.allows_format(dispatch::SINCE_FORMAT) {
+        if !cx.allows_format(all.extensions.dispatch.format_version()) {
             // Released clients send `retryDelay`, so it gets a warning instead of a rejection.
             all.extensions.dispatch = DispatchOptions::default();
         }
@@ -233,11 +236,13 @@ pub(in crate::broker) fn configure(
     Ok(planned)
 }
 
-/// Deletes a queue with everything in it. `force`: open operations of its groups are given up.
-pub(in crate::broker) fn delete_queue(
-    cx: &mut Staging<'_, impl Journal>,
+/// Deletes a queue with everything in it. `force`: open operations of its groups are given up. `prepare` removes what
+/// refers to the queue by name, once nothing can refuse the deletion.
+pub(in crate::broker) fn delete_queue<J: Journal>(
+    cx: &mut Staging<'_, J>,
     name: &str,
     force: bool,
+    prepare: impl FnOnce(&mut Staging<'_, J>) -> Result<(), Interrupt>,
 ) -> Result<bool, Interrupt> {
     let known = cx.state.queue_named(name);
     let mut groups: Vec<GroupId> = match known {
@@ -247,6 +252,7 @@ pub(in crate::broker) fn delete_queue(
     groups.sort_unstable(); // a log does not depend on chance
     groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
+    prepare(cx)?;
     let known = cx.state.queue_named(name);
     let Some((queue, partitions)) = known.map(|queue| (queue.id, queue.partitions.len() as u64)) else {
         return Ok(false);

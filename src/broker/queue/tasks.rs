@@ -3,7 +3,7 @@
 use super::backpressure::cost_of;
 use super::dead_letters::removal::{RemovalWork, remove_letters};
 use super::push::{PushWork, push, spare};
-use super::queues::{QueueChange, configure, delete_queue, plan_change};
+use super::queues::{QueueChange, configure, plan_change};
 use super::transaction::{TransactionWork, transaction};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
@@ -82,9 +82,6 @@ tasks! {
     impl Task for ReadPolicy => QueuePolicy {
         |ReadPolicy(name), cx| Ok(cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id)).unwrap_or_default());
         const READ_ONLY: bool = true;
-    }
-    impl Task for DeleteQueue => bool {
-        |DeleteQueue { queue, force }, cx| delete_queue(cx, queue, *force);
     }
     impl Task for RemovalWork => u64 {
         |work, cx| remove_letters(cx, work);

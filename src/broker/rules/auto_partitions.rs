@@ -9,8 +9,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::broker::staging::Staging;
 use crate::broker::state::Queue;
 use crate::broker::state::journal::Journal;
-use crate::format::attribute::Owner;
-use crate::format::attribute::dispatch::{FormerCounts, SINCE_FORMAT};
+use crate::format::attribute::dispatch::{EACH, FormerCounts, SINCE_FORMAT};
+use crate::format::attribute::{Key, Owner};
 use crate::format::entry::peek_transaction_id;
 use crate::index::{IdHit, Lookup};
 use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, PartitionId, QueueId};
@@ -33,18 +33,31 @@ fn name(index: u32) -> SmolStr {
     format_smolstr!("{DEFAULT_PARTITION}-{index}")
 }
 
+/// The partition of a message under `"each"`. With 60 bits, the name needs no allocation.
+fn own_name(entry: &[u8]) -> SmolStr {
+    format_smolstr!(
+        "{DEFAULT_PARTITION}-{:015x}",
+        xxh3_64(peek_transaction_id(entry).unwrap_or_default()) >> 4
+    )
+}
+
 /// Where an encoded message for `partition` is stored, if its queue has `count` automatic partitions.
 pub(in crate::broker) fn destination(partition: &str, entry: &[u8], count: u32) -> SmolStr {
     match count > 0 && partition == DEFAULT_PARTITION {
+        true if count == EACH => own_name(entry),
         true => name(jumps(entry, count).last().unwrap_or(0)),
         false => partition.into(),
     }
 }
 
-/// A queue's former counts, while messages that they placed can be in its deduplication window.
-fn former_counts(cx: &Staging<'_, impl Journal>, queue: &Queue) -> Option<FormerCounts> {
+fn former_key(queue: QueueId, is_each: bool) -> Key {
+    Key::new(Owner::Queue(queue), is_each.into())
+}
+
+/// A queue's former counts, or its former `"each"`, while messages that they placed can be in its deduplication window.
+fn former_counts(cx: &Staging<'_, impl Journal>, queue: &Queue, is_each: bool) -> Option<FormerCounts> {
     let seconds = u64::from(queue.options.dedup_window_seconds) + SLACK_SECONDS;
-    let former = cx.state.attributes.get::<FormerCounts>(Owner::Queue(queue.id));
+    let former = cx.state.attributes.get::<FormerCounts>(former_key(queue.id, is_each));
     former.copied().filter(|former| former.replaced.plus_seconds(seconds) >= cx.now)
 }
 
@@ -56,19 +69,22 @@ pub(in crate::broker) fn remember_count(cx: &mut Staging<'_, impl Journal>, queu
     {
         return;
     }
-    let former = cx.state.queues.get(&queue).and_then(|queue| former_counts(cx, queue));
+    let former = cx.state.queues.get(&queue).and_then(|queue| former_counts(cx, queue, count == EACH));
     let (min, max) = former.map_or((count, count), |former| (former.min.min(count), former.max.max(count)));
     let replaced = cx.now;
-    cx.set_attribute(Owner::Queue(queue), FormerCounts { min, max, replaced });
+    cx.set_attribute(former_key(queue, count == EACH), FormerCounts { min, max, replaced });
 }
 
-/// The partitions that share their transaction ids with one partition: `Default`, and the automatic ones of a range of counts.
+/// The partitions that share their transaction ids with one partition: `Default`, the automatic ones of a range of
+/// counts, and those of `"each"`.
 #[derive(Clone, Copy)]
 pub(in crate::broker) struct Siblings<'a> {
     queue: &'a Queue,
     partition: &'a str,
+    /// Both are 0 if no count applies.
     min: u32,
     max: u32,
+    has_each: bool,
 }
 
 impl<'a> Siblings<'a> {
@@ -82,37 +98,40 @@ impl<'a> Siblings<'a> {
         if !partition.starts_with(DEFAULT_PARTITION) || queue.options.dedup_window_seconds == 0 {
             return None;
         }
-        let (min, max) = match (former_counts(cx, queue), cx.state.dispatch_options(queue.id).auto_partitions)
-        {
-            (None, 0) => return None,
+        let count = cx.state.dispatch_options(queue.id).auto_partitions;
+        let has_each = count == EACH || former_counts(cx, queue, true).is_some();
+        let (min, max) = match (former_counts(cx, queue, false), if count == EACH { 0 } else { count }) {
+            (None, 0) if !has_each => return None,
             (None, count) => (count, count),
             (Some(former), 0) => (former.min, former.max),
             (Some(former), count) => (former.min.min(count), former.max.max(count)),
         };
-        Some(Siblings { queue, partition, min, max })
+        Some(Siblings { queue, partition, min, max, has_each })
     }
 
     /// The other partitions that can hold the transaction id of an encoded message. There are none if the message would
     /// never be routed to this one.
     pub(in crate::broker) fn names(self, entry: &[u8]) -> SmallVec<[SmolStr; 4]> {
-        let indexes: SmallVec<[u32; 16]> = jumps(entry, self.max).collect();
+        let indexes: SmallVec<[u32; 16]> = jumps(entry, self.max).filter(|_| self.max > 0).collect();
         let first = indexes.iter().rposition(|index| *index < self.min).unwrap_or(0);
         let mut names: SmallVec<[SmolStr; 4]> = indexes.into_iter().skip(first).map(name).collect();
+        names.extend(self.has_each.then(|| own_name(entry)));
         names.push(SmolStr::new_static(DEFAULT_PARTITION));
         let is_routed_here = names.iter().any(|name| name == self.partition);
         names.retain(|name| is_routed_here && *name != self.partition);
         names
     }
 
-    /// Like `find_named`, in those partitions.
+    /// Like `find_named`, in those partitions. It also returns the partition's name.
     pub(in crate::broker) fn find(
         self,
         cx: &Staging<'_, impl Journal>,
         (entry, hash): (&[u8], IdHash),
         since: LogTime,
         asked: &mut Vec<Lookup>,
-    ) -> Option<(PartitionId, IdHit)> {
-        self.names(entry).iter().find_map(|name| cx.find_named((self.queue, name), hash, since, asked))
+    ) -> Option<((PartitionId, IdHit), SmolStr)> {
+        let mut names = self.names(entry).into_iter();
+        names.find_map(|name| Some((cx.find_named((self.queue, &name), hash, since, asked)?, name)))
     }
 }
 
@@ -133,6 +152,7 @@ mod tests {
     fn the_mapping_is_stable_and_depends_only_on_the_transaction_id() {
         let places = [0, 1, 16, 1024, 65_536].map(|count| place(1, "order-1", count));
         assert_eq!(places, ["Default", "Default-0", "Default-4", "Default-82", "Default-40915"]);
+        assert_eq!(place(1, "order-1", EACH), "Default-5fc46503368e287");
         let minted = MessageId(7).text();
         assert_eq!(place(7, &minted, 65_536), place(8, &minted, 65_536));
     }

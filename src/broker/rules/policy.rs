@@ -9,7 +9,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State, Touched};
 use crate::format::attribute::Owner;
-use crate::format::attribute::dispatch::{self, DispatchOptions};
+use crate::format::attribute::dispatch::DispatchOptions;
 use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
 use crate::format::attribute::team::AllOptions;
@@ -41,7 +41,7 @@ pub(in crate::broker) fn stage_policy(
         Some(seconds) => cx.set_attribute(Owner::Queue(queue), PartitionIdle(seconds)),
         None => cx.remove_attribute::<PartitionIdle>(Owner::Queue(queue)),
     }
-    if policy.dispatch != before.dispatch && cx.allows_format(dispatch::SINCE_FORMAT) {
+    if policy.dispatch != before.dispatch && cx.allows_format(policy.dispatch.format_version()) {
         stage_dispatch(cx, queue, before.dispatch, policy.dispatch);
     }
     let [policy, before] = [policy, before].map(|all| QueuePolicy {

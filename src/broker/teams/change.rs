@@ -116,6 +116,12 @@ impl ChangePolicies {
         }
         if !rules.is_empty() {
             cx.require_format(TeamPolicy::SINCE_FORMAT, "a policy")?;
+            for rule in self.policies.values().flatten() {
+                cx.require_format(
+                    rule.policy.forced.values.extensions.dispatch.format_version(),
+                    "autoPartitions \"each\"",
+                )?;
+            }
         }
         Ok(rules)
     }

@@ -10,6 +10,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::teams::{Forcing, Rule};
 use crate::broker::state::journal::Journal;
+use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::team::{AllOptions, Quota, TeamPolicy};
 use crate::types::QueueOptions;
 
@@ -104,6 +105,13 @@ impl Task for CheckPartitionQuotas {
         let warnings = self.rules.iter().filter(|(_, demand)| demand.is_affected).filter_map(|(rule, demand)| {
             let needed = demand.existing.max(demand.future);
             let quota = rule.policy.quotas[Quota::Partitions].filter(|quota| *quota < needed)?;
+            if needed >= EACH.into() {
+                return Some(format!(
+                    "with autoPartitions \"each\", every stored message takes one of the {quota} partitions of policy {:?}, and \
+                     further pushes are rejected; keep completedRetentionSeconds short, or raise the quota",
+                    rule.policy.name
+                ));
+            }
             Some(format!(
                 "with autoPartitions, the queues of policy {:?} need {needed} partitions, but its quota is {quota}, so \
                  pushes will be rejected; lower autoPartitions, or raise the quota",

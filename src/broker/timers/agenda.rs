@@ -8,12 +8,18 @@ use super::duplicates::identity;
 use super::query::Failure;
 use super::timer_of;
 use crate::broker::staging::backlog::Size;
-use crate::broker::state::rows::Row;
-use crate::format::timer::Timer;
+use crate::broker::state::rows::{ByKey, Row, Sorted};
+use crate::format::timer::{Timer, is_schedule};
 
-/// Estimated memory of the agenda per timer and per queue.
+/// Estimated memory of the agenda per timer, in addition per schedule, and per queue.
 pub(super) const TIMER_BYTES: u64 = 104;
+const SCHEDULE_BYTES: u64 = 48;
 pub(super) const QUEUE_BYTES: u64 = 1024;
+
+/// The same for a timer or a schedule with this row.
+pub(super) fn memory_bytes(row: &Row) -> u64 {
+    TIMER_BYTES + if is_schedule(row.key()) { SCHEDULE_BYTES } else { 0 }
+}
 
 /// Maximum timers of one queue that fire together.
 const BATCH_MAX: usize = 256;
@@ -35,20 +41,29 @@ pub(super) struct QueueTimers {
     /// Adapts to what the queue and a commit accept.
     batch: usize,
     failure: Option<Failure>,
+    /// How many of the rows are schedules.
+    schedules: usize,
 }
 
 impl QueueTimers {
+    /// The number of its timers, without schedules.
     pub(super) fn len(&self) -> usize {
-        self.rows.len()
+        self.rows.len() - self.schedules
     }
 
     pub(super) fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
     }
 
-    /// The due timers of its next turn, in order.
+    /// The due timers of its next turn, in order. They end before the first schedule.
     pub(super) fn next_batch(&self, now_us: u64) -> impl Iterator<Item = &Row> {
-        self.rows.range(..=(now_us, u64::MAX)).take(self.batch).map(|(_, row)| row)
+        let due = self.rows.range(..=(now_us, u64::MAX)).take(self.batch);
+        due.map(|(_, row)| row).take_while(|row| !is_schedule(row.key()))
+    }
+
+    /// The schedule whose turn is next, unless a timer is earlier.
+    pub(super) fn next_schedule(&self) -> Option<&Row> {
+        self.rows.values().next().filter(|row| is_schedule(row.key()))
     }
 
     /// The size of its due timers. More than a batch are not measured, and count as more than any limit.
@@ -75,16 +90,28 @@ pub(super) struct Agenda {
     by_ready: BTreeSet<(u64, Arc<str>)>,
     /// Each timer's `identity`, due time and row version.
     by_identity: BTreeSet<(u64, u64, u64)>,
+    schedules: BTreeSet<ByKey>,
+    /// The number of timers, without schedules.
     len: usize,
 }
 
 impl Agenda {
+    pub(super) fn schedules(&self) -> usize {
+        self.schedules.len()
+    }
+
+    pub(super) fn schedules_after(&self, key: &[u8]) -> impl Iterator<Item = &Row> + use<'_> {
+        self.schedules.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).map(|sorted| &sorted.0)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.len as u64 * TIMER_BYTES + self.queues.len() as u64 * QUEUE_BYTES
+        self.len as u64 * TIMER_BYTES
+            + self.schedules.len() as u64 * (TIMER_BYTES + SCHEDULE_BYTES)
+            + self.queues.len() as u64 * QUEUE_BYTES
     }
 
     pub(super) fn queue(&self, name: &str) -> Option<&QueueTimers> {
@@ -125,17 +152,28 @@ impl Agenda {
                 not_before_us: 0,
                 batch: BATCH_MAX,
                 failure: None,
+                schedules: 0,
             };
             self.queues.insert(Arc::clone(&queue.name), queue);
         }
-        self.by_identity.insert((identity(&timer), timer.due_us, row.version()));
-        self.update(timer.queue, |queue| drop(queue.rows.insert((timer.due_us, row.version()), row.clone())));
+        match timer.recurrence {
+            Some(_) => self.schedules.insert(Sorted(row.clone())),
+            None => self.by_identity.insert((identity(&timer), timer.due_us, row.version())),
+        };
+        self.update(timer.queue, |queue| {
+            queue.schedules += usize::from(timer.recurrence.is_some());
+            queue.rows.insert((timer.due_us, row.version()), row.clone());
+        });
     }
 
     pub(super) fn remove(&mut self, row: &Row) {
         if let Some(timer) = timer_of(row) {
             self.by_identity.remove(&(identity(&timer), timer.due_us, row.version()));
-            self.update(timer.queue, |queue| drop(queue.rows.remove(&(timer.due_us, row.version()))));
+            let was_schedule = self.schedules.remove(row.key());
+            self.update(timer.queue, |queue| {
+                queue.schedules -= usize::from(was_schedule);
+                queue.rows.remove(&(timer.due_us, row.version()));
+            });
         }
     }
 

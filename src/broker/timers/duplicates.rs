@@ -39,7 +39,7 @@ fn window_seconds(cx: &Staging<'_, impl Journal>, queue: &str) -> u64 {
 }
 
 /// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.
-fn stored_copy(
+pub(super) fn stored_copy(
     cx: &Staging<'_, impl Journal>,
     message: &PushGroup,
     delay_us: u64,
@@ -52,7 +52,7 @@ fn stored_copy(
         return None;
     }
     cx.find_named((queue, &message.partition), hash, since, asked).or_else(|| {
-        Siblings::of(cx, queue, &message.partition)?.find(cx, (&message.entries, hash), since, asked)
+        Some(Siblings::of(cx, queue, &message.partition)?.find(cx, (&message.entries, hash), since, asked)?.0)
     })
 }
 

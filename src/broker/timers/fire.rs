@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
+use super::recurring::take_turn;
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
@@ -26,6 +27,9 @@ use crate::types::WallTime;
 /// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
 const STEP_UNITS: usize = 256;
 const UNIT_BYTES: usize = 1024;
+
+/// The cost of computing the times of a schedule.
+const SCHEDULE_UNITS: usize = 16;
 
 /// One step of firing. It is a task because deduplication may have to wait for an index file.
 pub(super) struct Fire {
@@ -59,12 +63,21 @@ impl Task for Fire {
                 Arc::clone(name),
                 Batch::gather(queue.next_batch(now_us), lost_since, auto_partitions(cx, name)),
             );
-            let appended = batch.append(cx, keeper, retention);
+            let appended = match queue.next_schedule() {
+                Some(row) => {
+                    self.units += SCHEDULE_UNITS;
+                    take_turn(cx, (keeper, retention, &mut batch), row, timers.opened_us)
+                        .map(|turn| turn.map(Some))
+                }
+                None => {
+                    batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
+                }
+            };
             match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
-                Ok(()) => {
-                    timers
-                        .agenda
-                        .fired(&name, now_us, batch.timers, |row| cx.remove_row(Space::Timers, row.key()));
+                Ok(schedule) => {
+                    let count = if schedule.is_some() { 0 } else { batch.timers };
+                    schedule.into_iter().for_each(|row| timers.put_schedule(cx, row));
+                    timers.agenda.fired(&name, now_us, count, |row| cx.remove_row(Space::Timers, row.key()));
                     timers.update_reservation(cx, &name);
                 }
                 Err(_) if batch.timers > 1 => timers.agenda.shrink_batch(&name, batch.timers),
@@ -93,22 +106,23 @@ impl Task for Fire {
 
 /// The messages of consecutive timers of one queue.
 #[derive(Default)]
-struct Batch {
-    partitions: Vec<PushGroup>,
+pub(super) struct Batch {
+    pub(super) partitions: Vec<PushGroup>,
     timers: usize,
     units: usize,
-    removal_bytes: u64,
+    /// The size of the records that change the rows.
+    pub(super) record_bytes: u64,
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
     restored: BTreeSet<usize>,
     /// The results of `append`.
-    duplicates: u64,
+    pub(super) duplicates: u64,
     is_backlog_full: bool,
 }
 
 impl Batch {
     /// Takes a prefix of `due`. It stops before a change of the encryption key, because a run has one key, and before a
     /// repeated transaction id, which the queue's deduplication window then decides.
-    fn gather<'a>(
+    pub(super) fn gather<'a>(
         due: impl Iterator<Item = &'a Row>,
         lost_since: Option<WallTime>,
         auto_partitions: u32,
@@ -137,7 +151,7 @@ impl Batch {
                 batch.restored.insert(index);
             }
             batch.timers += 1;
-            batch.removal_bytes += rows::record_bytes(row.key().len(), 0);
+            batch.record_bytes += rows::record_bytes(row.key().len(), 0);
             batch.units += 1 + timer.entry.len() / UNIT_BYTES;
             if batch.units >= STEP_UNITS {
                 break;
@@ -147,7 +161,7 @@ impl Batch {
     }
 
     /// Stages all messages, leaving capacity for the removals, or returns why the queue takes none.
-    fn append(
+    pub(super) fn append(
         &mut self,
         cx: &mut Staging<'_, impl Journal>,
         keeper: &mut EvidenceKeeper,
@@ -158,7 +172,7 @@ impl Batch {
         if let Some(missing) = keys.find(|key| !cx.encryption.keys().contains(*key)) {
             return Ok(Err(EncryptionError::MissingKey(missing).to_string()));
         }
-        let record_bytes = self.removal_bytes + self.restored.len() as u64 * DELTA_BYTES;
+        let record_bytes = self.record_bytes + self.restored.len() as u64 * DELTA_BYTES;
         match append_deferred(cx, keeper, retention, &mut self.partitions, record_bytes) {
             Ok(duplicates) => {
                 for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {

@@ -9,6 +9,7 @@ mod agenda;
 pub(crate) mod duplicates;
 mod fire;
 pub(crate) mod query;
+pub(crate) mod recurring;
 pub(super) mod removal;
 pub(crate) mod schedule;
 #[cfg(test)]
@@ -16,10 +17,13 @@ mod tests;
 
 use std::sync::{Arc, Weak};
 
-use self::agenda::Agenda;
+use self::agenda::{Agenda, QueueTimers};
 use self::fire::Fire;
+use self::query::Pending;
+use self::recurring::ClockFollower;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
+use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
@@ -36,6 +40,9 @@ pub(crate) struct Timers {
     suspended: Option<Arc<str>>,
     /// Limits warnings about duplicates to one per second.
     next_warning: LogTime,
+    follower: ClockFollower,
+    /// The timer clock at the start of this daemon or leader.
+    opened_us: u64,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -56,6 +63,20 @@ impl Timers {
         }
     }
 
+    /// Checks a change against `timers.memory_bytes`, which covers the agenda too.
+    fn check_memory(&self, cx: &Staging<'_, impl Journal>, added: u64, freed: u64) -> Result<(), TableFull> {
+        let index_bytes = if added > freed { self.agenda.memory_bytes() } else { 0 };
+        let checked = cx.check_row_memory(Space::Timers, added + index_bytes, freed);
+        checked.map_err(|full| TableFull { used: full.used + index_bytes, ..full })
+    }
+
+    /// A row, and why it has not fired although it is due.
+    fn pending(&self, cx: &Staging<'_, impl Journal>, row: &Row) -> Pending {
+        let due = timer_of(row).filter(|timer| timer.due_us <= cx.stamps.steady.timer_us());
+        let failure = due.and_then(|timer| self.agenda.queue(timer.queue)).and_then(QueueTimers::failure);
+        Pending { row: row.clone(), failure: failure.cloned() }
+    }
+
     fn next_ready_us(&self) -> Option<u64> {
         self.agenda.next_ready().filter(|_| self.firing.strong_count() == 0).map(|(ready_us, _)| ready_us)
     }
@@ -67,22 +88,26 @@ impl Feature for Timers {
     fn open(cx: View<'_>) -> Timers {
         let (mut agenda, table) = (Agenda::default(), cx.state.rows(Space::Timers));
         table.scan(&[], None).for_each(|row| agenda.insert(row));
-        if agenda.len() < table.len() {
-            let rows = table.len() - agenda.len();
+        if let rows @ 1.. = table.len() - agenda.len() - agenda.schedules() {
             tracing::error!(
                 rows,
                 "timer rows are invalid and will not fire; inspect them with `combctl dump`"
             );
         }
-        Timers { agenda, firing: Weak::new(), suspended: None, next_warning: cx.now }
+        let (follower, opened_us) = (ClockFollower::default(), cx.stamps.steady.timer_us());
+        Timers { agenda, firing: Weak::new(), suspended: None, next_warning: cx.now, follower, opened_us }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
+        if self.follower.is_running() {
+            return Some(cx.now);
+        }
         let wait_us = self.next_ready_us()?.saturating_sub(cx.stamps.steady.timer_us());
         Some(cx.now.plus_us(wait_us))
     }
 
     fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        self.follow_clock(cx)?;
         let meters = &cx.meters.all.timers;
         meters.pending.set(self.agenda.len() as u64);
         let Some(oldest_us) = self.agenda.oldest_due_us() else {

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use super::agenda::QueueTimers;
-use super::{Timers, timer_of};
+use super::Timers;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -47,13 +46,8 @@ impl Task for ListTimers {
     ) -> Result<Vec<Pending>, Interrupt> {
         let prefix = row_key(&self.queue, &self.prefix);
         let after = self.after.as_ref().map(|after| row_key(&self.queue, after));
-        let (failure, now_us) =
-            (timers.agenda.queue(&self.queue).and_then(QueueTimers::failure), cx.stamps.steady.timer_us());
         let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_deref()).take(self.limit);
-        let is_due = |row| timer_of(row).is_some_and(|timer| timer.due_us <= now_us);
-        Ok(rows
-            .map(|row| Pending { row: row.clone(), failure: failure.filter(|_| is_due(row)).cloned() })
-            .collect())
+        Ok(rows.map(|row| timers.pending(cx, row)).collect())
     }
 }
 
@@ -110,7 +104,7 @@ impl Task for ListTimerQueues {
             if self.found.len() == self.limit {
                 break;
             }
-            if cx.sees(name) {
+            if queue.len() > 0 && cx.sees(name) {
                 self.found.push((Arc::clone(name), queue.len()));
             }
             if visited == STEP_ROWS {

@@ -1,4 +1,4 @@
-//! Finds and cancels the timers of one partition, in bounded steps.
+//! Finds and cancels the timers and schedules of one partition, in bounded steps.
 
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -8,7 +8,8 @@ use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
-use crate::format::timer::row_key;
+use crate::format::timer::{Timer, is_schedule, schedule_key};
+use crate::types::DEFAULT_PARTITION;
 
 const ROWS_PER_STEP: usize = 512;
 
@@ -30,10 +31,15 @@ impl PartitionTimers {
         partition: &str,
     ) -> Result<u64, Wait> {
         if !self.is_searched {
-            let (prefix, after, count) = (row_key(queue, ""), self.last.take(), auto_partitions(cx, queue));
-            let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_ref().map(Row::key));
-            let mut rows = rows.inspect(|row| {
-                if timer_of(row).is_some_and(|it| destination(it.partition, it.entry, count) == partition) {
+            let after = self.last.take().map_or_else(|| schedule_key(queue, ""), |row| row.key().to_vec());
+            let count = auto_partitions(cx, queue);
+            // A schedule belongs to a partition only if it names it.
+            let is_inside = |timer: Timer<'_>| match timer.recurrence {
+                Some(_) => timer.partition == partition && partition != DEFAULT_PARTITION,
+                None => destination(timer.partition, timer.entry, count) == partition,
+            };
+            let mut rows = cx.state.rows(Space::Timers).scan(queue.as_bytes(), Some(&after)).inspect(|row| {
+                if timer_of(row).is_some_and(is_inside) {
                     self.found.push(Row::clone(row));
                 }
             });
@@ -56,8 +62,10 @@ impl PartitionTimers {
                 return Ok(self.cancelled);
             };
             cx.room(record_bytes(row.key().len(), 0))?;
-            if cx.state.rows(Space::Timers).get(row.key()).is_some_and(|it| it.version() == row.version()) {
-                timers.agenda.remove(row);
+            // Each occurrence of a schedule gives its row a new version.
+            let is_same = |it: &&Row| it.version() == row.version() || is_schedule(row.key());
+            if let Some(current) = cx.state.rows(Space::Timers).get(row.key()).filter(is_same) {
+                timers.agenda.remove(current);
                 cx.remove_row(Space::Timers, row.key());
                 self.cancelled += 1;
             }

@@ -3,7 +3,7 @@
 use hashbrown::HashSet;
 
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
-use super::duplicates::{Collision, collision, repeats_id};
+use super::duplicates::{Collision, collision, repeats_id, stored_copy};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
@@ -12,26 +12,39 @@ use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
+use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::rows::{self, Row};
 use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
 use crate::format::row::Space;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::timer::{Timer, row_key};
-use crate::types::WallTime;
+use crate::types::{MessageId, WallTime};
 
-/// A change to one timer. A list of them names each timer at most once.
+/// A change to one timer. Only `by_id` operations may name a timer that is already in their list.
 pub(crate) struct TimerOp {
     pub(crate) queue: String,
     pub(crate) key: String,
     /// `None` cancels.
     pub(crate) schedule: Option<Schedule>,
+    /// The key is a `delayed_key`. Scheduling then changes nothing if the message is pending or stored.
+    pub(crate) by_id: bool,
+}
+
+impl TimerOp {
+    /// The pending timers that it names.
+    fn rows<'a>(&self, state: &'a State, key: &'a [u8]) -> impl Iterator<Item = &'a Row> + use<'a> {
+        let is_prefix = self.by_id && self.key.ends_with(':');
+        state.rows(Space::Timers).scan(key, None).take_while(move |row| is_prefix || row.key() == key)
+    }
 }
 
 pub(crate) struct Schedule {
     /// Exactly one message.
     pub(crate) message: PushGroup,
     pub(crate) delay_us: i64,
+    /// Replaces the delay.
+    pub(crate) at: Option<WallTime>,
     pub(crate) client_encrypted: bool,
 }
 
@@ -46,6 +59,10 @@ pub(crate) enum TimerOutcome {
     Scheduled(Row, Option<Collision>),
     Rescheduled(Row, Option<Collision>),
     Cancelled(Row),
+    /// A delayed push is already pending.
+    Pending(Row),
+    /// A delayed push is already stored, as this message.
+    Stored(MessageId),
     Absent,
 }
 
@@ -67,8 +84,8 @@ impl<'a> TimerRider<'a> {
 }
 
 impl Rider for TimerRider<'_> {
-    /// For each operation: the row key, the current row, and `Timer::repeats_id`.
-    type Plan = Vec<(Vec<u8>, Option<Row>, bool)>;
+    /// For each operation: the row key, the stored message that a delayed push repeats, and `Timer::repeats_id`.
+    type Plan = Vec<(Vec<u8>, Option<MessageId>, bool)>;
     type Output = Vec<TimerOutcome>;
     type Rejection = TableFull;
 
@@ -83,20 +100,34 @@ impl Rider for TimerRider<'_> {
         let (mut plan, mut asked) = (Vec::with_capacity(self.ops.len()), Vec::new());
         for op in self.ops {
             let key = row_key(&op.queue, &op.key);
-            let current = cx.state.rows(Space::Timers).get(&key).cloned();
-            freed += current.as_ref().map_or(0, |row| row.memory_bytes() + TIMER_BYTES);
-            let (mut value_bytes, mut repeats) = (0, false);
+            let current = op.rows(cx.state, &key).next();
+            if op.by_id && op.rows(cx.state, &key).nth(1).is_some() {
+                let text = "several partitions have a delayed message with this txn, so none was cancelled; name the partition";
+                return Err(RequestError::Ambiguous(text).into());
+            }
+            freed += current.map_or(0, |row| row.memory_bytes() + TIMER_BYTES);
+            let (mut value_bytes, mut stored, mut repeats) = (0, None, false);
             if let Some(timer @ Schedule { message, .. }) = &op.schedule {
                 check_appendable(cx, message)?;
-                repeats = repeats_id(cx, message, current.as_ref(), &footprint.cursors, &mut asked);
-                value_bytes = timer.value_bytes();
-                added += rows::memory_bytes(key.len(), value_bytes) + TIMER_BYTES;
-                if agenda.queue(&op.queue).is_none() && new_queues.insert(&op.queue) {
-                    added += QUEUE_BYTES;
+                repeats = repeats_id(cx, message, current, &footprint.cursors, &mut asked);
+                if op.by_id && !repeats {
+                    stored = stored_copy(cx, message, 0, &mut asked).map(|(_, hit)| hit.id);
+                }
+                if stored.is_none() {
+                    value_bytes = timer.value_bytes();
+                    added += rows::memory_bytes(key.len(), value_bytes) + TIMER_BYTES;
+                    if agenda.queue(&op.queue).is_none() && new_queues.insert(&op.queue) {
+                        added += QUEUE_BYTES;
+                    }
                 }
             }
             footprint.record_bytes += rows::record_bytes(key.len(), value_bytes);
-            plan.push((key, current, repeats));
+            if op.by_id {
+                // The removal of the row that it names, or of the one that it adds by a later operation.
+                footprint.record_bytes +=
+                    rows::record_bytes(current.map_or(key.len(), |row| row.key().len()), 0);
+            }
+            plan.push((key, stored, repeats));
         }
         if !asked.is_empty() {
             return Err(Wait::Index(asked).into());
@@ -105,16 +136,13 @@ impl Rider for TimerRider<'_> {
             footprint.adds_data = true;
             footprint.record_bytes += DELTA_BYTES; // the clock's anchor
         }
-        let writes = self.ops.iter().zip(&plan).map(|(op, (key, ..))| {
-            let bytes = op.schedule.as_ref().map(|timer| rows::memory_bytes(key.len(), timer.value_bytes()));
+        let writes = self.ops.iter().zip(&plan).map(|(op, (key, stored, _))| {
+            let timer = op.schedule.as_ref().filter(|_| stored.is_none());
+            let bytes = timer.map(|timer| rows::memory_bytes(key.len(), timer.value_bytes()));
             (key.as_slice(), bytes.unwrap_or(0))
         });
-        if let Err(full) = cx.check_row_quotas(Space::Timers, writes) {
-            return Ok(Err(full));
-        }
-        let index_bytes = if added > freed { agenda.memory_bytes() } else { 0 };
-        let checked = cx.check_row_memory(Space::Timers, added + index_bytes, freed);
-        Ok(checked.map(|()| plan).map_err(|full| TableFull { used: full.used + index_bytes, ..full }))
+        let checked = cx.check_row_quotas(Space::Timers, writes);
+        Ok(checked.and_then(|()| self.timers.check_memory(cx, added, freed)).map(|()| plan))
     }
 
     fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Vec<TimerOutcome> {
@@ -123,14 +151,21 @@ impl Rider for TimerRider<'_> {
             cx.anchor_timer_clock();
         }
         let (wall, now_us) = (cx.wall_of(cx.now), cx.stamps.steady.timer_us());
-        let outcomes = self.ops.iter().zip(plan).map(|(op, (key, current, repeats_id))| {
-            if let Some(row) = &current {
-                agenda.remove(row);
-            }
-            let Some(Schedule { message, delay_us, client_encrypted }) = &op.schedule else {
-                let removed = current.inspect(|_| cx.remove_row(Space::Timers, &key));
-                return removed.map_or(TimerOutcome::Absent, TimerOutcome::Cancelled);
+        let outcomes = self.ops.iter().zip(plan).map(|(op, (key, stored, repeats_id))| {
+            let mut named: Vec<Row> = op.rows(cx.state, &key).cloned().collect();
+            let Some(Schedule { message, delay_us, at, client_encrypted }) = &op.schedule else {
+                for row in &named {
+                    agenda.remove(row);
+                    cx.remove_row(Space::Timers, row.key());
+                }
+                return named.pop().map_or(TimerOutcome::Absent, TimerOutcome::Cancelled);
             };
+            let current = match (named.pop(), stored) {
+                (Some(row), _) if op.by_id => return TimerOutcome::Pending(row),
+                (_, Some(id)) => return TimerOutcome::Stored(id),
+                (current, None) => current.inspect(|row| agenda.remove(row)),
+            };
+            let delay_us = &at.map_or(*delay_us, |at| at.0.wrapping_sub(wall.0).cast_signed());
             let updated = cx.stamp();
             let timer = Timer {
                 queue: &op.queue,
@@ -142,6 +177,7 @@ impl Rider for TimerRider<'_> {
                 repeats_id,
                 partition: &message.partition,
                 entry: &message.entries,
+                recurrence: None,
             };
             let row = Row::new(&key, &timer.encode_value(), updated.0, None);
             agenda.insert(&row);

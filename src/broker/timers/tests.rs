@@ -12,13 +12,23 @@ const START: u64 = 1_800_000_000 * SECOND;
 
 fn change(bench: &mut Bench, queue: &str, key: &str, schedule: Option<Schedule>) {
     bench
-        .run_task(ChangeTimers(vec![TimerOp { queue: queue.to_owned(), key: key.to_owned(), schedule }]))
+        .run_task(ChangeTimers(vec![TimerOp {
+            queue: queue.to_owned(),
+            key: key.to_owned(),
+            schedule,
+            by_id: false,
+        }]))
         .unwrap();
 }
 
 fn schedule(bench: &mut Bench, queue: &str, key: &str, txn: &str, delay_us: u64) {
     let message = bench.group_named(queue, "p", &[4], &[txn]);
-    change(bench, queue, key, Some(Schedule { message, delay_us: delay_us as i64, client_encrypted: false }));
+    change(
+        bench,
+        queue,
+        key,
+        Some(Schedule { message, delay_us: delay_us as i64, at: None, client_encrypted: false }),
+    );
 }
 
 /// Advances the time and runs one step of firing. Returns the number of timers left.
@@ -105,8 +115,8 @@ fn a_full_disk_delays_timers_and_allows_only_cancels() {
     bench.core.journal.inner.full_above = Some(0);
     assert_eq!(pending_after(&mut bench, DAY), 2);
     let message = bench.group_named("q", "p", &[4], &["c"]);
-    let schedule = Some(Schedule { message, delay_us: 0, client_encrypted: false });
-    let op = TimerOp { queue: "q".to_owned(), key: "c".to_owned(), schedule };
+    let schedule = Some(Schedule { message, delay_us: 0, at: None, client_encrypted: false });
+    let op = TimerOp { queue: "q".to_owned(), key: "c".to_owned(), schedule, by_id: false };
     assert!(bench.core.run_step(&mut ChangeTimers(vec![op])).is_err());
     change(&mut bench, "q", "a", None);
     bench.core.journal.inner.full_above = None;

@@ -8,6 +8,10 @@ use crate::types::LogTime;
 /// The format version that introduced everything in this file.
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
+/// The `auto_partitions` that stands for `"each"`, and the format version that introduced it.
+pub(crate) const EACH: u32 = u32::MAX;
+pub(crate) const EACH_SINCE_FORMAT: u16 = 5;
+
 /// The options of a `QueuePolicy` that its released encoding has no place for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DispatchOptions {
@@ -17,6 +21,10 @@ pub(crate) struct DispatchOptions {
 }
 
 impl DispatchOptions {
+    pub(crate) fn format_version(self) -> u16 {
+        if self.auto_partitions == EACH { EACH_SINCE_FORMAT } else { SINCE_FORMAT }
+    }
+
     /// The seconds for which a `windowBuffer` withholds a message that no other follows.
     pub(crate) fn capped_window(self, window_seconds: u32) -> u32 {
         if self.window_max_seconds > 0 { window_seconds.min(self.window_max_seconds) } else { window_seconds }
@@ -49,6 +57,7 @@ impl Attribute for DispatchOptions {
 }
 
 /// The range of the earlier non-zero values of a queue's `autoPartitions`, and when the last of them was replaced.
+/// `"each"` has an attribute of its own, with the id 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FormerCounts {
     pub(crate) min: u32,

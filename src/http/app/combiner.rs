@@ -178,7 +178,8 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, Option<oneshot
     let rendered = results.map(|((push, verdict), (transaction_id, _))| {
         let (verdict, start) = (verdict.as_ref().ok()?.as_ref()?, out.len());
         out.push(b'[');
-        put_result(&mut out, 0, (&push.queue, transaction_id), verdict, false);
+        let partition = Some(&*push.partition).filter(|name| crate::service::push::is_automatic(name));
+        put_result(&mut out, 0, (&push.queue, partition, transaction_id), verdict, false);
         out.push(b']');
         Some(start..out.len())
     });

@@ -157,7 +157,7 @@ pub(crate) const RESULT_BYTES: usize = 160;
 pub(crate) fn put_result(
     out: &mut Vec<u8>,
     index: usize,
-    (queue, transaction_id): (&str, &TransactionId<'_>),
+    (queue, partition, transaction_id): (&str, Option<&str>, &TransactionId<'_>),
     verdict: &PushVerdict,
     payload_differs: bool,
 ) {
@@ -169,6 +169,10 @@ pub(crate) fn put_result(
     put_transaction_id(out, transaction_id);
     out.extend_from_slice(b",\"queueName\":");
     put_text(out, queue);
+    if let Some(partition) = partition {
+        out.extend_from_slice(b",\"partition\":");
+        put_text(out, partition);
+    }
     let status: &[u8] = if verdict.duplicate { b"duplicate" } else { b"queued" };
     out.extend_from_slice(b",\"status\":\"");
     out.extend_from_slice(status);

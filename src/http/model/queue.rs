@@ -23,6 +23,9 @@ pub(crate) struct PushResult<'a> {
     pub(crate) transaction_id: &'a str,
     #[serde(rename = "queueName")]
     pub(crate) queue_name: &'a str,
+    /// The partition that holds the message, if `autoPartitions` chose it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<&'a str>,
     pub(crate) status: PushStatus,
     pub(crate) offset: u64,
     /// Under a contract: this duplicate's payload differs from the stored one.
@@ -40,6 +43,7 @@ impl<'a> PushResult<'a> {
             message_id: verdict.id.text(),
             transaction_id,
             queue_name,
+            partition: None,
             status,
             offset: verdict.offset.0,
             payload_differs: None,

@@ -33,11 +33,12 @@ fn decode(row: &Row) -> Result<(Timer<'_>, Entry<'_>), Error> {
 pub(crate) struct TimerResult<'a> {
     /// False only for `absent`.
     ok: bool,
-    /// `absent` means that the timer never existed, was cancelled, or has fired.
-    #[schemars(extend("enum" = ["scheduled", "rescheduled", "cancelled", "absent"]))]
+    /// `absent` means that the timer never existed, was cancelled, or has fired. `duplicate` means that a `push` changed
+    /// nothing, because its message is pending or stored.
+    #[schemars(extend("enum" = ["scheduled", "rescheduled", "cancelled", "absent", "duplicate"]))]
     status: &'static str,
     queue: &'a str,
-    timer_key: &'a str,
+    timer_key: String,
     /// The timer's transaction id; for `absent`, that of the request.
     txn: Option<String>,
     /// The id that the message will have.
@@ -78,20 +79,25 @@ impl<'a> TimerResult<'a> {
             TimerOutcome::Scheduled(row, _) => ("scheduled", Some(decode(row)?)),
             TimerOutcome::Rescheduled(row, _) => ("rescheduled", Some(decode(row)?)),
             TimerOutcome::Cancelled(row) => ("cancelled", Some(decode(row)?)),
+            TimerOutcome::Pending(row) => ("duplicate", Some(decode(row)?)),
+            TimerOutcome::Stored(_) => ("duplicate", None),
             TimerOutcome::Absent => ("absent", None),
         };
         let pending = stored.as_ref().filter(|_| !matches!(outcome, TimerOutcome::Cancelled(_)));
         Ok(TimerResult {
-            ok: stored.is_some(),
+            ok: !matches!(outcome, TimerOutcome::Absent),
             status,
             queue: sent.queue(),
-            timer_key: sent.key(),
+            timer_key: stored.as_ref().map_or(sent.key(), |(timer, _)| timer.key).to_owned(),
             txn: stored
                 .as_ref()
                 .map(|(_, entry)| &*entry.transaction_id)
                 .or(given(&sent.txn))
                 .map(str::to_owned),
-            message_id: pending.map(|(_, entry)| entry.id.text()),
+            message_id: match outcome {
+                TimerOutcome::Stored(id) => Some(id.text()),
+                _ => pending.map(|(_, entry)| entry.id.text()),
+            },
             deliver_at: pending.map(|(timer, _)| ExactTimestamp(timer.deliver_at)),
             duplicate: warning(outcome).map(|_| true),
             warning: warning(outcome),

@@ -10,6 +10,7 @@ mod kv;
 mod locks;
 pub(crate) mod observe;
 pub(crate) mod queue;
+mod schedules;
 mod streams;
 mod timers;
 
@@ -24,6 +25,7 @@ fn all() -> Vec<Route> {
     [
         ("queue", queue::routes()),
         ("timers", timers::routes()),
+        ("schedules", schedules::routes()),
         ("admin", admin::routes()),
         ("monitoring", observe::routes()),
         ("evidence", evidence::routes()),

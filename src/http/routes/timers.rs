@@ -17,7 +17,8 @@ const PAGE_MAX: usize = 1000;
 
 const EXAMPLE: &str = r#"{"operations":[{"op":"schedule","queue":"reminders","timerKey":"order-4711","partition":"eu",
     "delayMs":900000,"txn":"remind-4711","payload":"eyJvcmRlciI6NDcxMX0=","payloadZstd":false,"encrypted":false,
-    "headers":{"tenant":"acme"}}]}"#;
+    "headers":{"tenant":"acme"}},{"op":"push","queue":"reminders","txn":"renew-4711","data":{"order":4711},
+    "at":"2027-03-01T09:00:00Z"}]}"#;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -61,7 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
 envelope!(
     /// Timer operations that commit together.
     strict TimerRequest {
-        /// At most one operation per timer.
+        /// At most one operation per `timerKey`. They apply in order.
         "operations" operations: Items<&'a RawValue> as Items<TimerOperation<'a>> [required] => {"maxItems": 256},
     }
 );
@@ -93,7 +94,7 @@ fn rejected(error: Error) -> ApiError {
     ApiError::from(error).of_state("timers_bad_request")
 }
 
-fn page_size(limit: Option<usize>) -> usize {
+pub(super) fn page_size(limit: Option<usize>) -> usize {
     limit.unwrap_or(PAGE_DEFAULT).clamp(1, PAGE_MAX)
 }
 
@@ -116,7 +117,7 @@ async fn change(request: &mut Request) -> Reply {
 async fn cancel(request: &mut Request) -> Reply {
     let (queue, key) = (request.param("queue")?, request.param("timerKey")?);
     let TimerCancelQuery { txn } = TimerCancelQuery::read(&request.query()?)?;
-    let op = TimerOp { queue: queue.clone(), key: key.clone(), schedule: None };
+    let op = TimerOp { queue: queue.clone(), key: key.clone(), schedule: None, by_id: false };
     let outcome =
         request.app.change_timers(vec![op]).await.map_err(rejected)?.pop().unwrap_or(TimerOutcome::Absent);
     let text = |text: String| Some(Text(text.into()));

@@ -10,6 +10,7 @@ use super::{Fields, QueueSettings, whole_units, wrong};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::config::parse;
+use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::policy::{BacklogLimit, Backoff, MAX_DELAY_MS, QueuePolicy, RetryScope};
 use crate::service::Error;
 use crate::service::json::schema::to_value;
@@ -151,7 +152,12 @@ impl Fields {
                 Patch::Reset => Patch::Reset,
                 Patch::Set(seconds) => Patch::Set(Some(seconds)),
             },
-            auto_partitions: self.range("autoPartitions", 0, AUTO_PARTITIONS_MAX)?,
+            auto_partitions: match self.get("autoPartitions") {
+                Some(Value::String(text)) if text.trim().eq_ignore_ascii_case("each") => Patch::Set(EACH),
+                _ => self
+                    .range("autoPartitions", 0, AUTO_PARTITIONS_MAX)
+                    .map_err(|error| error.followed_by("; \"each\" gives every message its own partition"))?,
+            },
             window_max_seconds: self.range("windowBufferMax", 0, i32::MAX as u32)?,
             enforces_retry_delay: match (self.flag("retryDelayEnforced")?, self.number("retryDelay")?) {
                 (Patch::Keep | Patch::Reset, Patch::Set(ms)) => Patch::Set(ms > 0),

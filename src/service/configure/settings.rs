@@ -8,9 +8,21 @@ use serde_json::{Number, Value, json};
 
 use super::time_unit;
 use crate::broker::queue::queues::Configuration;
+use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
-use crate::service::json::schema::NumberOrDuration;
+use crate::service::json::schema::{NumberOrDuration, inline_schema};
 use crate::types::QueueOptions;
+
+/// A number of partitions, or `each`.
+struct AutoPartitions(u32);
+
+inline_schema!(AutoPartitions, {"anyOf": [{"type": "integer", "minimum": 0, "maximum": 65_536}, {"const": "each"}]});
+
+impl Serialize for AutoPartitions {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.0 == EACH { serializer.serialize_str("each") } else { serializer.serialize_u32(self.0) }
+    }
+}
 
 /// The options of a queue. Those that are not required appear only when in use.
 #[derive(Serialize, JsonSchema)]
@@ -76,10 +88,10 @@ pub(crate) struct QueueSettings<'a> {
     /// days. 0 never removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_idle_seconds: Option<u32>,
-    /// Messages without a partition are spread over this many, by their transaction id. 0 keeps them in `Default`.
+    /// Messages without a partition are spread over this many, by their transaction id. 0 keeps them in `Default`, and
+    /// `each` gives every one its own.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(max = 65_536))]
-    auto_partitions: Option<u32>,
+    auto_partitions: Option<AutoPartitions>,
     /// `windowBuffer` ends when the oldest waiting message is this many seconds old. 0 is unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     window_buffer_max: Option<u32>,
@@ -171,7 +183,9 @@ impl<'a> QueueSettings<'a> {
                 bytes: limit(policy.max_backlog.bytes),
             }),
             partition_idle_seconds: policy.partition_idle_seconds,
-            auto_partitions: Some(policy.dispatch.auto_partitions).filter(|count| *count > 0),
+            auto_partitions: Some(policy.dispatch.auto_partitions)
+                .filter(|count| *count > 0)
+                .map(AutoPartitions),
             window_buffer_max: Some(policy.dispatch.window_max_seconds).filter(|seconds| *seconds > 0),
             retry_delay_enforced: policy.dispatch.enforces_retry_delay.then_some(true),
         }

@@ -1,6 +1,7 @@
 //! Warnings about queue options that have no effect, or that defeat each other.
 
 use crate::encryption::Keyring;
+use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::policy::{Backoff, MAX_DELAY_MS, QueuePolicy, RetryScope};
 use crate::types::QueueOptions;
 
@@ -52,6 +53,7 @@ fn overridden(options: &QueueOptions, policy: &QueuePolicy) -> impl Iterator<Ite
     let (enabled, all, completed) =
         (options.retention_enabled, options.retention_seconds, options.completed_retention_seconds);
     let (dispatch, delay_ms) = (policy.dispatch, options.retry_delay_ms);
+    let keeps_messages = options.max_wait_seconds == 0 && !(enabled && all.max(completed) > 0);
     let has_own_delay = delay_ms > 0 && delay_ms != QueueOptions::configured().retry_delay_ms;
     [
         (has_own_delay && policy.backoff.is_some(), "retryDelay has no effect while retryBackoff is set; remove one of them"),
@@ -83,7 +85,11 @@ fn overridden(options: &QueueOptions, policy: &QueuePolicy) -> impl Iterator<Ite
             "messages that reach maxDeliveries are dropped; set deadLetterQueue to true to keep them",
         ),
         (
-            policy.partition_idle_seconds > Some(0) && options.max_wait_seconds == 0 && !(enabled && all.max(completed) > 0),
+            dispatch.auto_partitions == EACH && keeps_messages,
+            "autoPartitions \"each\" removes a partition with its message, and this queue keeps its messages; set retentionEnabled and completedRetentionSeconds",
+        ),
+        (
+            policy.partition_idle_seconds > Some(0) && keeps_messages,
             "partitionIdleSeconds removes only empty partitions, and this queue keeps its messages; set retentionEnabled and completedRetentionSeconds",
         ),
         (

@@ -56,8 +56,9 @@ pub(crate) fn described(row: &RowRecord<'_>) -> (&'static str, String) {
             json!({"namespace": namespace, "key": key})
         }
         Space::Timers => {
-            let (queue, key) = names(0xFF);
-            json!({"queue": queue, "key": key})
+            let (separator, field) = if row.key.contains(&0xFE) { (0xFE, "schedule") } else { (0xFF, "key") };
+            let (queue, key) = names(separator);
+            json!({"queue": queue, field: key})
         }
         _ => json!({"keyBase64": STANDARD.encode(row.key)}),
     };

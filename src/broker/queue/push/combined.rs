@@ -74,8 +74,10 @@ impl Task for CombinedPush {
                 }
                 let plan = unseen.and_then(|unseen| plan_unseen(cx.state, push, unseen));
                 let plan = plan.unwrap_or_else(|| plan_push(cx, push));
-                // It needs an index read, or a comparison of payloads.
-                if !plan.asked.is_empty() || plan.verdicts.iter().any(|verdict| verdict.contracted.is_some())
+                // It needs an index read, the name of another partition, or a comparison of payloads.
+                if !plan.asked.is_empty()
+                    || !plan.elsewhere.is_empty()
+                    || plan.verdicts.iter().any(|verdict| verdict.contracted.is_some())
                 {
                     return Ok(None);
                 }

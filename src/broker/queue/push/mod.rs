@@ -14,15 +14,16 @@ pub(crate) mod check;
 pub(crate) mod combined;
 mod id_times;
 mod probe;
-pub(in crate::broker) mod routing;
+pub(crate) mod routing;
 pub(crate) mod spare;
 
 use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
+use smol_str::SmolStr;
 
 use self::probe::Unseen;
-use self::routing::{Routes, messages};
+use self::routing::{Chosen, Routes, messages};
 use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_push;
@@ -55,6 +56,8 @@ pub struct PushWork {
     /// `None` stores the groups in the partitions that they name.
     pub(super) routes: Option<Routes>,
     pub(super) is_quick: bool,
+    /// Gets the partitions that `autoPartitions` chose.
+    chosen: Option<Chosen>,
     checked: bool,
     reservation: Option<Reservation>,
     memory: Option<Promise>,
@@ -72,6 +75,7 @@ impl PushWork {
             groups,
             routes: Some(Routes::default()),
             is_quick: false,
+            chosen: None,
             checked: false,
             reservation: None,
             memory: None,
@@ -80,9 +84,9 @@ impl PushWork {
     }
 
     /// Like `new`, for a caller that has no other request in the queue, so that this one may overtake.
-    pub(in crate::broker) fn independent(groups: Vec<PushGroup>) -> PushWork {
+    pub(in crate::broker) fn independent(groups: Vec<PushGroup>, chosen: Option<Chosen>) -> PushWork {
         let is_quick = matches!(groups.as_slice(), [group] if group.items.len() == 1);
-        PushWork { is_quick, ..PushWork::new(groups) }
+        PushWork { is_quick, chosen, ..PushWork::new(groups) }
     }
 }
 
@@ -103,6 +107,8 @@ pub(in crate::broker) struct PushPlan {
     bytes: u64,
     /// First duplicate of a message that was stored before, as an index of the items.
     pub(super) stored: Option<usize>,
+    /// The duplicates whose original is in another automatic partition: their indexes, and its name.
+    elsewhere: Vec<(usize, SmolStr)>,
     /// What has to be looked up before the verdicts hold.
     pub(super) asked: Vec<Lookup>,
 }
@@ -189,8 +195,14 @@ pub(in crate::broker) fn push(
             }
             return Err(Wait::Index(plan.asked).into());
         }
+        let elsewhere = std::mem::take(&mut plan.elsewhere);
         match store(cx, group, plan) {
-            Ok(verdicts) => work.verdicts.push(verdicts),
+            Ok(verdicts) => {
+                if let Some(routes) = work.routes.as_mut().filter(|_| !elsewhere.is_empty()) {
+                    routes.note_elsewhere(work.verdicts.len(), elsewhere);
+                }
+                work.verdicts.push(verdicts);
+            }
             Err(Interrupt::Failed(error)) => {
                 outcome = Err(error.into());
                 break;
@@ -201,6 +213,9 @@ pub(in crate::broker) fn push(
     count_push(cx, &work.groups, &work.verdicts); // what was stored stays after an error
     (work.reservation, work.memory) = (None, None);
     work.quotas.clear();
+    if let Some((routes, chosen)) = work.routes.as_ref().zip(work.chosen.take()) {
+        routes.report(&work.groups, &chosen);
+    }
     outcome.map(|()| work.routes.take().unwrap_or_default().restore(std::mem::take(&mut work.verdicts)))
 }
 
@@ -321,6 +336,7 @@ fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Uns
         fresh: group.items.len(),
         bytes: group.items.last().map_or(0, |item| u64::from(item.end)),
         stored: None,
+        elsewhere: Vec::new(),
         asked: Vec::new(),
     })
 }
@@ -374,7 +390,9 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
                 let hit =
                     cx.find_in_any(current.into_iter().chain(removed), item.hash, since, &mut plan.asked);
                 let hit = hit.map(|hit| (plan.partition, hit)).or_else(|| {
-                    let (holder, hit) = siblings?.find(cx, (entry, item.hash), since, &mut plan.asked)?;
+                    let ((holder, hit), name) =
+                        siblings?.find(cx, (entry, item.hash), since, &mut plan.asked)?;
+                    plan.elsewhere.push((index, name));
                     Some((Some(holder), hit))
                 });
                 if hit.is_some() && plan.stored.is_none() {

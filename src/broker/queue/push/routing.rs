@@ -1,5 +1,8 @@
 //! Regroups the messages that a request sends to `Default` by their automatic partitions.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
@@ -8,7 +11,7 @@ use crate::broker::rules::auto_partitions::destination;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
-use crate::format::attribute::dispatch::{DispatchOptions, SINCE_FORMAT};
+use crate::format::attribute::dispatch::DispatchOptions;
 use crate::types::{DEFAULT_PARTITION, IdHash};
 
 /// The `autoPartitions` that a queue has, or gets when a push creates it.
@@ -17,11 +20,12 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_, impl Journal>, queue: 
     let is_unused = cx.state.attributes.count::<DispatchOptions>() == 0
         && cx.defaults.policy.dispatch.auto_partitions == 0
         && cx.teams.is_empty();
-    if is_unused || !cx.allows_format(SINCE_FORMAT) {
+    if is_unused {
         return 0;
     }
     let stored = cx.state.queue_named(queue).map(|queue| cx.state.dispatch_options(queue.id));
-    stored.unwrap_or_else(|| options_on_use(cx, queue).extensions.dispatch).auto_partitions
+    let options = stored.unwrap_or_else(|| options_on_use(cx, queue).extensions.dispatch);
+    if cx.allows_format(options.format_version()) { options.auto_partitions } else { 0 }
 }
 
 /// The items of a batch with their entries. The entry of a repeat is empty.
@@ -42,14 +46,39 @@ pub(super) fn route_single(cx: &Staging<'_, impl Journal>, push: &mut PushGroup)
     }
 }
 
+pub(crate) fn is_automatic(partition: &str) -> bool {
+    partition.strip_prefix(DEFAULT_PARTITION).is_some_and(|rest| rest.starts_with('-'))
+}
+
 /// The index of a batch, and of an item in it.
 type Position = (usize, usize);
 
-/// Where the items of each original batch went. It is empty if the request was not regrouped.
+/// The automatic partitions that hold the messages of a push, by their original positions. The released result of a
+/// push has no place for them.
+pub(crate) type Chosen = Arc<OnceLock<BTreeMap<Position, SmolStr>>>;
+
+/// Where the items of each original batch went, which is empty if the request was not regrouped; and the partitions of
+/// the duplicates that were stored under another `autoPartitions`.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Routes(Vec<Vec<Position>>);
+pub(in crate::broker) struct Routes(Vec<Vec<Position>>, BTreeMap<Position, SmolStr>);
 
 impl Routes {
+    pub(super) fn note_elsewhere(&mut self, batch: usize, items: Vec<(usize, SmolStr)>) {
+        self.1.extend(items.into_iter().map(|(item, name)| ((batch, item), name)));
+    }
+
+    pub(super) fn report(&self, batches: &[PushGroup], chosen: &Chosen) {
+        let mut names = if self.0.is_empty() { self.1.clone() } else { BTreeMap::new() };
+        for (batch, positions) in self.0.iter().enumerate() {
+            names.extend(positions.iter().enumerate().filter_map(|(item, at)| {
+                let routed =
+                    batches.get(at.0).map(|batch| &batch.partition).filter(|name| is_automatic(name));
+                Some(((batch, item), self.1.get(at).cloned().or_else(|| routed.map(SmolStr::new))?))
+            }));
+        }
+        chosen.get_or_init(|| names);
+    }
+
     /// Regroups the batches, unless an earlier step has done so. Afterwards they still name different partitions.
     #[inline]
     pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_, impl Journal>, batches: &mut Vec<PushGroup>) {

@@ -14,7 +14,8 @@ use crate::broker::query::reads::{ReadReply, ReadWork};
 use crate::broker::query::survey::survey;
 use crate::broker::queue::dead_letters::bulk::ReplayScope;
 use crate::broker::queue::dead_letters::removal::replay_letter;
-use crate::broker::queue::queues::{configure, delete_queue};
+use crate::broker::queue::queues::configure;
+use crate::broker::queue::tasks::DeleteQueue;
 use crate::broker::runtime::core::Core;
 use crate::broker::staging::feature::{Slots, Uses};
 use crate::broker::staging::task::{Task, Wakeup};
@@ -110,7 +111,9 @@ pub(super) fn execute(
             Command::Configure(change) => {
                 Reply::Configure(configure(cx, change, &Default::default())?.after.0)
             }
-            Command::DeleteQueue { queue, force } => Reply::DeleteQueue(delete_queue(cx, queue, *force)?),
+            Command::DeleteQueue { queue, force } => {
+                Reply::DeleteQueue(DeleteQueue { queue: queue.clone(), force: *force }.step(cx, take(slots))?)
+            }
             Command::Trace(task) => task.step(cx, ()).map(|()| Reply::Trace)?,
             Command::Traces(task) => Reply::Traces(task.step(cx, ())?),
             Command::TraceNames(task) => Reply::TraceNames(task.step(cx, ())?),

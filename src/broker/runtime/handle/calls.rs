@@ -13,6 +13,7 @@ use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::queue::push::routing::Chosen;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::runtime::task_queue::{enqueue, no_storage};
 use crate::broker::staging::task::Call;
@@ -21,7 +22,16 @@ use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesO
 impl Handle {
     /// Runs a push. Its permissions must have been checked.
     pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl Pending<Vec<Vec<PushVerdict>>> {
-        self.run_as(None, PushWork::independent(groups))
+        self.store_naming(groups, None)
+    }
+
+    /// Like `store`, and reports the automatic partitions that it used.
+    pub(crate) fn store_naming(
+        &self,
+        groups: Vec<PushGroup>,
+        chosen: Option<Chosen>,
+    ) -> impl Pending<Vec<Vec<PushVerdict>>> {
+        self.run_as(None, PushWork::independent(groups, chosen))
     }
 
     /// Whether `push_combined` is available, and other pushes are likely to arrive.

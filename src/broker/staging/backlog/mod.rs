@@ -86,6 +86,8 @@ struct Backlog {
     stored: Option<Size>,
     /// Where the next check for expired messages starts.
     next_expiry_check: PartitionId,
+    /// What the queue's consumers have pushed while timers waited, less what timers have added since.
+    timer_share: Size,
 }
 
 /// Updates a partition's window, and returns whether the budget was enough.
@@ -298,6 +300,11 @@ impl Backlogs {
             Some(size) => self.due_timers.insert(queue.into(), size),
             None => self.due_timers.remove(queue),
         };
+    }
+
+    /// By how much the due timers of a measured queue may exceed its limit.
+    pub(in crate::broker) fn timer_share(&mut self, queue: QueueId) -> &mut Size {
+        &mut self.queues.entry(queue).or_default().timer_share
     }
 
     pub(in crate::broker) fn forget(&mut self, queue: QueueId) {

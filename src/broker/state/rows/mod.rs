@@ -7,8 +7,9 @@ mod row;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use self::row::ByDeadline;
 pub use self::row::Row;
-use self::row::{ByDeadline, ByKey, Sorted};
+pub(in crate::broker) use self::row::{ByKey, Sorted};
 pub(crate) use self::row::{memory_bytes, record_bytes};
 use super::State;
 use crate::format::row::{RowRecord, Space};

@@ -104,9 +104,9 @@ impl fmt::Debug for Row {
 
 /// A row that sorts by key, or first by deadline and version.
 #[derive(Debug)]
-pub(super) struct Sorted<const BY_DEADLINE: bool>(pub(super) Row);
+pub(in crate::broker) struct Sorted<const BY_DEADLINE: bool>(pub(in crate::broker) Row);
 
-pub(super) type ByKey = Sorted<false>;
+pub(in crate::broker) type ByKey = Sorted<false>;
 pub(super) type ByDeadline = Sorted<true>;
 
 impl<const BY_DEADLINE: bool> Ord for Sorted<BY_DEADLINE> {

@@ -103,7 +103,7 @@ async fn check(request: &mut Request) -> Reply {
     let items = items(&received.bytes, &app.config.limits, &mut parsed)?;
     let (groups, places) = encoded(&items, app.push_batch()?, false)?;
     let payloads: Vec<_> = items.iter().map(|item| item.payload).collect();
-    let (handling, Stored { verdicts, differing }) = app.check_push(groups, &places, &payloads).await?;
+    let (handling, Stored { verdicts, differing, .. }) = app.check_push(groups, &places, &payloads).await?;
     let mut results = Vec::with_capacity(places.len());
     for (index, place) in places.iter().enumerate() {
         let handling = handling.get(place.group).expect("every batch is described");
@@ -145,8 +145,7 @@ pub(crate) fn encoded<'a>(
 
 /// The 201 response: one element per message, or only counts if `short`.
 fn created(places: &[Place<'_>], stored: &Stored, short: bool) -> Reply {
-    let Stored { verdicts, differing } = stored;
-    let body = if short { counts(places, verdicts)? } else { answer(places, verdicts, differing)? };
+    let body = if short { counts(places, &stored.verdicts)? } else { answer(places, stored)? };
     Ok(json_response(StatusCode::CREATED, body))
 }
 
@@ -162,19 +161,16 @@ fn counts(places: &[Place<'_>], verdicts: &[Vec<PushVerdict>]) -> Result<Vec<u8>
     Ok(out)
 }
 
-/// `differ`: duplicates whose payload is another than the stored one's.
-pub(crate) fn answer(
-    places: &[Place<'_>],
-    verdicts: &[Vec<PushVerdict>],
-    differ: &[usize],
-) -> Result<Vec<u8>, ApiError> {
+/// One element per message.
+pub(crate) fn answer(places: &[Place<'_>], stored: &Stored) -> Result<Vec<u8>, ApiError> {
+    let (verdicts, differ) = (&stored.verdicts, &stored.differing);
     let mut out = Vec::with_capacity(2 + results_bytes(places, RESULT_BYTES));
     out.push(b'[');
     for (index, place) in places.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        let names = (&*place.queue, &place.transaction_id);
+        let names = (&*place.queue, stored.partition(place), &place.transaction_id);
         grow(&mut out, RESULT_BYTES / 2);
         put_result(&mut out, index, names, &verdict(verdicts, place)?, differ.binary_search(&index).is_ok());
     }

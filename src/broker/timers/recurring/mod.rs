@@ -1,0 +1,307 @@
+//! Schedules: timers that set themselves again when they fire (ADR 101).
+//!
+//! A schedule is a row of the timers table. Its `deliver_at` is its next occurrence, and its message is the template
+//! for that occurrence. The occurrence's message and the updated row are in one commit, so it is stored once.
+//!
+//! Timers follow elapsed time, but occurrences are wall times. A row's two due times show the difference between the
+//! clocks when it was written. If that difference has changed, the wall clock has stepped, and `next_time` computes the
+//! occurrence again.
+
+pub(crate) mod calendar;
+pub(crate) mod tasks;
+#[cfg(test)]
+mod tests;
+
+use self::calendar::{CATCH_UP_MAX, Calendar};
+use super::fire::Batch;
+use super::{Timers, timer_of};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::restore::queue_lost_since;
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::broker::queue::push::routing::auto_partitions;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::rows::{Row, record_bytes};
+use crate::encryption::{EncryptionError, Keyring};
+use crate::format::entry::Entry;
+use crate::format::id_hash;
+use crate::format::recurrence::{CatchUp, LastRun, Recurrence};
+use crate::format::row::Space;
+use crate::format::timer::{Timer, schedule_key};
+use crate::types::{MessageId, Offset, WallTime};
+
+/// The due time of a schedule that is paused, or has no further occurrence.
+const NEVER_US: u64 = 1 << 62;
+
+/// A smaller change of the difference between the clocks is not a step.
+const STEP_US: u64 = 500_000;
+
+/// If the wall clock goes back by at most this much, as after a failover, a schedule waits for it.
+const WAIT_US: u64 = 60_000_000;
+
+/// An occurrence counts as missed if it is later than this, or was due before the start of the daemon or leader.
+const LATE_US: u64 = 60_000_000;
+
+/// Maximum growth of a row when it is written again, and the clock's anchor.
+const GROWTH_BYTES: u64 = 1024 + DELTA_BYTES;
+
+/// Schedules that one step sets again or removes.
+const STEP_ROWS: usize = 64;
+
+/// Readings of the wall clock and the timer clock.
+#[derive(Clone, Copy)]
+struct Now {
+    wall: WallTime,
+    timer_us: u64,
+}
+
+impl Now {
+    fn read(cx: &Staging<'_, impl Journal>) -> Now {
+        Now { wall: cx.wall_of(cx.now), timer_us: cx.stamps.steady.timer_us() }
+    }
+
+    fn has_stepped_since(self, wall: WallTime, timer_us: u64) -> bool {
+        let skew = |wall: WallTime, timer_us| i128::from(wall.0) - i128::from(timer_us);
+        skew(self.wall, self.timer_us).abs_diff(skew(wall, timer_us)) > STEP_US.into()
+    }
+}
+
+/// A decoded schedule.
+#[derive(Clone, Copy)]
+pub(crate) struct Recurring<'a> {
+    pub(crate) timer: Timer<'a>,
+    pub(crate) recurrence: Recurrence<'a>,
+}
+
+impl<'a> Recurring<'a> {
+    pub(crate) fn of(row: &'a Row) -> Option<Recurring<'a>> {
+        timer_of(row).and_then(|timer| Some(Recurring { timer, recurrence: timer.recurrence? }))
+    }
+
+    /// Its next occurrence.
+    pub(crate) fn next(&self) -> Option<WallTime> {
+        Some(self.timer.deliver_at).filter(|_| self.timer.due_us != NEVER_US)
+    }
+
+    fn entry(&self) -> Entry<'a> {
+        Entry::decode(self.timer.entry).expect("a timer holds a valid entry").0
+    }
+
+    /// Its headers and payload in plaintext.
+    pub(crate) fn content(&self, keys: &Keyring) -> Result<Vec<u8>, EncryptionError> {
+        let entry = self.entry();
+        keys.decryptor().payload(entry.id, entry.payload).map(<[u8]>::to_vec)
+    }
+
+    /// The time up to which no occurrence may run again. A mark that is far ahead was made by a wrong clock, and
+    /// waiting for it would silence the schedule.
+    fn floor(&self, now: Now) -> WallTime {
+        let marks = [self.recurrence.handled, self.recurrence.highest];
+        marks.into_iter().filter(|mark| mark.0 <= now.wall.0 + WAIT_US).max().unwrap_or_default()
+    }
+
+    fn mark_handled(&mut self, time: WallTime) {
+        (self.recurrence.handled, self.recurrence.highest) = (time, self.recurrence.highest.max(time));
+    }
+
+    /// Its next occurrence by the wall clock as it is set now.
+    fn next_time(&self, calendar: &Calendar, now: Now) -> Option<WallTime> {
+        let (mut time, floor) = (self.next()?, self.floor(now));
+        if now.has_stepped_since(time, self.timer.due_us) {
+            time = match time > now.wall {
+                true => calendar.after(now.wall).next()?,
+                // No time has passed during a step, so the occurrences that it skipped count as one.
+                false => {
+                    let late_us = now.timer_us.saturating_sub(self.timer.due_us);
+                    calendar.missed(time, WallTime(now.wall.0.saturating_sub(late_us)), 1)
+                }
+            };
+        }
+        if time > floor { Some(time) } else { calendar.after(floor).next() }
+    }
+
+    /// Its row with this next occurrence.
+    fn row_for(&self, cx: &mut Staging<'_, impl Journal>, time: Option<WallTime>, now: Now) -> Row {
+        let due_us = time
+            .filter(|_| !self.recurrence.is_paused)
+            .map_or(NEVER_US, |time| now.timer_us.saturating_add(time.0).saturating_sub(now.wall.0));
+        let (deliver_at, recurrence) = (time.unwrap_or_default(), Some(self.recurrence));
+        let timer = Timer { due_us, deliver_at, recurrence, ..self.timer };
+        Row::new(&schedule_key(timer.queue, timer.key), &timer.encode_value(), cx.stamp().0, None)
+    }
+
+    /// Whether a consumer group has yet to finish its last message.
+    fn is_unfinished(&self, cx: &Staging<'_, impl Journal>) -> Result<bool, Wait> {
+        let Some(run) = self.recurrence.last_run else { return Ok(false) };
+        let Some(partition) = cx.state.partition(run.partition)? else { return Ok(false) };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(false) };
+        Ok(cx.state.first_needed(queue, partition).map_err(|lookup| Wait::Index(vec![lookup]))? <= run.offset)
+    }
+
+    /// Stages one message, and returns the row that records it, or why the queue does not take it. The message replaces
+    /// the template, which therefore follows the queue's encryption and its newest key. It is in doubt if a restore has
+    /// lost an interval that began after `may_have_run`.
+    fn store(
+        self,
+        cx: &mut Staging<'_, impl Journal>,
+        (keeper, retention, batch): (&mut EvidenceKeeper, &mut Retention, &mut Batch),
+        (transaction_id, may_have_run): (&str, WallTime),
+        next: Option<WallTime>,
+        now: Now,
+    ) -> Result<Result<Row, String>, Wait> {
+        let (queue, id, mut entry) = (self.timer.queue, MessageId(cx.mint_lease().0), Vec::new());
+        let encoded = self.content(cx.encryption.keys()).and_then(|payload| {
+            let (hash, transaction_id) = (id_hash(cx.state.log(), transaction_id), transaction_id.into());
+            let fresh = Entry { id, hash, transaction_id, payload: &payload, ..self.entry() };
+            cx.encryption.encryptor().append(queue, &fresh, &mut entry)
+        });
+        if let Err(error) = encoded {
+            return Ok(Err(error.to_string()));
+        }
+        let timer = Timer { entry: &entry, ..self.timer };
+        let row = Row::new(&schedule_key(queue, timer.key), &timer.encode_value(), may_have_run.0, None);
+        *batch =
+            Batch::gather([&row].into_iter(), queue_lost_since(cx.state, queue), auto_partitions(cx, queue));
+        batch.record_bytes = row.record_bytes() + GROWTH_BYTES;
+        if let Err(error) = batch.append(cx, keeper, retention)? {
+            return Ok(Err(error));
+        }
+        let mut stored = Recurring { timer, recurrence: self.recurrence };
+        let name = batch.partitions.first().filter(|_| batch.duplicates == 0).map(|group| &*group.partition);
+        let id = cx
+            .state
+            .queue_named(queue)
+            .zip(name)
+            .and_then(|(queue, name)| cx.state.loaded_named(queue, name));
+        if let Some(partition) = id.and_then(|id| cx.state.loaded(id)) {
+            let (partition, offset) = (partition.id, Offset(partition.next.0 - 1));
+            stored.recurrence.last_run = Some(LastRun { at: now.wall, transaction_id, partition, offset });
+            stored.recurrence.skipped = 0;
+        }
+        Ok(Ok(stored.row_for(cx, next, now)))
+    }
+}
+
+/// The transaction id of an occurrence.
+fn occurrence_id(name: &str, time: WallTime) -> String {
+    let time =
+        jiff::Timestamp::from_second((time.0 / 1_000_000).cast_signed()).unwrap_or(jiff::Timestamp::MAX);
+    format!("{name}@{time}")
+}
+
+/// Stores or skips the next occurrence of a due schedule. Returns its new row, or why the queue takes no message.
+pub(super) fn take_turn(
+    cx: &mut Staging<'_, impl Journal>,
+    uses: (&mut EvidenceKeeper, &mut Retention, &mut Batch),
+    row: &Row,
+    opened_us: u64,
+) -> Result<Result<Row, String>, Interrupt> {
+    let (mut schedule, now) = (Recurring::of(row).expect("the caller has checked the key"), Now::read(cx));
+    let rule = schedule.recurrence.rule;
+    cx.room(row.record_bytes() + GROWTH_BYTES)?;
+    let calendar = Calendar::of(&rule).ok();
+    let first = calendar.as_ref().and_then(|calendar| schedule.next_time(calendar, now));
+    let (Some(calendar), Some(first)) = (calendar, first.filter(|time| *time <= now.wall)) else {
+        return Ok(Ok(schedule.row_for(cx, first, now)));
+    };
+    let time = calendar.missed(first, now.wall, if rule.catch_up == CatchUp::All { CATCH_UP_MAX } else { 1 });
+    let is_missed = now.wall.0 - time.0 > LATE_US.min(now.timer_us.saturating_sub(opened_us));
+    let next = calendar.after(time).next();
+    schedule.mark_handled(time);
+    let reason = if is_missed && rule.catch_up == CatchUp::None {
+        "it was missed, and catchUp is none"
+    } else if rule.skips_unfinished && schedule.is_unfinished(cx)? {
+        "the previous one is unfinished"
+    } else {
+        // A missed occurrence may have run in an interval that a restore has lost.
+        let since = WallTime(if is_missed { 0 } else { time.0 });
+        return Ok(schedule.store(cx, uses, (&occurrence_id(schedule.timer.key, time), since), next, now)?);
+    };
+    if schedule.recurrence.skipped == 0 {
+        let Timer { queue, key, .. } = schedule.timer;
+        tracing::warn!(queue, schedule = key, "an occurrence of a schedule was skipped, because {reason}");
+    }
+    schedule.recurrence.skipped += 1;
+    cx.meters.all.timers.skipped.add(1);
+    Ok(Ok(schedule.row_for(cx, next, now)))
+}
+
+/// The pass over all schedules that follows a step of the wall clock.
+#[derive(Default)]
+pub(super) struct ClockFollower {
+    /// The clocks at the start of the last pass.
+    seen: Option<Now>,
+    /// The last key that the running pass has visited.
+    after: Option<Vec<u8>>,
+}
+
+impl ClockFollower {
+    pub(super) fn is_running(&self) -> bool {
+        self.after.is_some()
+    }
+}
+
+impl Timers {
+    /// Replaces a schedule's row. The caller has checked that it fits.
+    pub(super) fn put_schedule(&mut self, cx: &mut Staging<'_, impl Journal>, row: Row) {
+        cx.anchor_timer_clock();
+        cx.state.rows(Space::Timers).get(row.key()).inspect(|old| self.agenda.remove(old));
+        self.agenda.insert(&row);
+        cx.put_row(Space::Timers, row);
+    }
+
+    /// Sets some schedules again if the wall clock has stepped.
+    pub(super) fn follow_clock(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+        if self.agenda.schedules() == 0 {
+            self.follower = ClockFollower::default();
+            return Ok(());
+        }
+        let now = Now::read(cx);
+        if self.follower.seen.is_none_or(|seen| now.has_stepped_since(seen.wall, seen.timer_us)) {
+            self.follower = ClockFollower { seen: Some(now), after: Some(Vec::new()) };
+        }
+        for _ in 0..STEP_ROWS {
+            let Some(after) = &self.follower.after else { break };
+            let row = self.agenda.schedules_after(after).next().cloned();
+            if let Some(row) = &row
+                && let Some(schedule) = Recurring::of(row)
+                && schedule.next().is_some_and(|time| now.has_stepped_since(time, schedule.timer.due_us))
+            {
+                cx.room(row.record_bytes() + GROWTH_BYTES)?;
+                let time =
+                    Calendar::of(&schedule.recurrence.rule).ok().and_then(|it| schedule.next_time(&it, now));
+                let row = schedule.row_for(cx, time, now);
+                self.put_schedule(cx, row);
+                self.update_reservation(cx, schedule.timer.queue);
+            }
+            self.follower.after = row.map(|row| row.key().to_vec());
+        }
+        Ok(())
+    }
+
+    fn remove_schedule(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        queue: &str,
+        row: &Row,
+    ) -> Result<(), NoRoom> {
+        cx.room(record_bytes(row.key().len(), 0))?;
+        self.agenda.remove(row);
+        cx.remove_row(Space::Timers, row.key());
+        self.update_reservation(cx, queue);
+        Ok(())
+    }
+
+    /// Removes all schedules of a queue, in bounded steps.
+    fn remove_schedules(&mut self, cx: &mut Staging<'_, impl Journal>, queue: &str) -> Result<(), Interrupt> {
+        let prefix = schedule_key(queue, "");
+        for _ in 0..STEP_ROWS {
+            let Some(row) = cx.state.rows(Space::Timers).scan(&prefix, None).next().cloned() else {
+                return Ok(());
+            };
+            self.remove_schedule(cx, queue, &row)?;
+        }
+        Err(Wait::Yield.into())
+    }
+}

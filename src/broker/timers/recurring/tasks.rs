@@ -1,0 +1,239 @@
+//! Declares, controls and lists schedules, and deletes them with their queue.
+
+use super::calendar::Calendar;
+use super::{GROWTH_BYTES, Now, Recurring, occurrence_id};
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::PushGroup;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::queue::queues::delete_queue;
+use crate::broker::queue::tasks::DeleteQueue;
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::create::queue_on_use;
+use crate::broker::staging::Staging;
+use crate::broker::staging::rows::TableFull;
+use crate::broker::staging::task::{Task, tasks};
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::memory::queue_bytes;
+use crate::broker::state::rows::Row;
+use crate::broker::timers::Timers;
+use crate::broker::timers::agenda::{QUEUE_BYTES, memory_bytes};
+use crate::broker::timers::fire::Batch;
+use crate::broker::timers::query::Pending;
+use crate::format::attribute::team::Quota;
+use crate::format::recurrence::{CatchUp, Recurrence, Rule, SINCE_FORMAT};
+use crate::format::row::Space;
+use crate::format::timer::{Timer, queue_of, schedule_key};
+use crate::types::WallTime;
+
+/// Rows that one step of a listing visits.
+const LISTED_PER_STEP: usize = 4096;
+
+/// Creates or changes a schedule, and its queue if there is none. It keeps the schedule's progress and pause.
+pub(crate) struct DeclareSchedule {
+    pub(crate) name: String,
+    pub(crate) cron: String,
+    pub(crate) timezone: String,
+    pub(crate) every_seconds: u32,
+    pub(crate) catch_up: CatchUp,
+    pub(crate) skips_unfinished: bool,
+    /// Exactly one message, which is the template.
+    pub(crate) message: PushGroup,
+    pub(crate) is_dry_run: bool,
+}
+
+impl DeclareSchedule {
+    pub(crate) fn rule(&self) -> Rule<'_> {
+        let DeclareSchedule { every_seconds, catch_up, skips_unfinished, .. } = *self;
+        Rule { cron: &self.cron, timezone: &self.timezone, every_seconds, catch_up, skips_unfinished }
+    }
+}
+
+impl Task for DeclareSchedule {
+    /// `created`, `updated` or `unchanged`, and the schedule.
+    type Output = Result<(&'static str, Pending), TableFull>;
+    type Uses<'a> = &'a mut Timers;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        timers: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        cx.require_format(SINCE_FORMAT, "a schedule")?;
+        cx.encrypt_overtaken([&mut self.message])?;
+        let (queue, rule, now) = (self.message.queue.as_str(), self.rule(), Now::read(cx));
+        let current = cx.state.rows(Space::Timers).get(&schedule_key(queue, &self.name)).cloned();
+        let old = current.as_ref().and_then(Recurring::of);
+        let mut new = Recurring {
+            timer: Timer {
+                queue,
+                key: &self.name,
+                due_us: 0,
+                deliver_at: WallTime(0),
+                created: old.map_or(now.wall, |old| old.timer.created),
+                client_encrypted: false,
+                repeats_id: false,
+                partition: &self.message.partition,
+                entry: &self.message.entries,
+                recurrence: None,
+            },
+            recurrence: Recurrence { rule, ..old.map(|old| old.recurrence).unwrap_or_default() },
+        };
+        let content = |schedule: &Recurring<'_>| schedule.content(cx.encryption.keys()).ok();
+        if let Some((row, old)) = current.as_ref().zip(old)
+            && (old.recurrence.rule, old.timer.partition, content(&old))
+                == (rule, new.timer.partition, content(&new))
+        {
+            return Ok(Ok(("unchanged", timers.pending(cx, row))));
+        }
+        let times = |rule: Rule<'_>| (rule.cron.to_owned(), rule.timezone.to_owned(), rule.every_seconds);
+        // An occurrence that is waiting survives a change of the other fields.
+        let time = match old.filter(|old| times(old.recurrence.rule) == times(rule)) {
+            Some(old) => old.next(),
+            None => new.start(now),
+        };
+        let row = new.row_for(cx, time, now);
+        let is_new_queue = cx.state.queue_named(queue).is_none();
+        if is_new_queue {
+            cx.admit_one(Quota::Queues, queue)?;
+            cx.admit_memory(queue_bytes(2 * queue.len()))?;
+        }
+        let size = |row: &Row| row.memory_bytes() + memory_bytes(row);
+        let added = size(&row) + timers.agenda.queue(queue).map_or(QUEUE_BYTES, |_| 0);
+        let checked = cx
+            .check_row_quotas(Space::Timers, [(row.key(), row.memory_bytes())].into_iter())
+            .and_then(|()| timers.check_memory(cx, added, current.as_ref().map_or(0, size)));
+        if let Err(full) = checked {
+            return Ok(Err(full));
+        }
+        if !self.is_dry_run {
+            cx.reserve(row.record_bytes() + 2 * DELTA_BYTES + 3 * queue.len() as u64)?;
+            queue_on_use(cx, queue);
+            timers.put_schedule(cx, row.clone());
+            timers.update_reservation(cx, queue);
+        }
+        Ok(Ok((if old.is_some() { "updated" } else { "created" }, timers.pending(cx, &row))))
+    }
+}
+
+impl Recurring<'_> {
+    /// Gives up the occurrences until now, and returns the next one.
+    fn start(&mut self, now: Now) -> Option<WallTime> {
+        self.mark_handled(now.wall.max(self.floor(now)));
+        Calendar::of(&self.recurrence.rule).ok()?.after(self.recurrence.handled).next()
+    }
+}
+
+tasks! {
+    impl Task for DeleteQueue => bool {
+        |DeleteQueue { queue, force }, cx, timers: Timers|
+            delete_queue(cx, queue, *force, |cx| timers.remove_schedules(cx, queue));
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Read,
+    Pause,
+    Resume,
+    /// Stores a message now. The next occurrence stays as it is.
+    Run,
+    Delete,
+}
+
+pub(crate) struct ControlSchedule {
+    pub(crate) queue: String,
+    pub(crate) name: String,
+    pub(crate) action: Action,
+}
+
+impl Task for ControlSchedule {
+    /// `None` if there is no such schedule. The error says why the queue takes no message.
+    type Output = Option<Result<Pending, String>>;
+    type Uses<'a> = (&'a mut Timers, &'a mut EvidenceKeeper, &'a mut Retention);
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        (timers, keeper, retention): Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let row = cx.state.rows(Space::Timers).get(&schedule_key(&self.queue, &self.name)).cloned();
+        let Some((row, mut schedule)) = row.as_ref().and_then(|row| Some((row, Recurring::of(row)?))) else {
+            return Ok(None);
+        };
+        let now = Now::read(cx);
+        let changed = match (self.action, schedule.recurrence.is_paused) {
+            (Action::Read, _) | (Action::Pause, true) | (Action::Resume, false) => {
+                return Ok(Some(Ok(timers.pending(cx, row))));
+            }
+            (Action::Delete, _) => {
+                timers.remove_schedule(cx, &self.queue, row)?;
+                return Ok(Some(Ok(Pending { row: row.clone(), failure: None })));
+            }
+            (Action::Pause | Action::Resume, was_paused) => {
+                cx.room(row.record_bytes() + GROWTH_BYTES)?;
+                schedule.recurrence.is_paused = !was_paused;
+                let time = schedule.start(now);
+                schedule.row_for(cx, time, now)
+            }
+            (Action::Run, _) => {
+                let (id, next) = (occurrence_id(&self.name, now.wall) + "-manual", schedule.next());
+                match schedule.store(
+                    cx,
+                    (keeper, retention, &mut Batch::default()),
+                    (&id, now.wall),
+                    next,
+                    now,
+                )? {
+                    Ok(row) => row,
+                    Err(error) => return Ok(Some(Err(error))),
+                }
+            }
+        };
+        timers.put_schedule(cx, changed.clone());
+        timers.update_reservation(cx, &self.queue);
+        Ok(Some(Ok(timers.pending(cx, &changed))))
+    }
+}
+
+/// Lists the schedules that the caller may see, by queue and name.
+pub(crate) struct ListSchedules {
+    prefix: Vec<u8>,
+    after: Vec<u8>,
+    limit: usize,
+    found: Vec<Pending>,
+}
+
+impl ListSchedules {
+    pub(crate) fn new(queue: Option<&str>, after: Option<(&str, &str)>, limit: usize) -> ListSchedules {
+        let prefix = queue.map(|queue| schedule_key(queue, "")).unwrap_or_default();
+        let after =
+            after.map(|(queue, name)| schedule_key(queue, name)).unwrap_or_default().max(prefix.clone());
+        ListSchedules { prefix, after, limit, found: Vec::new() }
+    }
+}
+
+impl Task for ListSchedules {
+    type Output = Vec<Pending>;
+    type Uses<'a> = &'a mut Timers;
+    const READ_ONLY: bool = true;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        timers: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        for (visited, row) in timers.agenda.schedules_after(&self.after).enumerate() {
+            if self.found.len() == self.limit || !row.key().starts_with(&self.prefix) {
+                break;
+            }
+            if str::from_utf8(queue_of(row.key())).is_ok_and(|queue| cx.sees(queue)) {
+                self.found.push(timers.pending(cx, row));
+            }
+            if visited == LISTED_PER_STEP {
+                self.after = row.key().to_vec();
+                return Err(Wait::Yield.into());
+            }
+        }
+        Ok(std::mem::take(&mut self.found))
+    }
+}

@@ -1,0 +1,1 @@
+//! Schedules against a manual clock.

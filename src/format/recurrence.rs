@@ -1,0 +1,122 @@
+//! The part of a timer's row that makes it a schedule.
+
+use super::DecodeError;
+use super::wire::{Reader, put_varint, put_varint_text};
+use crate::types::{Offset, PartitionId, WallTime, enum_table};
+
+/// The format version that introduced schedules.
+pub(crate) const SINCE_FORMAT: u16 = 5;
+
+enum_table! {
+    /// What happens to missed occurrences. The order is that of the encoding.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) enum CatchUp {
+        #[default]
+        One => "one",
+        All => "all",
+        None => "none",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
+}
+
+/// When a schedule runs, as it was declared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Rule<'a> {
+    /// Both are empty if `every_seconds` is set.
+    pub(crate) cron: &'a str,
+    pub(crate) timezone: &'a str,
+    pub(crate) every_seconds: u32,
+    pub(crate) catch_up: CatchUp,
+    pub(crate) skips_unfinished: bool,
+}
+
+/// The last message that a schedule stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LastRun<'a> {
+    pub(crate) at: WallTime,
+    pub(crate) transaction_id: &'a str,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// A schedule's rule and progress.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Recurrence<'a> {
+    pub(crate) rule: Rule<'a>,
+    pub(crate) is_paused: bool,
+    /// The time up to which occurrences were last handled, and the highest such time. They differ after a clock step.
+    pub(crate) handled: WallTime,
+    pub(crate) highest: WallTime,
+    /// The occurrences that were skipped since the last run.
+    pub(crate) skipped: u64,
+    pub(crate) last_run: Option<LastRun<'a>>,
+}
+
+impl<'a> Recurrence<'a> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let rule = &self.rule;
+        put_varint_text(out, rule.cron);
+        put_varint_text(out, rule.timezone);
+        put_varint(out, rule.every_seconds.into());
+        out.extend([rule.catch_up as u8, rule.skips_unfinished.into(), self.is_paused.into()]);
+        [self.handled.0, self.highest.0, self.skipped].into_iter().for_each(|number| put_varint(out, number));
+        if let Some(run) = &self.last_run {
+            [run.at.0, run.partition.0, run.offset.0].into_iter().for_each(|number| put_varint(out, number));
+            put_varint_text(out, run.transaction_id);
+        }
+    }
+
+    pub(super) fn read(reader: &mut Reader<'a>) -> Result<Recurrence<'a>, DecodeError> {
+        let (cron, timezone) = (reader.varint_text("cron")?, reader.varint_text("time zone")?);
+        let (every_seconds, catch_up) = (reader.varint32("interval")?, reader.u8()?);
+        let catch_up = *CatchUp::ALL
+            .get(usize::from(catch_up))
+            .ok_or_else(|| reader.field("catch-up", catch_up.into()))?;
+        Ok(Recurrence {
+            rule: Rule { cron, timezone, every_seconds, catch_up, skips_unfinished: reader.flag("skips")? },
+            is_paused: reader.flag("paused")?,
+            handled: WallTime(reader.varint()?),
+            highest: WallTime(reader.varint()?),
+            skipped: reader.varint()?,
+            last_run: match reader.rest() {
+                [] => None,
+                _ => Some(LastRun {
+                    at: WallTime(reader.varint()?),
+                    partition: PartitionId(reader.varint()?),
+                    offset: Offset(reader.varint()?),
+                    transaction_id: reader.varint_text("transaction id")?,
+                }),
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recurrence_has_a_stable_encoding() {
+        let (partition, offset) = (PartitionId(6), Offset(7));
+        let recurrence = Recurrence {
+            rule: Rule {
+                cron: "c",
+                timezone: "z",
+                every_seconds: 9,
+                catch_up: CatchUp::None,
+                skips_unfinished: true,
+            },
+            is_paused: false,
+            handled: WallTime(2),
+            highest: WallTime(3),
+            skipped: 4,
+            last_run: Some(LastRun { at: WallTime(5), transaction_id: "t", partition, offset }),
+        };
+        let mut bytes = Vec::new();
+        recurrence.encode(&mut bytes);
+        assert_eq!(bytes, b"\x01c\x01z\x09\x02\x01\0\x02\x03\x04\x05\x06\x07\x01t");
+        assert_eq!(Recurrence::read(&mut Reader::new("test", &bytes)), Ok(recurrence));
+    }
+}

@@ -1,0 +1,241 @@
+//! Validates schedules, and describes stored ones.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::batch::{Item, PushBatch};
+use super::error::clip;
+use super::headers::{self, Headers};
+use super::inflight::account::charge;
+use super::json::schema::Timestamp;
+use super::json::{Count, Text, document, envelope, given, payload_depth};
+use super::{Error, ErrorKind, Service};
+use crate::broker::timers::query::Pending;
+use crate::broker::timers::recurring::Recurring;
+use crate::broker::timers::recurring::calendar::Calendar;
+pub(crate) use crate::broker::timers::recurring::tasks::{Action, ListSchedules};
+use crate::broker::timers::recurring::tasks::{ControlSchedule, DeclareSchedule};
+use crate::format::headers::split_headers;
+use crate::format::recurrence::CatchUp;
+use crate::types::DEFAULT_PARTITION;
+
+const NAME_BYTES_MAX: usize = 200;
+const CRON_BYTES_MAX: usize = 512;
+const EVERY_SECONDS_MAX: u64 = 366 * 86_400;
+
+/// Every occurrence writes the payload twice.
+const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+
+/// A page of a listing ends after this many bytes of schedules.
+const PAGE_BYTES: u64 = 1 << 20;
+
+envelope!(
+    /// A recurring message. It needs either `cron` or `everySeconds`.
+    strict ScheduleRequest {
+        /// Minute, hour, day of month, month and day of week. With six fields, the first is the second.
+        "cron" cron: Option<Text<'a>> => {"maxLength": CRON_BYTES_MAX},
+        /// The IANA time zone of `cron`. The default is UTC.
+        "timezone" timezone: Option<Text<'a>>,
+        /// The interval. Occurrences are its multiples since 1970.
+        "everySeconds" every_seconds: Option<Count> => {"minimum": 1, "maximum": EVERY_SECONDS_MAX},
+        /// Any JSON of up to 64 KiB. The default is `{}`.
+        "payload" payload: &'a RawValue,
+        /// Up to 64 strings and 8 KiB that are delivered with each message.
+        "headers" headers: &'a RawValue as Option<Headers>,
+        /// The default is `Default`.
+        "partition" partition: Option<Text<'a>>,
+        /// Which missed occurrences are stored: the last `one` (the default), `all` of the last 100, or `none`.
+        "catchUp" catch_up: Option<Text<'a>> => {"enum": ["one", "all", "none", null]},
+        /// Skip an occurrence while a consumer group has not finished the previous one.
+        "skipIfUnfinished" skips_unfinished: Option<bool>,
+    }
+);
+
+/// A schedule and its progress.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Schedule {
+    pub(crate) queue: String,
+    pub(crate) name: String,
+    cron: Option<String>,
+    timezone: Option<String>,
+    every_seconds: Option<u32>,
+    /// Absent if its encryption key is missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<Box<RawValue>>,
+    #[schemars(with = "Option<Headers>")]
+    headers: Option<Box<RawValue>>,
+    partition: Option<String>,
+    catch_up: &'static str,
+    skip_if_unfinished: bool,
+    pub(crate) paused: bool,
+    /// The next three occurrences, or none while it is paused. The first is in the past while it is blocked.
+    next_runs: Vec<Timestamp>,
+    last_run: Option<ScheduleRun>,
+    /// The occurrences that were skipped since the last run.
+    skipped: u64,
+    /// Why it stores no messages now.
+    last_error: Option<String>,
+    created_at: Timestamp,
+}
+
+/// A message that a schedule has stored.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ScheduleRun {
+    at: Timestamp,
+    transaction_id: String,
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, "bad_schedule", text)
+}
+
+impl Service {
+    fn describe_schedule(&self, Pending { row, failure }: &Pending) -> Result<Schedule, Error> {
+        charge(4 * row.value().len() + 2048)?;
+        let schedule = Recurring::of(row).ok_or_else(|| Error::internal("a stored schedule is invalid"))?;
+        let (timer, recurrence, rule) = (schedule.timer, schedule.recurrence, schedule.recurrence.rule);
+        let (calendar, content) = (Calendar::of(&rule), schedule.content(self.status.encryption.keys()));
+        let (headers, payload) = content.as_deref().map(split_headers).unwrap_or_default();
+        let later = calendar.iter().zip(schedule.next()).flat_map(|(calendar, next)| calendar.after(next));
+        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        Ok(Schedule {
+            queue: timer.queue.to_owned(),
+            name: timer.key.to_owned(),
+            cron: text(rule.cron),
+            timezone: text(rule.timezone),
+            every_seconds: Some(rule.every_seconds).filter(|seconds| *seconds > 0),
+            payload: serde_json::from_slice(payload).ok(),
+            headers: serde_json::from_slice(headers).ok(),
+            partition: text(timer.partition).filter(|name| name != DEFAULT_PARTITION),
+            catch_up: rule.catch_up.name(),
+            skip_if_unfinished: rule.skips_unfinished,
+            paused: recurrence.is_paused,
+            next_runs: schedule.next().into_iter().chain(later).take(3).map(Timestamp).collect(),
+            last_run: recurrence.last_run.map(|run| ScheduleRun {
+                at: Timestamp(run.at),
+                transaction_id: run.transaction_id.to_owned(),
+            }),
+            skipped: recurrence.skipped,
+            last_error: (failure.as_ref().map(|failure| failure.error.to_string()))
+                .or_else(|| calendar.as_ref().err().cloned())
+                .or_else(|| content.as_ref().err().map(ToString::to_string)),
+            created_at: Timestamp(timer.created),
+        })
+    }
+
+    fn schedule_task(
+        &self,
+        queue: &str,
+        name: &str,
+        sent: &ScheduleRequest<'_>,
+    ) -> Result<DeclareSchedule, Error> {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len())
+            || name.contains(|it: char| it == '/' || it.is_control())
+        {
+            return Err(invalid(format!(
+                "a schedule's name must have 1 to {NAME_BYTES_MAX} bytes, without slashes and control characters"
+            )));
+        }
+        let (cron, timezone) = (given(&sent.cron).map(str::trim), given(&sent.timezone).map(str::trim));
+        let (cron, timezone, every_seconds) = match (cron, timezone, sent.every_seconds.flatten()) {
+            (Some(cron), ..) if cron.len() > CRON_BYTES_MAX => {
+                return Err(invalid(format!("cron exceeds {CRON_BYTES_MAX} bytes; use ranges and steps")));
+            }
+            (Some(cron), zone, None) => (cron, clip(zone.unwrap_or("UTC"), 100), 0),
+            (None, None, Some(Count(seconds @ 1..=EVERY_SECONDS_MAX))) => ("", "", seconds as u32),
+            (None, None, Some(_)) => {
+                return Err(invalid(format!("everySeconds must be from 1 to {EVERY_SECONDS_MAX}")));
+            }
+            (None, Some(_), Some(_)) => {
+                return Err(invalid(
+                    "everySeconds has no time zone; remove timezone, or use cron for a time of day",
+                ));
+            }
+            _ => return Err(invalid("a schedule needs exactly one of cron and everySeconds")),
+        };
+        let catch_up = given(&sent.catch_up).unwrap_or("one");
+        let catch_up = CatchUp::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(catch_up));
+        let payload = sent.payload.map_or("{}", RawValue::get);
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            let text = format!("payload exceeds {PAYLOAD_BYTES_MAX} bytes; send a reference to the data");
+            return Err(Error::new(ErrorKind::TooLarge, "payload_too_large", text));
+        }
+        let mut batch = PushBatch::new(self.handle()?, &self.config.limits);
+        let item = Item {
+            queue,
+            partition: given(&sent.partition).unwrap_or_default(),
+            transaction_id: name,
+            id: None,
+            trace: None,
+            payload: document(payload.as_bytes(), payload_depth(&self.config.limits)).map_err(invalid)?,
+            headers: headers::sent(sent.headers),
+        };
+        batch.put(item, format_args!("schedule"))?;
+        Ok(DeclareSchedule {
+            name: name.to_owned(),
+            cron: cron.split_whitespace().collect::<Vec<_>>().join(" "),
+            timezone: timezone.to_owned(),
+            every_seconds,
+            catch_up: catch_up.ok_or_else(|| invalid("catchUp must be one, all or none"))?,
+            skips_unfinished: sent.skips_unfinished.flatten().unwrap_or(false),
+            message: batch.finish().0.pop().expect("one item makes one group"),
+            is_dry_run: false,
+        })
+    }
+
+    /// Creates or changes a schedule. Returns `created`, `updated` or `unchanged`, and the schedule.
+    pub(crate) async fn declare_schedule(
+        &self,
+        (queue, name): (&str, &str),
+        sent: &ScheduleRequest<'_>,
+        is_dry_run: bool,
+    ) -> Result<(&'static str, Schedule), Error> {
+        let task = DeclareSchedule { is_dry_run, ..self.schedule_task(queue, name, sent)? };
+        if Calendar::of(&task.rule()).map_err(invalid)?.after(self.wall_time()?).next().is_none() {
+            return Err(invalid(format!(
+                "cron {:?} never fires; check its day of month and month",
+                task.cron
+            )));
+        }
+        let (status, stored) = self.run(task).await??;
+        Ok((status, self.describe_schedule(&stored)?))
+    }
+
+    pub(crate) async fn control_schedule(
+        &self,
+        queue: String,
+        name: String,
+        action: Action,
+    ) -> Result<Schedule, Error> {
+        match self.run(ControlSchedule { queue, name, action }).await? {
+            Some(Ok(stored)) => self.describe_schedule(&stored),
+            Some(Err(cause)) => {
+                Err(Error::conflict("schedule_blocked", format!("no message was stored: {cause}")))
+            }
+            None => Err(Error::missing(
+                "schedule_not_found",
+                "the queue has no schedule with this name; `combctl schedules list` shows them",
+            )),
+        }
+    }
+
+    /// Up to `limit` schedules, and whether there are more. `page` must ask for one more.
+    pub(crate) async fn schedules(
+        &self,
+        page: ListSchedules,
+        limit: usize,
+    ) -> Result<(Vec<Schedule>, bool), Error> {
+        let (found, mut bytes) = (self.run(page).await?, 0);
+        let listed = found.iter().take(limit).take_while(|stored| {
+            let before = bytes;
+            bytes += stored.row.memory_bytes();
+            before < PAGE_BYTES
+        });
+        let listed: Vec<_> = listed.map(|stored| self.describe_schedule(stored)).collect::<Result<_, _>>()?;
+        let is_truncated = listed.len() < found.len();
+        Ok((listed, is_truncated))
+    }
+}
