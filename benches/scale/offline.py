@@ -32,13 +32,15 @@ COMMANDS = {
     "salvage": "salvage copy",
     "replay": "replay load --to-data copy",
     "one": "export load --partition p0000001",
-    # This changes the directories, so it comes last.
+    # These change the directories, so they come last.
+    "verify-killed": "verify",
     "one-killed": "export load --partition p0000001",
 }
 HISTORY = {"history": "export load", "history-log-order": "export load --order log"}
 TITLES = {name: f"`{command}`" for name, command in COMMANDS.items()}
 TITLES |= {name: f"`{command}` of the history" for name, command in HISTORY.items()}
-TITLES["one-killed"] += ", after 700,000 pushes to stored partitions and SIGKILL"
+for killed in ("verify-killed", "one-killed"):
+    TITLES[killed] += ", after 700,000 pushes to stored partitions and SIGKILL"
 FIGURES = {f"{size}: {name}": digits for size in SIZES for name, digits in (("peak MiB", 0), ("CPU seconds", 1))}
 FIGURES["fetched per stored byte"] = 2
 
@@ -99,7 +101,7 @@ class Scenarios:
     def on_partitions(self, name: str) -> Json:
         figures: Json = {}
         for size, daemon in self.partitions.items():
-            if name == "one-killed":
+            if name.endswith("killed"):
                 daemon.start()
                 daemon.fill(scaled(self.options, 700_000), scaled(self.options, SIZES[size]), payload=80, connections=8)
                 daemon.stop(signal.SIGKILL)

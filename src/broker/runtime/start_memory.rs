@@ -21,6 +21,9 @@ use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
 use crate::types::{FileNumber, LogId, PartitionId};
 
+/// An offline command reads the index file of a replayed segment whose rows take more than this.
+const OFFLINE_ROWS_BYTES: u64 = 8 << 20;
+
 /// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
 pub(super) fn recover<F: Fs>(
     fs: &F,
@@ -269,9 +272,18 @@ impl MemoryGuard<State> for Guard<'_> {
     }
 
     fn surplus_rows(&self, state: &State, segment: FileNumber) -> Option<Arc<SegmentRows>> {
-        let shares = self.budget.shares()?;
+        let Some(shares) = self.budget.shares() else {
+            return state
+                .index
+                .rows(segment)
+                .filter(|rows| self.is_offline && rows.bytes() > OFFLINE_ROWS_BYTES);
+        };
         let is_short = state.index.resident_bytes() > shares.for_caches().min(shares.limit.bytes / 16);
         state.index.rows(segment).filter(|_| is_short || (state.can_page() && shares.fullness() > 0.5))
+    }
+
+    fn writes_indexes(&self) -> bool {
+        !self.is_offline
     }
 
     fn forget_rows(&mut self, state: &mut State, segment: FileNumber) {

@@ -56,6 +56,11 @@ pub(crate) trait MemoryGuard<M> {
         None
     }
 
+    /// Whether a missing index file may be written, so that its rows can leave memory.
+    fn writes_indexes(&self) -> bool {
+        true
+    }
+
     /// The segment has an index file now.
     fn forget_rows(&mut self, _machine: &mut M, _segment: FileNumber) {}
 }
@@ -130,7 +135,14 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             let Some(rows) = self.checks.guard.surplus_rows(&self.machine, segment) else { return };
             self.left.pop_front();
-            if let Err(error) = self.ensure_index(segment, &rows) {
+            let has_index = self.has_index(segment, &rows);
+            if !has_index && !self.checks.guard.writes_indexes() {
+                continue;
+            }
+            if !has_index
+                && let Err(error) =
+                    index_file::write(self.fs, self.layout, self.superblock.0.log, segment, &rows)
+            {
                 tracing::warn!(
                     "cannot write the index of segment {segment}, so it stays in memory: {error}; check the \
                      disk and its free space"
@@ -143,19 +155,14 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
     }
 
-    fn ensure_index(&self, segment: FileNumber, rows: &SegmentRows) -> io::Result<()> {
+    fn has_index(&self, segment: FileNumber, rows: &SegmentRows) -> bool {
         let log = self.superblock.0.log;
         let file = self.fs.open(&self.layout.index(segment), OpenMode::Read).ok();
         let sealed = file.and_then(|file| Sealed::open(file, log, segment).ok());
-        let is_complete = sealed.is_some_and(|sealed| {
+        sealed.is_some_and(|sealed| {
             let info = sealed.info();
             (info.runs as usize, info.messages as usize, info.last_logged)
                 == (rows.runs(), rows.ids(), rows.last_logged())
-        });
-        if is_complete {
-            Ok(())
-        } else {
-            index_file::write(self.fs, self.layout, log, segment, rows).map(drop)
-        }
+        })
     }
 }

@@ -88,7 +88,7 @@ pub(crate) fn backup(
     }
     let log = directory.log();
     let damaged = copy(&mut directory, target, log, offloaded)?;
-    report(&directory, &lost, &damaged, target, output)
+    report(&mut directory, &lost, &damaged, target, output)
 }
 
 /// Runs `restore`.
@@ -172,13 +172,14 @@ pub(crate) fn copy_anew(
 
 /// Reads the copy as a start would, and says what it is. Returns whether every retained message can be read.
 fn report(
-    directory: &Directory,
+    directory: &mut Directory,
     lost: &LostWork,
     damaged: &[Damaged],
     target: &Path,
     output: &Output,
 ) -> Result<bool, Failure> {
     name_damage(damaged);
+    directory.release_state();
     let copy = Loading::Paged.during(|| Directory::open(target))?;
     if copy.last_seq != directory.last_seq {
         let (one, other) = (copy.last_seq, directory.last_seq);

@@ -169,13 +169,13 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     }
 }
 
-fn write(Inside(comb): &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
-    let result = match items {
+fn write(inside: &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+    let result = inside.write(items.len(), |comb| match items {
         [item @ Item { repeat_id: Some(id), .. }] => {
             comb.import(item.to_push(), id).map(|pushed| vec![pushed])
         }
         _ => comb.push_batch(&items.iter().map(Item::to_push).collect::<Vec<_>>()),
-    };
+    });
     let results = result.map_err(|error| {
         let cause = format!("{} ({})", explain(&error), error.code());
         match error.kind() {

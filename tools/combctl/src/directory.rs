@@ -238,6 +238,18 @@ impl Directory {
         Directory::recover_view(layout, block, live, view)
     }
 
+    /// Frees the state, so that a copy of the directory can be opened in the same memory.
+    pub(crate) fn release_state(&mut self) {
+        self.state = State::default();
+    }
+
+    /// Undoes `release_state`, without the changes that the command had made.
+    pub(crate) fn reload_state(&mut self) -> Result<(), Failure> {
+        self.state =
+            crate::partitions::recover_state(&self.view, &self.layout, &self.superblock, &|_, _| ())?.machine;
+        Ok(())
+    }
+
     /// Recovers the state after commits were added to the view.
     pub(crate) fn recover_again(self) -> Result<Directory, Failure> {
         drop(self.state);

@@ -1,9 +1,10 @@
 //! Stores messages in an offline data directory, through the embedded API.
 
+use std::cell::RefCell;
 use std::path::Path;
 
-use comb::Comb;
-use comb::io::{Usage, memory_limit};
+use comb::io::{Usage, keep_large_blocks_apart, memory_limit};
+use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::identify;
 use crate::failure::Failure;
@@ -17,6 +18,9 @@ const SETTINGS: [(&str, &str); 4] = [
     ("log.resident_index_bytes", "0"),
     ("io.index_reads", "positional"),
 ];
+
+/// A partition stays in memory until its segment is sealed, so the segment size decides the peak.
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The lowest `memory.limit`.
 const LIMIT_MIN: u64 = 32 << 20;
@@ -32,7 +36,11 @@ pub(crate) fn explain(error: &comb::Error) -> String {
 }
 
 /// A data directory that is locked until this is dropped.
-pub(crate) struct Inside(pub(crate) Comb);
+pub(crate) struct Inside {
+    comb: RefCell<Comb>,
+    /// Opens it with segments of the default size. It is taken when a message needs them.
+    for_large_messages: RefCell<Option<Builder>>,
+}
 
 impl Inside {
     /// Recovers a directory. One that is empty or missing becomes a new log.
@@ -52,15 +60,34 @@ impl Inside {
         }
         let builder =
             SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));
-        keys.configure(builder.set("memory.limit", memory_share()))
-            .open()
-            .map(Inside)
-            .map_err(|error| Failure::Plain(explain(&error)))
+        let builder = keys.configure(builder.set("memory.limit", memory_share()));
+        // Otherwise the allocator of the C library keeps the buffers of each index file that was built.
+        keep_large_blocks_apart();
+        let comb = builder.clone().set("log.segment_bytes", SEGMENT_BYTES).open();
+        let comb = comb.map_err(|error| Failure::Plain(explain(&error)))?;
+        Ok(Inside { comb: comb.into(), for_large_messages: Some(builder).into() })
+    }
+
+    /// Runs a write of so many messages.
+    pub(crate) fn write<T>(
+        &self,
+        messages: usize,
+        write: impl Fn(&Comb) -> Result<T, comb::Error>,
+    ) -> Result<T, comb::Error> {
+        let result = write(&self.comb.borrow());
+        let is_too_large =
+            messages == 1 && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooLarge);
+        let Some(builder) = self.for_large_messages.borrow_mut().take_if(|_| is_too_large) else {
+            return result;
+        };
+        self.comb.borrow().close()?;
+        self.comb.replace(builder.open()?);
+        write(&self.comb.borrow())
     }
 
     /// Sets `encryptionEnabled` on a queue.
     pub(crate) fn encrypt(&self, queue: &str) -> Result<(), Failure> {
-        let configured = self.0.configure(queue, serde_json::json!({"encryptionEnabled": true}));
+        let configured = self.comb.borrow().configure(queue, serde_json::json!({"encryptionEnabled": true}));
         configured.map(drop).map_err(|error| Failure::Plain(error.to_string()))
     }
 }

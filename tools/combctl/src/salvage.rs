@@ -82,12 +82,14 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     if found.as_ref().is_ok_and(|directory| directory.last_seq == Seq(0)) {
         found = Err("nothing was ever written to this log".to_owned());
     }
+    let mut loading = Loading::Checked;
     if found.is_err()
         && [block.checkpoint, block.previous_checkpoint]
             .iter()
             .any(|seq| !lost_rows(&layout, &block, *seq).is_empty())
     {
-        found = Loading::Salvage.during(find)?;
+        loading = Loading::Salvage;
+        found = loading.during(find)?;
     }
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
@@ -106,12 +108,15 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     let (restored, why) = match found {
         Ok(mut directory) => match restore(&mut directory, target)? {
-            Ok(damaged) => (Some((directory, damaged)), None),
+            Ok(damaged) => {
+                loading.during(|| directory.reload_state())?;
+                (Some((directory, damaged)), None)
+            }
             Err(why) => (None, Some(why)),
         },
         Err(why) => (None, Some(why)),
     };
-    let (restored, damaged) = restored.unzip();
+    let (mut restored, damaged) = restored.unzip();
     let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
     let mut rest = Rest::new(&layout, &block, made_up, spools);
     crate::scan::redo(&rest.view, &layout, &block)?;
@@ -133,6 +138,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
     rest.messages(restored.as_ref())?;
+    restored.iter_mut().for_each(Directory::release_state);
     if restored.as_ref().is_some_and(|it| it.raft_commits > 0 && it.last_seq >= rest.reached) {
         // The Raft log has replaced the corrupt commits.
         rest.lost.truncate(lost_in_copy);
@@ -193,6 +199,7 @@ fn restore(directory: &mut Directory, target: &Path) -> Result<Result<Vec<Damage
     let damaged = copy_anew(directory, target, crate::remote::Offloaded::Refer)?;
     // A relative one may be a word of the refusal, such as `backup`.
     let copy = std::path::absolute(target)?;
+    directory.release_state();
     match Directory::open(&copy) {
         Err(Failure::Refused { why, .. }) => {
             // The target may be a mount point. If a removal fails, no daemon starts on what remains.

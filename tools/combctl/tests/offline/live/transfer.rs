@@ -44,6 +44,19 @@ fn peeked_messages_that_share_an_id_are_all_imported_once() {
 }
 
 #[test]
+fn an_offline_import_takes_a_message_that_exceeds_its_small_segments() {
+    let (lane, cli) = with_repeated_ids("large");
+    let line =
+        |id, bytes| json!({"queue": "q", "transactionId": id, "payload": "x".repeat(bytes)}).to_string();
+    let lines = [line("a", 1), line("b", 9 << 20), line("c", 1)].join("\n");
+    let import =
+        format!("import - --json --to-data {}", lane.api.daemon.data().with_file_name("large").display());
+    for stored in [3, 0] {
+        assert_eq!(cli.feed(&import, &lines, 0).json(), json!({"stored": stored, "duplicates": 3 - stored}));
+    }
+}
+
+#[test]
 fn a_skipped_message_with_another_payload_fails_the_import() {
     let (lane, cli) = with_repeated_ids("conflicts");
     let import = |into: &str| format!("import - --json --into {into} --url {}", cli.url);
