@@ -4,7 +4,7 @@
 import argparse
 
 from compare import comparison
-from features import archive, compressed, contracts, pool, security
+from features import archive, compressed, contracts, jobs, pool, security
 from load import aged, steady
 from scale import offline, partitions
 
@@ -16,5 +16,5 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, cluster):
+    for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, jobs, cluster):
         module.BENCHMARK.publish(check)

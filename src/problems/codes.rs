@@ -80,7 +80,7 @@ codes! {
         "free what the quota counts, or raise it with `combctl policies set`";
     TimersLate "timers_late" Critical "timers-are-late"
         "timers are due but have not fired"
-        "read their last error with `combctl timers list`; usually the queue is at maxBacklog, or the disk or memory is full";
+        "read their last error with `combctl timers list` or `combctl schedules list`; usually the queue is at maxBacklog, or the disk or memory is full";
     Corrupt "corrupt" Critical "corruption"
         "a data file is corrupt or missing"
         "check the disk, and run `combctl verify`";

@@ -28,7 +28,8 @@ async fn transact(api: &Api, items: Value) -> Value {
 #[tokio::test]
 async fn duplicates_are_found_after_any_change_of_the_count() {
     let (api, queue, mut originals) = (Api::shared(), &unique("jobs"), Vec::new());
-    for (count, end) in [0, 4, 1024, 3, 0, 65_536, 1].into_iter().zip((20..).step_by(20)) {
+    let counts = json!([0, 4, "each", 1024, 3, 0, "each", 65_536, 1]);
+    for (count, end) in counts.as_array().unwrap().iter().zip((20..).step_by(20)) {
         api.configure(queue, json!({"autoPartitions": count})).await;
         for (id, result) in
             (0..end).chain([end - 1]).zip(api.push_items(items(queue, (0..end).chain([end - 1]))).await)
@@ -40,7 +41,38 @@ async fn duplicates_are_found_after_any_change_of_the_count() {
         assert_eq!(api.push_items(items(queue, [end / 2])).await[0].status, "duplicate");
         assert_eq!(transact(&api, items(queue, [999, end / 2])).await["reason"], "duplicate");
     }
-    assert_eq!(stored(&api, queue).await.len(), 140);
+    assert_eq!(stored(&api, queue).await.len(), 180);
+}
+
+#[tokio::test]
+async fn each_job_has_a_partition_that_goes_when_the_job_is_finished() {
+    let api = Api::of(Arc::new(Daemon::start(&[SMALL_FILES, &["--log-retention-sweep-ms=50"]].concat())));
+    let each = json!({"autoPartitions": "each", "retentionEnabled": true, "completedRetentionSeconds": 1});
+    api.configure("jobs", each).await;
+    let push = async |ids| {
+        let results = api.post("/api/v1/push", &json!({"items": items("jobs", ids)})).await.json();
+        let text = |result: &Value, field| result[field].as_str().unwrap().to_owned();
+        Vec::from_iter(
+            results.as_array().unwrap().iter().map(|it| (text(it, "status"), text(it, "partition"))),
+        )
+    };
+    let first = [push(0..1).await, push(1..20).await].concat();
+    let names = BTreeSet::from_iter(first.iter().map(|(_, name)| name.as_str()));
+    let query = [("consumerGroup", "g"), ("subscriptionMode", "all"), ("batch", "20"), ("autoAck", "true")];
+    let popped = api.pop("/queue/jobs", &query).await;
+    assert_eq!(
+        (names.len(), BTreeSet::from_iter(popped.messages.iter().map(|it| &*it.partition))),
+        (20, names)
+    );
+    let partitions = async || api.get("/api/v1/resources/queues/jobs").await.json()["partitions"].take();
+    eventually(async || (partitions().await == json!([])).then_some(())).await;
+    api.daemon.kill();
+    api.daemon.restart();
+    let duplicates = Vec::from_iter(first.iter().map(|(_, name)| ("duplicate".to_owned(), name.clone())));
+    for option in [json!("each"), json!(8), json!(0)] {
+        api.configure("jobs", json!({"autoPartitions": option})).await;
+        assert_eq!([push(0..1).await, push(1..20).await].concat(), duplicates);
+    }
 }
 
 #[tokio::test]

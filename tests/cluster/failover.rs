@@ -33,6 +33,12 @@ async fn all_kinds_of_state_survive_the_loss_of_the_leader() {
     let timers = lane(follower);
     let timer = json!({"op": "schedule", "queue": timers.queue, "timerKey": "t", "txn": "t", "delayMs": 1500, "payload": "MQ=="});
     assert_eq!(api.post("/api/v1/timers", &json!({"operations": [timer]})).await.status, 200);
+    let ticks = lane(follower);
+    ticks.configure(json!({"dedupWindowSeconds": 0})).await;
+    let every_second = json!({"everySeconds": 1, "catchUp": "all", "partition": ticks.partition});
+    let schedule = format!("/api/v1/schedules/{}/tick", ticks.queue);
+    assert_eq!(api.put(&schedule, &every_second).await.status, 200);
+    assert!(!long_poll(&ticks.group("early")).await.unwrap().is_empty());
 
     let term = leader.status().await["term"].as_u64();
     leader.daemon.kill();
@@ -49,6 +55,17 @@ async fn all_kinds_of_state_survive_the_loss_of_the_leader() {
     assert!(desk.reserve().await.fence() > job.fence());
     assert_eq!(api.get("/api/v1/kv/n/k").await.json()["value"], 7);
     assert_eq!(long_poll(&timers).await.unwrap(), ["t"]);
+    let failed_over = jiff::Timestamp::now().as_second();
+    let mut seconds = Vec::new();
+    testkit::wait::until(async || {
+        let popped = ticks.pop(100).await;
+        let second = |id: &&str| id["tick@".len()..].parse::<jiff::Timestamp>().unwrap().as_second();
+        seconds.extend(popped.ids().iter().map(second));
+        (popped.messages.is_empty() || all_succeed(&ticks.complete(&popped).await))
+            && seconds.last() > Some(&failed_over)
+    })
+    .await;
+    assert!(seconds.windows(2).all(|pair| pair[1] == pair[0] + 1), "{seconds:?}");
 
     leader.rejoin().await;
     transfer(follower, leader).await;

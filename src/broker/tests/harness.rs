@@ -30,7 +30,7 @@ pub(in crate::broker) struct Harness<const SETTLES: bool> {
     pub(super) messages: u128,
     pub(super) leases: u128,
     pub(super) callers: u64,
-    clock: Clock,
+    pub(in crate::broker) clock: Clock,
     parked: BTreeMap<Caller, Box<dyn Any>>,
     looked_up: usize,
     epoch: u64,

@@ -235,6 +235,7 @@ fn keys_timers_and_contracts_have_quotas() {
         json!({"operations": [push("b", "p", "1")], "kv": [put("a.more", "k")]}),
     );
     team.rejects("timerBytes", "POST timers", timer("a.1", "2", 9_000_000));
+    team.rejects("timerBytes", "PUT schedules/a.1/s", json!({"cron": "@yearly"}));
     team.rejects("contracts", "PUT contracts/a.1/h", json!({}));
     // Replacements, and other teams.
     team.ok("POST kv", json!({"operations": [put("a.keys", "99-999"), put("b", "k")]}));

@@ -18,8 +18,14 @@ fn riders_and_timer_lists_respect_the_scope_and_positions_are_audited() {
         ] {
             assert_eq!(server.call(&token, "POST transaction", &body).0, status, "{body}");
         }
+        let (declare, yearly) = (format!("PUT schedules/{queue}/s"), json!({"cron": "@yearly"}));
+        server.ok(&owner_token(), &declare, &yearly);
+        assert_eq!(server.call(&token, &declare, &yearly).0, status);
+        assert_eq!(server.call(&token, &format!("POST schedules/{queue}/s/run"), &json!({})).0, status);
     }
     assert_eq!(server.get(&token, "resources/timers")["queues"], json!([{"queue": "mine", "timers": 1}]));
     assert_eq!(server.get(&owner_token(), "timers/theirs/k")["producerSub"], "olga");
+    assert_eq!(server.get(&token, "schedules")["schedules"].as_array().map(Vec::len), Some(1));
+    server.daemon.expect_log(r#""cron":"@yearly""#);
     server.daemon.expect_log("group.seek");
 }

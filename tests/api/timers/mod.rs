@@ -1,5 +1,6 @@
 //! Timers, and the riders of a transaction.
 
+mod jobs;
 mod riders;
 
 use std::sync::Arc;

@@ -38,7 +38,8 @@ pub fn run(seed: u64) -> Result<(), Failure> {
 impl Simulation {
     fn resize(&mut self) -> Result<(), Failure> {
         let mut policy = PolicyPatch::default();
-        policy.auto_partitions = Patch::Set(self.random.pick(&[0, 1, 2, 7, 40, 1024]));
+        // The maximum stands for "each".
+        policy.auto_partitions = Patch::Set(self.random.pick(&[0, 1, 2, 7, 40, 1024, u32::MAX, u32::MAX]));
         policy.partition_idle_seconds = Patch::Set(Some(self.random.pick(&[0, 1])));
         let mut change = Configure { queue: QUEUE.to_owned(), ..Configure::default() };
         change.options.dedup_window_seconds = Patch::Set(86_400);

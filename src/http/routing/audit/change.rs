@@ -55,6 +55,11 @@ const PLAIN: &[&str] = &[
     "source_queue",
     "sink_queue",
     "config_hash",
+    "autoPartitions",
+    "cron",
+    "timezone",
+    "everySeconds",
+    "catchUp",
 ];
 
 #[derive(Default)]

@@ -1,0 +1,184 @@
+//! Delayed pushes and recurring schedules. The broker's unit tests cover clocks, catch-up and time zones.
+
+use super::*;
+
+fn delayed(lane: &Lane, id: &str, delay_ms: i64) -> Value {
+    json!({"op": "push", "queue": lane.queue, "partition": lane.partition, "txn": id, "data": id, "delayMs": delay_ms})
+}
+
+fn withdraw(lane: &Lane, id: &str) -> Value {
+    json!({"op": "withdraw", "queue": lane.queue, "txn": id})
+}
+
+fn path(lane: &Lane, rest: &str) -> String {
+    format!("/api/v1/schedules/{}/{rest}", lane.queue)
+}
+
+async fn declare(lane: &Lane, name: &str, body: Value) -> Value {
+    let response = lane.api.put(&path(lane, name), &with(json!({"partition": lane.partition}), body)).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()
+}
+
+async fn schedule(lane: &Lane, name: &str) -> Value {
+    lane.api.get(&path(lane, name)).await.json()
+}
+
+#[tokio::test]
+async fn a_resent_delayed_push_delivers_once_before_and_after_its_firing() {
+    let lane = own_daemon(&[]);
+    let first =
+        send(&lane, &[delayed(&lane, "a", 0), delayed(&lane, "a", HOUR), delayed(&lane, "b", HOUR)]).await;
+    assert_eq!(column(&first, "status"), json!(["scheduled", "duplicate", "scheduled"]));
+    wait_for_count(&lane, 1).await;
+    lane.api.daemon.kill();
+    lane.api.daemon.restart();
+    // The first would fire after the deduplication window, and the second must not move its timer.
+    let again = send(&lane, &[delayed(&lane, "a", 48 * HOUR), delayed(&lane, "b", 0)]).await;
+    assert_eq!(column(&again, "status"), json!(["duplicate", "duplicate"]));
+    assert_eq!(column(&again, "messageId"), json!([first[0]["messageId"], first[2]["messageId"]]));
+    assert_eq!(column(&read(&lane, "").await["rows"], "deliverAt"), json!([first[2]["deliverAt"]]));
+    assert_eq!(lane.ids().await, ["a"]);
+}
+
+#[tokio::test]
+async fn a_withdrawal_cancels_exactly_the_message_with_its_id() {
+    let lane = Lane::new("delays");
+    let (other, at) = (lane.partition("a:b"), "2031-01-01T01:00:00+01:00");
+    let dated = with(delayed(&lane, "a:a", 0), json!({"delayMs": null, "at": at}));
+    let pending = send(
+        &lane,
+        &[dated, delayed(&lane, "a", HOUR), delayed(&other, "a", HOUR), delayed(&lane, "ab", HOUR)],
+    )
+    .await;
+    assert_eq!(pending[0]["deliverAt"], "2031-01-01T00:00:00.000000Z");
+    let ambiguous =
+        lane.api.post("/api/v1/timers", &json!([withdraw(&lane, "ab"), withdraw(&lane, "a")])).await;
+    assert!(ambiguous.status == 400 && ambiguous.json()["reason"] == "ambiguous", "{ambiguous:?}");
+    let in_partition = |name| with(withdraw(&lane, "a"), json!({"partition": name}));
+    let results = send(&lane, &[in_partition("a"), in_partition("a:b")]).await;
+    assert_eq!(column(&results, "status"), json!(["absent", "cancelled"]));
+    let (add, cancel) = (delayed(&lane, "c", HOUR), withdraw(&lane, "c"));
+    let results = send(&lane, &[withdraw(&lane, "a"), add.clone(), cancel.clone(), cancel, add]).await;
+    assert_eq!(
+        column(&results, "status"),
+        json!(["cancelled", "scheduled", "cancelled", "absent", "scheduled"])
+    );
+    assert_eq!(column(&read(&lane, "").await["rows"], "txn"), json!(["a:a", "ab", "c"]));
+}
+
+#[tokio::test]
+async fn timers_get_a_share_of_a_full_queue_whose_consumers_ack_and_push_together() {
+    let lane = own_daemon(&[]);
+    lane.configure(json!({"maxBacklog": {"messages": 4}})).await;
+    lane.push(&["job", "job+", "job++", "job+++"]).await;
+    send(&lane, &Vec::from_iter((0..10).map(|number| delayed(&lane, &format!("timer{number}"), 0)))).await;
+    let (mut fired, mut passed) = (0, 0);
+    wait::until(async || {
+        let popped = lane.pop(1).await;
+        let id = popped.ids()[0];
+        if id.starts_with("timer") {
+            fired += 1;
+            lane.complete(&popped).await;
+        } else {
+            passed += 1;
+            let ack = json!({"type": "ack", "transactionId": id, "partitionId": popped.partition_id,
+                "leaseId": popped.lease_id, "consumerGroup": lane.group});
+            let push = json!({"type": "push", "queue": lane.queue, "partition": lane.partition,
+                "transactionId": format!("job{passed}"), "payload": 1});
+            let response = lane.api.post("/api/v1/transaction", &json!({"operations": [ack, push]})).await;
+            assert_eq!(response.json()["success"], true, "{response:?}");
+        }
+        let waiting = 4 + 10 - read(&lane, "?mode=count").await["count"].as_u64().unwrap() - fired;
+        assert!(waiting <= 8, "a backlog of {waiting}");
+        fired == 10
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_invalid_schedule_is_rejected_with_the_reason() {
+    let lane = Lane::new("schedules");
+    for (body, reason) in [
+        (json!({}), "exactly one of"),
+        (json!({"cron": "* * * * *", "everySeconds": 5}), "exactly one of"),
+        (json!({"cron": "61 * * * *"}), "is invalid"),
+        (json!({"cron": "0 0 0 1 1 * 2040"}), "5 or 6 fields"),
+        (json!({"cron": "0 0 30 2 *"}), "never fires"),
+        (json!({"cron": "@daily", "timezone": "Europe/Atlantis"}), "is unknown"),
+        (json!({"everySeconds": 0}), "must be from 1"),
+        (json!({"everySeconds": 86_400, "timezone": "Europe/Rome"}), "no time zone"),
+        (json!({"everySeconds": 1, "catchUp": "some"}), "one, all or none"),
+        (json!({"cron": "@daily", "timeZone": "Europe/Rome"}), "timeZone"),
+    ] {
+        let response = lane.api.put(&path(&lane, "s"), &body).await;
+        assert!(
+            response.status == 400 && response.json()["error"].as_str().unwrap().contains(reason),
+            "{response:?}"
+        );
+    }
+    let planned =
+        declare(&lane, "s?dryRun=true", json!({"cron": " 0/20  9 1 jan * ", "timezone": "asia/kolkata"}))
+            .await;
+    let times: Vec<_> =
+        planned["nextRuns"].as_array().unwrap().iter().map(|time| &time.as_str().unwrap()[5..16]).collect();
+    assert!(
+        times.iter().all(|time| ["01-01T03:30", "01-01T03:50", "01-01T04:10"].contains(time))
+            && times.len() == 3
+    );
+    assert_eq!(lane.api.get(&path(&lane, "s")).await.status, 404);
+}
+
+#[tokio::test]
+async fn a_blocked_schedule_says_why_and_goes_with_its_queue_or_partition() {
+    let lane = own_daemon(&[]).partition("eu");
+    lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    declare(&lane, "tick", json!({"everySeconds": 1, "headers": {"h": "v"}})).await;
+    declare(&lane, "yearly", json!({"cron": "@yearly", "partition": null})).await;
+    wait::until(async || schedule(&lane, "tick").await["lastError"].to_string().contains("maxBacklog")).await;
+    assert_eq!(lane.api.post(&path(&lane, "yearly/run"), &json!({})).await.status, 409);
+    assert_eq!(lane.api.get("/api/v1/resources/timers").await.json()["queues"], json!([]));
+    let first = lane.pop(10).await;
+    assert_eq!(schedule(&lane, "tick").await["lastRun"]["transactionId"], first.ids()[0]);
+    lane.complete(&first).await;
+    wait::until(async || schedule(&lane, "tick").await["lastRun"]["transactionId"] != first.ids()[0]).await;
+
+    let page = lane.api.get("/api/v1/schedules?limit=1").await.json();
+    let rest = lane
+        .api
+        .get(&format!("/api/v1/schedules?after={}", page["nextAfter"].as_str().unwrap()))
+        .await
+        .json();
+    assert_eq!(
+        [column(&page["schedules"], "name"), column(&rest["schedules"], "name")],
+        [json!(["tick"]), json!(["yearly"])]
+    );
+    let queue = format!("/api/v1/resources/queues/{}", lane.queue);
+    for (deleted, left) in
+        [(format!("{queue}/partitions/{}", lane.partition), json!(["yearly"])), (queue, json!([]))]
+    {
+        assert_eq!(lane.api.delete(&deleted).await.status, 200);
+        lane.api.daemon.kill();
+        lane.api.daemon.restart();
+        assert_eq!(column(&lane.api.get("/api/v1/schedules").await.json()["schedules"], "name"), left);
+    }
+}
+
+#[tokio::test]
+async fn a_schedule_of_an_encrypted_queue_moves_to_the_newest_key() {
+    let keys = KeyFile::new(&[1]);
+    let lane = own_daemon(&[&keys.flag()]);
+    lane.configure(json!({"encryptionEnabled": true})).await;
+    let body = json!({"cron": "@yearly", "payload": SECRET});
+    declare(&lane, "s", body.clone()).await;
+    assert_eq!(declare(&lane, "s", body).await["status"], "unchanged");
+    for (digits, status) in [(&[2_u8][..], 409), (&[2, 1], 200), (&[2], 200)] {
+        lane.api.daemon.kill();
+        assert!(files_containing(&lane.api.daemon.data(), SECRET).is_empty());
+        keys.write(digits);
+        lane.api.daemon.restart();
+        assert_eq!(schedule(&lane, "s").await["lastError"].is_null(), status == 200);
+        assert_eq!(lane.api.post(&path(&lane, "s/run"), &json!({})).await.status, status);
+    }
+    assert_eq!(lane.pop(1).await.messages[0].data, SECRET);
+}
