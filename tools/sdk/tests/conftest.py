@@ -9,13 +9,14 @@ from databases import Postgres, running_postgres
 from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
-pytest.register_assert_rewrite("producers")
+pytest.register_assert_rewrite("producers", "recurring")
 
 LIBRARIES = ["python", "rust", "typescript"]
 # Synchronous Python differs only in how it calls handlers and sends the client's requests.
 SYNCHRONOUS = re.compile(
     "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
     "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
+    "|cancelled_by_its_id"
 )
 SLOWEST = re.compile("test_kills|test_tutorial|a_failover|containment")
 

@@ -7,10 +7,11 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from comb_worker import Call, DeadLetter, NoEffect, Push, PushResult, Rejected, Retry, Worker
+from comb_worker import Call, DeadLetter, NoEffect, Push, PushResult, Retry, Worker
 
 
 def report(kind: str, **fields: object) -> None:
@@ -64,7 +65,7 @@ class Settings:
         self.queue, self.provider, self.style = self._options["queue"], take("provider"), take("style")
         self.push, self.headers = take("push"), take("headers", None)
         self.tasks = json.loads(Path(path).read_text()) if (path := take("produce", None)) else None
-        self._mail = take("mail", False)
+        self._mail, self._schedule, self._delays = take("mail", False), take("schedule", None), take("delays", {})
         self.retry_for = take("retry_for", 30)
         self.relay, self.faults = take("relay", None), take("faults", None)
         self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
@@ -74,6 +75,9 @@ class Settings:
     def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any) -> None:
         if self._mail:
             self.worker.consume("mail", group="sender", lease=2)(consumer)
+        if self._schedule:
+            self.worker.schedule(**self._schedule, **self._options)(consumer)
+            return
         if self._consume:
             self.worker.consume(**self._options)(consumer)
             return
@@ -113,7 +117,7 @@ class Settings:
 
         with testing.Daemon() as daemon:
             for order in self.push:
-                daemon.client.push(self.queue, order, headers=self.headers)
+                daemon.client.push(self.queue, order, headers=self.headers, delay=self._delays.get(order["id"]))
             yield daemon, [getattr(testing, name)() for name in self.faults]
             states = sorted(operation["state"] for operation in daemon.operations(self.queue))
             report("idle", states=states, dead_letters=len(daemon.dead_letters(self.queue)))
@@ -126,14 +130,22 @@ def conclude(claim: Any, status: int, text: str) -> Any:
 
 
 def start_push(client: Any, call: dict[str, Any]) -> Any:
-    messages = call["messages"]
+    messages = [each | {"at": each["at"] and datetime.fromtimestamp(each["at"], UTC)} for each in call["messages"]]
+    if call["cancel"]:
+        return client.cancel(messages[0]["queue"], messages[0]["transaction_id"], call["cancel"].get("partition"))
     return client.push(**messages[0]) if len(messages) == 1 else client.push_many(Push(**each) for each in messages)
 
 
-def report_push(call: dict[str, Any], outcome: PushResult | list[PushResult] | Rejected | TimeoutError) -> None:
+def report_push(call: dict[str, Any], outcome: PushResult | list[PushResult] | bool | Exception) -> None:
     if isinstance(outcome, Exception):
-        report("push", id=call["id"], error=getattr(outcome, "code", "cancelled"))
+        error = "cancelled" if isinstance(outcome, TimeoutError) else getattr(outcome, "code", str(outcome))
+        report("push", id=call["id"], error=error)
+        return
+    if isinstance(outcome, bool):
+        report("push", id=call["id"], cancelled=outcome)
         return
     results = outcome if isinstance(outcome, list) else [outcome]
     rows = [{"id": each.message_id, "offset": each.offset, "duplicate": each.duplicate} for each in results]
+    for row, each in zip(rows, results, strict=True):
+        row |= {"partition": each.partition, "due": each.deliver_at and each.deliver_at.timestamp()}
     report("push", id=call["id"], results=rows)

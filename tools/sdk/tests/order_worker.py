@@ -5,7 +5,7 @@ import urllib.request
 from typing import Any
 
 import aiohttp
-from comb_worker import Call, Client, Message, Rejected
+from comb_worker import Call, Client, CombError, Message
 from order_settings import Settings, checked, conclude, found, report_push, start_push
 
 
@@ -14,7 +14,7 @@ async def produce(client: Client, calls: list[dict[str, Any]]) -> None:
         try:
             async with asyncio.timeout(call["timeout"]):
                 report_push(call, await start_push(client, call))
-        except (Rejected, TimeoutError) as error:
+        except (CombError, TimeoutError) as error:
             report_push(call, error)
 
 

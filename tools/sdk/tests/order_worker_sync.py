@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 from threading import Barrier
 from typing import Any
 
-from comb_worker import BlockingClient, Call, Message, Rejected
+from comb_worker import BlockingClient, Call, CombError, Message
 from order_settings import Settings, checked, conclude, found, report_push, start_push
 
 settings, background = Settings(), ThreadPoolExecutor()
@@ -59,7 +59,7 @@ def produce(calls: list[dict[str, Any]]) -> None:
     for call in calls:
         try:
             report_push(call, start_push(client, call))
-        except Rejected as error:
+        except CombError as error:
             report_push(call, error)
 
 

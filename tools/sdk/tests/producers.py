@@ -2,9 +2,12 @@
 
 A call is a table with an `id`, which is also its payload and by default its `transaction_id`. It may have a `queue`, a
 `partition`, `headers`, `padding` bytes, a `timeout` after which it is cancelled, and further messages `together`.
+A message may have a `delay`, or `at` in seconds from now. With `cancel`, which is true or names a `partition`, the call
+cancels its message instead.
 """
 
 import json
+import time
 from collections import defaultdict
 from typing import Any
 
@@ -13,13 +16,15 @@ from shop import QUEUE, Shop, exit_status, until
 Table = dict[str, Any]
 
 
-def _message(id: str, padding: int = 0, **fields: Any) -> Table:
+def _message(id: str, padding: int = 0, at: float | None = None, **fields: Any) -> Table:
     defaults = {"queue": QUEUE, "partition": "Default", "transaction_id": id, "headers": {}}
-    return defaults | fields | {"data": {"id": id, "padding": "x" * padding}}
+    return defaults | fields | {"at": at and time.time() + at, "data": {"id": id, "padding": "x" * padding}}
 
 
-def _call(timeout: float | None = None, together: list[Table] | None = None, **first: Any) -> Table:
-    return {"id": first["id"], "timeout": timeout, "messages": [_message(**m) for m in [first, *(together or [])]]}
+def _call(timeout: float | None = None, together: list[Table] | None = None, cancel: Any = None, **first: Any) -> Table:
+    messages = [_message(**m) for m in [first, *(together or [])]]
+    cancel = {"partition": None} if cancel is True else cancel
+    return {"id": first["id"], "timeout": timeout, "cancel": cancel, "messages": messages}
 
 
 class ProducerSteps:
@@ -43,6 +48,11 @@ class ProducerSteps:
         """Starts so many calls for the queue `full`, each for its own partition, and among them a, b and c for another."""
         waiting = [{"id": str(number), "queue": "full", "partition": str(number)} for number in range(count)]
         self.produce([*waiting[::2], [{"id": id} for id in "abc"], *waiting[1::2]])
+
+    def produce_delayed(self, count: int) -> None:
+        """Starts one call with so many delayed messages, and as many calls with one."""
+        messages = [{"id": str(number), "delay": 3600} for number in range(2 * count)]
+        self.produce([messages[0] | {"together": messages[1:count]}, *messages[count:]])
 
     async def fill(self, queue: str) -> None:
         await self._shop.client.push(queue, None)
@@ -91,6 +101,30 @@ class ProducerSteps:
                 ):
                     assert newest.get(sequence, -1) < result["offset"]
                     newest[sequence] = result["offset"]
+
+    async def outcomes(self, expected: dict[str, Any]) -> None:
+        """Each call's result of a cancel, a part of its error, or for each message a table of fields.
+
+        `due` is the approximate delay, or false. The partition "own" is the one that has only this message.
+        """
+        assert await exit_status(self._producer) == 0
+        outcomes = self._outcomes()
+        assert [each for id, each in outcomes.items() if "error" in each and id not in expected] == []
+        for id, wanted in expected.items():
+            if isinstance(wanted, bool):
+                assert outcomes[id]["cancelled"] is wanted
+            elif isinstance(wanted, str):
+                assert wanted in outcomes[id]["error"]
+            else:
+                for result, fields in zip(outcomes[id]["results"], wanted, strict=True):
+                    if fields.get("due") and abs(result["due"] - time.time() - fields["due"]) < 60:
+                        result["due"] = fields["due"]
+                    if fields.get("partition") == "own":
+                        (record,) = await self._records(QUEUE, result["partition"])
+                        assert (record["messageId"], result["partition"] == "Default") == (result["id"], False)
+                        result["partition"] = "own"
+                    result["due"] = result["due"] or False
+                    assert {name: result[name] for name in fields} == fields
 
     def duplicates(self, count: int) -> None:
         assert sum(each["duplicate"] for call in self._outcomes().values() for each in call.get("results", [])) == count

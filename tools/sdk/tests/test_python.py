@@ -2,11 +2,13 @@
 
 import asyncio
 import sys
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
-from comb_worker import Client, ConfigurationError, Message, Rejected, Unavailable, Worker
+from comb_worker import Client, ConfigurationError, Message, Push, Rejected, Unavailable, Worker
 from shop import Shop, exit_status, kill, until
 
 PROVIDER = """
@@ -73,6 +75,30 @@ def test_mistakes_are_reported_before_any_message_is_taken() -> None:
     for url in ("localhost:1", "", "http://user:secret@localhost", "http://localhost:port"):
         with pytest.raises(ConfigurationError, match="invalid URL"):
             Client(url)
+
+
+async def test_times_are_accepted_in_their_usual_types_and_ambiguous_ones_are_rejected(shop: Shop) -> None:
+    now, rome = datetime.now(UTC), ZoneInfo("Europe/Rome")
+    for due in ({"delay": timedelta(days=1)}, {"at": (now + timedelta(days=1)).astimezone(rome)}):
+        result = await shop.client.push("q", 1, **due)
+        assert abs(result.deliver_at - now - timedelta(days=1)) < timedelta(minutes=1)
+    for delay in (float("nan"), float("inf"), True, "10m", now):
+        with pytest.raises(ConfigurationError, match="seconds or a timedelta"):
+            Push("q", 1, delay=delay)
+    for at in (now.replace(tzinfo=None), date(2030, 1, 1), 0, now.isoformat()):
+        with pytest.raises(ConfigurationError, match="with a time zone"):
+            Push("q", 1, at=at)
+    with pytest.raises(Rejected, match="timer_horizon_exceeded"):
+        await shop.client.push("q", 1, delay=1e308)
+    worker = Worker(shop.client)
+    for options in ({}, {"cron": "* * * * *", "every": 60}, {"every": float("nan")}, {"every": 1, "data": {1}}):
+        with pytest.raises(ConfigurationError):
+            worker.schedule("a", **options)
+    worker.schedule("a", every=timedelta(hours=1))(print)
+    worker.schedule("b", cron="0 2 * * *", timezone=rome)(print)
+    async with worker.running():
+        assert (await shop.client.request("GET", "/api/v1/schedules/a/a"))["everySeconds"] == 3600
+        assert (await shop.client.request("GET", "/api/v1/schedules/b/b"))["timezone"] == "Europe/Rome"
 
 
 async def test_unusual_payloads_and_error_texts_do_not_stop_a_consumer(

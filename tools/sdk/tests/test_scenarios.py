@@ -21,6 +21,7 @@ from cluster import Cluster
 from comb_worker import Push
 from doubles import BROKEN, DECLINED, FATAL, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
 from producers import ProducerSteps
+from recurring import TimedSteps
 from shop import CONTRACT, CONTROLS, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, supervised, until
 
 Table = dict[str, Any]
@@ -48,7 +49,7 @@ def check_conventions(span: Table, operation: str) -> None:
     assert "secret" not in str(attributes)
 
 
-class Steps(ProducerSteps):
+class Steps(ProducerSteps, TimedSteps):
     def __init__(self, shop: Shop, variant: Table, cleanup: contextlib.AsyncExitStack) -> None:
         self._shop, self._provider, self._variant, self._cleanup = shop, shop.provider, variant, cleanup
         self._cluster, self._respond = Cluster(shop, cleanup), asyncio.Event()

@@ -9,6 +9,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import partial
 from http.client import HTTPException, InvalidURL
 from typing import Any, Self, TypeVar, cast
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 from ._claim import Claim
 from ._client import Client, File
 from ._connections import Connections, exchange, interrupt
+from ._delays import is_delayed
 from ._errors import CombError, ConfigurationError
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
 from ._producer import BlockingProducer
@@ -66,18 +68,19 @@ class _Client(Client):
     _thread = threading.local()
 
     async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Json]:
-        create, process = partial(BlockingProducer, self._transport, self._retry_for), os.getpid()
+        producers = self._producers[delayed := is_delayed(pushes[0])]
+        create, process = partial(BlockingProducer, self._transport, self._retry_for, delayed), os.getpid()
         if getattr(self._thread, "is_pushing", False):
             # A signal or log handler must not wait for the push that it has interrupted.
             return await create().store(pushes, context)
         try:
             self._thread.is_pushing = True
-            producer = self._producers.get(process) or self._producers.setdefault(process, create())
+            producer = producers.get(process) or producers.setdefault(process, create())
             return await producer.store(pushes, context)
         except BaseException as error:
             if not isinstance(error, CombError):
                 # A signal handler can raise in the middle of an update of the schedule.
-                self._producers.pop(process, None)
+                producers.pop(process, None)
             raise
         finally:
             self._thread.is_pushing = False
@@ -153,14 +156,29 @@ class BlockingClient:
         partition: str = "Default",
         transaction_id: str | None = None,
         headers: Mapping[str, str] | None = None,
+        delay: float | timedelta | None = None,
+        at: datetime | None = None,
     ) -> PushResult:
-        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation."""
-        push = self._client.push(queue, data, partition=partition, transaction_id=transaction_id, headers=headers)
-        return _complete(push)
+        """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation.
+
+        With `delay` in seconds, or `at`, the message joins its queue at that time, unless `cancel` removes it.
+        """
+        options: Json = dict(partition=partition, transaction_id=transaction_id, headers=headers, delay=delay, at=at)
+        return _complete(self._client.push(queue, data, **options))
 
     def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
-        """Stores messages with one request. Those for the same partition are stored atomically and in order."""
+        """Stores messages with one request. Those for the same partition are stored atomically and in order.
+
+        Delayed messages follow in requests of their own, so after an error a part may be stored.
+        """
         return _complete(self._client.push_many(messages))
+
+    def cancel(self, queue: str, transaction_id: str, partition: str | None = None) -> bool:
+        """Cancels a delayed message, in any partition by default. Returns False if none with this id was pending.
+
+        Raises `Unavailable` if it is not pending after a request without a response, which may have cancelled it.
+        """
+        return _complete(self._client.cancel(queue, transaction_id, partition))
 
     def pop(
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False

@@ -5,12 +5,14 @@ import os
 import ssl
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 from urllib.parse import urlencode
 
 from ._claim import Claim
+from ._delays import MAX_OPERATIONS, delayed_result, is_delayed, withdraw
 from ._errors import ConfigurationError, check_seconds
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, random_id
 from ._producer import AsyncProducer, Producer
@@ -47,9 +49,12 @@ def _token_from_environment() -> Token | None:
     return read
 
 
-def _push_result(item: Json) -> PushResult:
+def _push_result(push: Push, item: Json) -> PushResult:
+    if is_delayed(push):
+        return delayed_result(push, item)
     duplicate, differs = item["status"] == "duplicate", item.get("payloadDiffers", False)
-    return PushResult(item["message_id"], item["transaction_id"], item["offset"], duplicate, differs)
+    used = item.get("partition") or push.partition or "Default"
+    return PushResult(item["message_id"], item["transaction_id"], item["offset"], duplicate, differs, partition=used)
 
 
 class Client:
@@ -83,8 +88,8 @@ class Client:
             ),
         )
         self._retry_for = retry_for
-        self._producers: dict[Any, Producer] = {}
-        """By event loop, or for a blocking client by process."""
+        self._producers: dict[bool, dict[Any, Producer]] = {False: {}, True: {}}
+        """By whether they send delayed messages, and then by event loop, or for a blocking client by process."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -115,34 +120,59 @@ class Client:
         partition: str = "Default",
         transaction_id: str | None = None,
         headers: Mapping[str, str] | None = None,
+        delay: float | timedelta | None = None,
+        at: datetime | None = None,
     ) -> PushResult:
         """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation.
 
         Concurrent calls share requests. Those for one partition are stored in the order in which they started.
+        With `delay` in seconds, or `at`, the message joins its queue at that time, unless `cancel` removes it.
         """
         name = random_id() if transaction_id is None else transaction_id
-        push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
+        push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {}, delay=delay, at=at)
         return (await self.push_many([push]))[0]
 
     async def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
-        """Stores messages with one request. Those for the same partition are stored atomically and in order."""
+        """Stores messages with one request. Those for the same partition are stored atomically and in order.
+
+        Delayed messages follow in requests of their own, so after an error a part may be stored.
+        """
         if not (pushes := list(messages)):
             return []
         for push in pushes:
             if not push.transaction_id:
                 raise ConfigurationError("a transaction id is empty; omit it to have one generated")
         if not is_active():
-            return list(map(_push_result, await self._store(pushes, {})))
-        stored: list[Json] = []
+            return await self._store_all(pushes, {})
+        stored: list[PushResult] = []
         with sending(pushes, self.url, stored) as context:
-            stored += await self._store(pushes, context)
-        return list(map(_push_result, stored))
+            stored += await self._store_all(pushes, context)
+        return stored
+
+    async def cancel(self, queue: str, transaction_id: str, partition: str | None = None) -> bool:
+        """Cancels a delayed message, in any partition by default. Returns False if none with this id was pending.
+
+        Raises `Unavailable` if it is not pending after a request without a response, which may have cancelled it.
+        """
+        return await withdraw(self._transport, self._retry_for, queue, transaction_id, partition)
+
+    async def _store_all(self, pushes: list[Push], context: Mapping[str, str]) -> list[PushResult]:
+        if not (delayed := list(filter(is_delayed, pushes))):
+            return list(map(_push_result, pushes, await self._store(pushes, context)))
+        # The immediate messages go first, to keep their position among concurrent calls.
+        immediate = [push for push in pushes if not is_delayed(push)]
+        stored, timers = await self._store(immediate, context) if immediate else [], list[Json]()
+        for first in range(0, len(delayed), MAX_OPERATIONS):
+            timers += await self._store(delayed[first : first + MAX_OPERATIONS], context)
+        results = {False: iter(stored), True: iter(timers)}
+        return [_push_result(push, next(results[is_delayed(push)])) for push in pushes]
 
     def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Json]]:
-        if (loop := asyncio.get_running_loop()) not in self._producers:
-            forget_closed_loops(self._producers)
-            self._producers[loop] = AsyncProducer(self._transport, self._retry_for)
-        return self._producers[loop].store(pushes, context)
+        producers = self._producers[delayed := is_delayed(pushes[0])]
+        if (loop := asyncio.get_running_loop()) not in producers:
+            forget_closed_loops(producers)
+            producers[loop] = AsyncProducer(self._transport, self._retry_for, delayed)
+        return producers[loop].store(pushes, context)
 
     async def pop(
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False

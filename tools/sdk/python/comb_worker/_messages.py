@@ -1,10 +1,11 @@
 """Messages and the results of requests."""
 
+import math
 import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Literal, Self
 
 from ._errors import ConfigurationError
@@ -21,6 +22,16 @@ def random_id() -> str:
     return f"{now[:8]}-{now[8:]}-7{str(uuid.uuid4())[15:]}"
 
 
+def check_delay(delay: object, at: object) -> None:
+    if delay is not None and at is not None:
+        raise ConfigurationError("delay and at are both set; pass only one")
+    if at is not None and not (isinstance(at, datetime) and at.utcoffset() is not None):
+        raise ConfigurationError(f"at is {at!r}; pass a datetime with a time zone, such as datetime.now(UTC)")
+    is_number = isinstance(delay, int | float) and not isinstance(delay, bool) and -math.inf < delay < math.inf
+    if not (delay is None or is_number or isinstance(delay, timedelta)):
+        raise ConfigurationError(f"delay is {delay!r}; pass a finite number of seconds or a timedelta, or use at")
+
+
 @dataclass(frozen=True)
 class Push:
     """A message to store. Pushing it again within the queue's deduplication window stores nothing."""
@@ -31,8 +42,14 @@ class Push:
     partition: str = "Default"
     transaction_id: str = field(default_factory=random_id)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    delay: float | timedelta | None = None
+    """The time, in seconds if it is a number, after which the daemon appends the message to its queue."""
+    at: datetime | None = None
+    """Like `delay`, as a point in time on the daemon's clock."""
 
     def __post_init__(self) -> None:
+        if self.delay is not None or self.at is not None:
+            check_delay(self.delay, self.at)
         if not isinstance(self.headers, Mapping):
             raise ConfigurationError(f"headers has the type {type(self.headers).__name__}; pass a dict of strings")
         for name, value in self.headers.items():
@@ -45,10 +62,15 @@ class PushResult:
     message_id: str
     transaction_id: str
     offset: int
+    """The position in its partition, or -1 for a delayed message."""
     duplicate: bool
     """The partition already had this transaction id, so nothing was stored."""
     payload_differs: bool
     """The original has different data. Reported only for queues with a contract."""
+    partition: str = field(default="Default", compare=False, kw_only=True)
+    """The partition that was used. For a delayed message it is the requested one, before `autoPartitions` applies."""
+    deliver_at: datetime | None = field(default=None, compare=False, kw_only=True)
+    """When a delayed message is due. A duplicate may have no such time."""
 
 
 @dataclass(frozen=True)

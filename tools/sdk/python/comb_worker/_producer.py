@@ -9,9 +9,10 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
+from ._delays import MAX_OPERATIONS, TIMERS_PATH, explain, is_delayed, push_operation
 from ._errors import CombError, Rejected, Unavailable
 from ._messages import Json, Push
-from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
+from ._schedule import MAX_MESSAGES, SLOW_SECONDS, Channel, Entry, Outcome, Schedule
 from ._tracing import with_context
 from ._transport import CONNECT_SECONDS, RESPONSE_SECONDS, Transport, encode
 
@@ -27,6 +28,8 @@ def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
     items = []
     for each in pushes:
         item = dict(queue=each.queue, partition=each.partition, transactionId=each.transaction_id, payload=each.data)
+        if is_delayed(each):
+            item = push_operation(each)
         if each.headers or context:
             item["headers"] = with_context(each, context)
         items.append(item)
@@ -34,9 +37,11 @@ def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
 
 
 class Producer(ABC):
-    def __init__(self, transport: Transport, retry_for: float) -> None:
-        self._transport, self._retry_for = transport, retry_for
-        self._schedule = Schedule(self._start, self._notify)
+    """Sends either delayed messages or immediate ones, because they have different routes."""
+
+    def __init__(self, transport: Transport, retry_for: float, delayed: bool) -> None:
+        self._transport, self._retry_for, self._delayed = transport, retry_for, delayed
+        self._schedule = Schedule(self._start, self._notify, MAX_OPERATIONS if delayed else MAX_MESSAGES)
         # Reentrant, because the garbage collector may close an abandoned call at any point.
         self._lock = threading.RLock()
 
@@ -94,13 +99,16 @@ class Producer(ABC):
         outcome: Outcome = Unavailable("the request was interrupted")
         try:
             if request.entries:
-                body = ('{"items":[' + ",".join([entry.items for entry in request.entries]) + "]}").encode()
-                results = await self._transport.send("POST", "/api/v1/push", body, retry_for=0, token=channel.token)
+                path, name = (TIMERS_PATH, "operations") if self._delayed else ("/api/v1/push", "items")
+                body = (f'{{"{name}":[' + ",".join([entry.items for entry in request.entries]) + "]}").encode()
+                results = await self._transport.send("POST", path, body, retry_for=0, token=channel.token)
+                if self._delayed:
+                    results = results["results"]
                 if not isinstance(results, list) or len(results) != request.messages:
                     raise Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb")
                 outcome = results
         except CombError as error:
-            outcome = error
+            outcome = explain(error) if self._delayed else error
             if isinstance(error, Rejected) and error.status == 429 and request.is_early_resend():
                 await self._transport._sleep(REST_SECONDS)
         finally:
@@ -111,8 +119,8 @@ class Producer(ABC):
 class AsyncProducer(Producer):
     """Each request is a task of its own, so that it outlives a cancelled caller."""
 
-    def __init__(self, transport: Transport, retry_for: float) -> None:
-        super().__init__(transport, retry_for)
+    def __init__(self, transport: Transport, retry_for: float, delayed: bool) -> None:
+        super().__init__(transport, retry_for, delayed)
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Entry, tuple[asyncio.Future[Outcome], contextvars.Context]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -153,8 +161,8 @@ class AsyncProducer(Producer):
 class BlockingProducer(Producer):
     """One of the waiting threads sends each request."""
 
-    def __init__(self, transport: Transport, retry_for: float) -> None:
-        super().__init__(transport, retry_for)
+    def __init__(self, transport: Transport, retry_for: float, delayed: bool) -> None:
+        super().__init__(transport, retry_for, delayed)
         self._waiting: dict[Entry, queue.SimpleQueue[Channel | Outcome]] = {}
 
     def _start(self, entry: Entry, channel: Channel) -> None:

@@ -94,9 +94,14 @@ def _concerns_all(error: Exception) -> bool:
 
 
 class Schedule:
-    def __init__(self, start: Callable[[Entry, Channel], None], notify: Callable[[Entry, Outcome], None]) -> None:
+    def __init__(
+        self,
+        start: Callable[[Entry, Channel], None],
+        notify: Callable[[Entry, Outcome], None],
+        max_messages: int = MAX_MESSAGES,
+    ) -> None:
         """`start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller."""
-        self._start, self._notify = start, notify
+        self._start, self._notify, self._max_messages = start, notify, max_messages
         self._partitions: dict[tuple[str, str], Partition] = {}
         self._shared: dict[str | None, Channel] = {}
         self._numbers = itertools.count()
@@ -194,7 +199,7 @@ class Schedule:
             elif not (request.may_add(entry := followers.popleft()) and ids.isdisjoint(entry.ids)):
                 continue
             size += len(entry.items)
-            if request.entries and (size > MAX_BYTES or request.messages + len(entry.ids) > MAX_MESSAGES):
+            if request.entries and (size > MAX_BYTES or request.messages + len(entry.ids) > self._max_messages):
                 channel.busy_until = 0
                 break
             channel.ready.pop(entry, None)

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
-from ._messages import Json, Message, Push
+from ._messages import Json, Message, Push, PushResult
 
 try:
     from opentelemetry import trace
@@ -91,7 +91,7 @@ def creating(push: Push) -> Iterator[dict[str, str]]:
 
 
 @contextlib.contextmanager
-def sending(pushes: Sequence[Push], url: str, stored: Sequence[Json]) -> Iterator[dict[str, str]]:
+def sending(pushes: Sequence[Push], url: str, stored: Sequence[PushResult]) -> Iterator[dict[str, str]]:
     """Traces a push, and yields the headers of its context. The block adds the daemon's results to `stored`."""
     traced = [push.headers for push in pushes if "traceparent" in push.headers]
     forwards = len(traced) == len(pushes)
@@ -106,7 +106,7 @@ def sending(pushes: Sequence[Push], url: str, stored: Sequence[Json]) -> Iterato
     with _span("send", queue, trace.SpanKind.PRODUCER, attributes, _links(traced)) as span:
         yield _current_headers()
         if len(stored) == 1:
-            span.set_attribute("messaging.message.id", stored[0]["message_id"])
+            span.set_attribute("messaging.message.id", stored[0].message_id)
 
 
 def handling(operation: str, message: Message, attempt: int) -> contextlib.AbstractContextManager[object]:

@@ -93,6 +93,8 @@ def _is_from_comb(path: str, status: int, document: object) -> bool:
         return "error" in fields and _is_comb_error(path, status, fields)
     if path == "/api/v1/push":
         return status == 201
+    if path == "/api/v1/timers":
+        return "results" in fields
     return all(name in fields for start, end, name in EXPECTED_FIELDS if path.startswith(start) and path.endswith(end))
 
 
@@ -141,9 +143,20 @@ class Transport(ABC):
         return await self.send(method, path, data, retry_for=retry_for, wait=wait)
 
     async def send(
-        self, method: str, path: str, data: bytes | None, *, retry_for: float, wait: float = 0, token: str | None = None
+        self,
+        method: str,
+        path: str,
+        data: bytes | None,
+        *,
+        retry_for: float,
+        wait: float = 0,
+        token: str | None = None,
+        on_doubt: Callable[[CombError], None] | None = None,
     ) -> Any:
-        """`request` with an encoded body, and optionally with a token that the caller has obtained."""
+        """`request` with an encoded body, and optionally with a token that the caller has obtained.
+
+        `on_doubt` receives each failure after which the request may have been committed.
+        """
         nodes, deadline, rounds, tried = self.nodes, time.monotonic() + retry_for, 0, set[str]()
         while not nodes.is_chosen:
             nodes.watch()
@@ -155,6 +168,8 @@ class Transport(ABC):
             except (Rejected, Unavailable) as error:
                 if isinstance(error, Unavailable) or error.status >= 500:
                     nodes.failed(base)
+                    if on_doubt:
+                        on_doubt(error)
                 tried.add(base)
                 if len(tried) == len(nodes.urls):
                     rounds, tried = rounds + 1, set()

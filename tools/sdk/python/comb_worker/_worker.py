@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from datetime import timedelta, tzinfo
 from typing import Any, Literal, Protocol, TypeVar, overload
 
 from ._blocking import BlockingClient
@@ -15,6 +16,7 @@ from ._effect import BlockingEffect, Effect, EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
 from ._intake import Intake
 from ._messages import ResultId
+from ._recurring import ScheduledConsumer, content, timing
 from ._signals import stop_on_signals
 from ._subscription import Intercept, Options, Session, Subscription
 from ._threads import report_blocked_loop
@@ -73,6 +75,52 @@ class Worker:
 
         def register(handler: H) -> H:
             self._add(Consumer(options, handler, timeout))
+            return handler
+
+        return register
+
+    def schedule(
+        self,
+        queue: str,
+        *,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        every: float | timedelta | None = None,
+        name: str | None = None,
+        data: Any = None,
+        headers: Mapping[str, str] | None = None,
+        partition: str | None = None,
+        catch_up: Literal["one", "all", "none"] = "one",
+        skip_if_unfinished: bool = False,
+        group: str = "",
+        timeout: float | None = None,
+        start: Literal["all", "new"] = "all",
+        concurrency: int = 8,
+        batch: int = 10,
+        lease: int = 30,
+        backoff: float | None = 1,
+    ) -> Callable[[H], H]:
+        """Like `consume`, and at its start the worker declares a schedule that pushes a message at each occurrence.
+
+        The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
+
+        Args:
+            cron: An expression such as "0 2 * * *".
+            timezone: The IANA time zone of `cron`; UTC by default.
+            every: An interval in whole seconds, instead of `cron`.
+            name: Identifies the schedule within the queue; the queue's name by default.
+            data: The payload of each message; `{}` by default.
+            catch_up: How many of the occurrences that the daemon missed while it was down are pushed.
+            skip_if_unfinished: Skip an occurrence while the previous one is unfinished.
+        """
+        options = Options(queue, group, concurrency, batch, lease, backoff, start)
+        if catch_up not in ("one", "all", "none"):
+            raise ConfigurationError(f"catch_up is {catch_up!r}; use 'one', 'all' or 'none'")
+        fields = timing(cron, timezone, every) | content(data, headers, partition)
+        fields |= {"catchUp": catch_up, "skipIfUnfinished": skip_if_unfinished}
+
+        def register(handler: H) -> H:
+            self._add(ScheduledConsumer(options, handler, timeout, queue if name is None else name, fields))
             return handler
 
         return register
@@ -136,7 +184,12 @@ class Worker:
         queue, group = subscription.options.queue, subscription.options.group
         if self._loop:
             raise ConfigurationError("the worker is running; register all handlers before starting it")
-        if any((other.options.queue, other.options.group) == (queue, group) for other in self._subscriptions):
+        sharing = [other for other in self._subscriptions if other.options.queue == queue]
+        if sharing and any(isinstance(each, ScheduledConsumer) for each in (subscription, *sharing)):
+            raise ConfigurationError(
+                f"the handlers of {queue!r} would receive each other's messages; give each schedule its own queue"
+            )
+        if any(other.options.group == group for other in sharing):
             raise ConfigurationError(f"the group {group!r} of {queue!r} already has a handler; use another group")
         self._subscriptions.append(subscription)
 

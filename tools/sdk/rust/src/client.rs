@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::claim::Claim;
+use crate::delays::{MAX_OPERATIONS, withdraw};
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
 use crate::producer::Producer;
@@ -119,6 +120,7 @@ impl ClientBuilder {
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
     producer: Arc<Producer>,
+    delayed_producer: Arc<Producer>,
     retry_for: Duration,
 }
 
@@ -152,7 +154,9 @@ impl Client {
 
     fn over(transport: Transport, retry_for: Duration) -> Client {
         let transport = Arc::new(transport);
-        Client { producer: Producer::new(Arc::clone(&transport), retry_for), transport, retry_for }
+        let [producer, delayed_producer] =
+            [false, true].map(|delayed| Producer::new(Arc::clone(&transport), retry_for, delayed));
+        Client { transport, producer, delayed_producer, retry_for }
     }
 
     /// The URL in use.
@@ -182,6 +186,8 @@ impl Client {
     }
 
     /// Stores messages with one request. Those for the same partition are stored atomically and in order.
+    ///
+    /// Delayed messages follow in requests of their own, so after an error a part may be stored.
     pub async fn push_many<T: Serialize>(&self, messages: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
         if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
     }
@@ -192,10 +198,50 @@ impl Client {
                 "a transaction id is empty; omit it to have one generated".to_owned(),
             ));
         }
+        if items.iter().any(|item| item.delay.is_some() && item.at.is_some()) {
+            return Err(Error::Configuration("delay and at are both set; use only one".to_owned()));
+        }
         let span = Span::send(items);
-        let result = self.producer.store(items, span.inject(items)).await;
+        let result = match items.iter().any(Push::is_delayed) {
+            true => Box::pin(self.store_with_delays(items, &span)).await,
+            false => self.producer.store(items, span.inject(items)).await,
+        };
         span.sent(self.url(), result.as_deref());
         result
+    }
+
+    async fn store_with_delays<T: Serialize>(
+        &self,
+        items: &[Push<T>],
+        span: &Span,
+    ) -> Result<Vec<PushResult>, Error> {
+        let (delayed, immediate): (Vec<_>, Vec<_>) =
+            items.iter().map(Push::borrowed).partition(Push::is_delayed);
+        let (mut stored, mut timers) = (Vec::new(), Vec::new());
+        // The immediate messages go first, to keep their position among concurrent calls.
+        if !immediate.is_empty() {
+            stored = self.producer.store(&immediate, span.inject(&immediate)).await?;
+        }
+        for part in delayed.chunks(MAX_OPERATIONS) {
+            timers.extend(self.delayed_producer.store(part, span.inject(part)).await?);
+        }
+        let (mut stored, mut timers) = (stored.into_iter(), timers.into_iter());
+        Ok(items
+            .iter()
+            .filter_map(|item| if item.is_delayed() { timers.next() } else { stored.next() })
+            .collect())
+    }
+
+    /// Cancels a delayed message, in any partition unless one is named. Returns false if none with this id was pending.
+    ///
+    /// Returns [`Error::Unavailable`] if it is not pending after a request without a response, which may have cancelled it.
+    pub async fn cancel(
+        &self,
+        queue: &str,
+        transaction_id: &str,
+        partition: Option<&str>,
+    ) -> Result<bool, Error> {
+        withdraw(&self.transport, self.retry_for, queue, transaction_id, partition).await
     }
 
     /// Takes over the operation with this key after its [handoff](crate::Effect::handoff), for `duration` in whole

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::call::Call;
 use crate::error::{Error, Failure};
 use crate::message::{Ack, Delivery, Message};
+use crate::recurring::Schedule;
 use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription};
 use crate::telemetry::Span;
 
@@ -21,6 +22,7 @@ type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure
 #[must_use]
 pub struct Consumer {
     pub(crate) subscription: Subscription,
+    pub(crate) schedule: Option<Schedule>,
     timeout: Duration,
     prepare: Box<Prepare>,
 }
@@ -40,6 +42,7 @@ impl Consumer {
         let handler = Arc::new(handler);
         Consumer {
             subscription: Subscription::new(queue.into(), group.into()),
+            schedule: None,
             timeout: Duration::MAX,
             prepare: Box::new(move |delivery| {
                 let (handler, message) = (Arc::clone(&handler), delivery.decode()?);

@@ -1,10 +1,11 @@
 //! Messages, operations, acks and steps as they are sent and received.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::ser::{Error as _, SerializeStruct};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 /// The daemon's maximum for delays and leases.
@@ -14,16 +15,46 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 pub type Headers = BTreeMap<String, String>;
 
 /// A message to store. Pushing it again within the queue's deduplication window stores nothing.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
+///
+/// It serializes as an item of a push, or as a timer operation if it is delayed.
+#[derive(Clone, Debug)]
 #[must_use]
 pub struct Push<T> {
     pub(crate) queue: String,
     pub(crate) partition: String,
     pub(crate) transaction_id: String,
     payload: T,
-    #[serde(skip_serializing_if = "Headers::is_empty")]
     pub(crate) headers: Headers,
+    pub(crate) delay: Option<Duration>,
+    pub(crate) at: Option<SystemTime>,
+}
+
+impl<T: Serialize> Serialize for Push<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let count = 4 + 2 * usize::from(self.is_delayed()) + usize::from(!self.headers.is_empty());
+        let mut fields = serializer.serialize_struct("Push", count)?;
+        fields.serialize_field("queue", &self.queue)?;
+        fields.serialize_field("partition", &self.partition)?;
+        let (id, payload) = if self.is_delayed() { ("txn", "data") } else { ("transactionId", "payload") };
+        fields.serialize_field(id, &self.transaction_id)?;
+        fields.serialize_field(payload, &self.payload)?;
+        if !self.headers.is_empty() {
+            fields.serialize_field("headers", &self.headers)?;
+        }
+        if self.is_delayed() {
+            fields.serialize_field("op", "push")?;
+        }
+        if let Some(at) = self.at {
+            fields.serialize_field(
+                "at",
+                &jiff::Timestamp::try_from(at).map_err(S::Error::custom)?.to_string(),
+            )?;
+        } else if let Some(delay) = self.delay {
+            let millis = u64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+            fields.serialize_field("delayMs", &millis)?;
+        }
+        fields.end()
+    }
 }
 
 impl<T> Push<T> {
@@ -36,6 +67,8 @@ impl<T> Push<T> {
             transaction_id,
             payload: data,
             headers: Headers::new(),
+            delay: None,
+            at: None,
         }
     }
 
@@ -63,7 +96,20 @@ impl<T> Push<T> {
         self
     }
 
-    #[cfg(feature = "opentelemetry")]
+    /// Makes the daemon append the message to its queue after this time, unless it is [cancelled](crate::Client::cancel).
+    pub fn delay(self, delay: Duration) -> Push<T> {
+        Push { delay: Some(delay), ..self }
+    }
+
+    /// Like [`Push::delay`], with a point in time on the daemon's clock.
+    pub fn at(self, time: impl Into<SystemTime>) -> Push<T> {
+        Push { at: Some(time.into()), ..self }
+    }
+
+    pub(crate) fn is_delayed(&self) -> bool {
+        self.delay.is_some() || self.at.is_some()
+    }
+
     pub(crate) fn borrowed(&self) -> Push<&T> {
         Push {
             queue: self.queue.clone(),
@@ -71,6 +117,8 @@ impl<T> Push<T> {
             transaction_id: self.transaction_id.clone(),
             payload: &self.payload,
             headers: self.headers.clone(),
+            delay: self.delay,
+            at: self.at,
         }
     }
 }
@@ -83,12 +131,18 @@ pub struct PushResult {
     pub message_id: String,
     /// The id given to the push, or generated for it.
     pub transaction_id: String,
-    /// The position in its partition.
+    /// The position in its partition, or `u64::MAX` for a delayed message.
     pub offset: u64,
+    /// The partition that was used. For a delayed message it is the requested one, before `autoPartitions` applies.
+    #[serde(default)]
+    pub partition: String,
+    /// When a delayed message is due. A duplicate may have no such time.
+    #[serde(skip)]
+    pub deliver_at: Option<SystemTime>,
     /// It is a duplicate with different data. Reported only for queues with a contract.
     #[serde(default, rename = "payloadDiffers")]
     pub payload_differs: bool,
-    status: String,
+    pub(crate) status: String,
 }
 
 impl PushResult {

@@ -11,9 +11,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::delays::{MAX_OPERATIONS, TIMERS_PATH, TimerResults, explain};
 use crate::error::Error;
 use crate::message::{Push, PushResult};
-use crate::schedule::{ChannelId, Entry, Outcome, Request, SLOW, Schedule};
+use crate::schedule::{ChannelId, Entry, MAX_MESSAGES, Outcome, Request, SLOW, Schedule};
 use crate::transport::{Transport, back_off, unexpected};
 
 /// Keeps a deadline from overflowing.
@@ -30,7 +31,9 @@ fn encode<T: Serialize>(messages: &[Push<T>]) -> Result<Vec<u8>, Error> {
     Ok(items)
 }
 
+/// Sends either delayed messages or immediate ones, because they have different routes.
 pub(crate) struct Producer {
+    delayed: bool,
     transport: Arc<Transport>,
     retry_for: Duration,
     hasher: RandomState,
@@ -38,9 +41,22 @@ pub(crate) struct Producer {
 }
 
 impl Producer {
-    pub(crate) fn new(transport: Arc<Transport>, retry_for: Duration) -> Arc<Producer> {
+    pub(crate) fn new(transport: Arc<Transport>, retry_for: Duration, delayed: bool) -> Arc<Producer> {
         let retry_for = retry_for.min(FOREVER);
-        Arc::new(Producer { transport, retry_for, hasher: RandomState::new(), schedule: Mutex::default() })
+        let schedule = Mutex::new(Schedule::new(if delayed { MAX_OPERATIONS } else { MAX_MESSAGES }));
+        Arc::new(Producer { delayed, transport, retry_for, hasher: RandomState::new(), schedule })
+    }
+
+    async fn post(&self, body: Vec<u8>, token: Option<&str>) -> Outcome {
+        let Producer { transport, .. } = self;
+        if !self.delayed {
+            return transport
+                .send(Method::POST, "/api/v1/push", body, Duration::ZERO, token, &mut false)
+                .await;
+        }
+        let sent = transport.send(Method::POST, TIMERS_PATH, body, Duration::ZERO, token, &mut false).await;
+        let TimerResults { results } = sent.map_err(explain)?;
+        Ok(results.into_iter().map(PushResult::from).collect())
     }
 
     fn update<R>(self: &Arc<Self>, change: impl FnOnce(&mut Schedule) -> R) -> R {
@@ -94,7 +110,15 @@ impl Producer {
         let position = Position { producer: self, call: self.update(|schedule| schedule.add(entry)) };
         loop {
             let error = match position.submit(failures > 0, resend_until).await {
-                Ok(results) => return Ok(results),
+                Ok(mut results) => {
+                    for (result, message) in results.iter_mut().zip(messages) {
+                        if result.partition.is_empty() {
+                            let requested = Some(message.partition.as_str()).filter(|name| !name.is_empty());
+                            result.partition.push_str(requested.unwrap_or("Default"));
+                        }
+                    }
+                    return Ok(results);
+                }
                 Err(error) => error,
             };
             if error.rejects_headers() && traced.take().is_some() {
@@ -160,7 +184,7 @@ struct Exchange {
 
 impl Exchange {
     async fn run(mut self) {
-        let mut body = br#"{"items":["#.to_vec();
+        let mut body = Vec::from(if self.producer.delayed { r#"{"operations":["# } else { r#"{"items":["# });
         let request = self.producer.update(|schedule| schedule.take(&self.channel, &mut body));
         let count = self.request.insert(request).messages;
         if count == 0 {
@@ -168,9 +192,8 @@ impl Exchange {
         }
         body.pop(); // the last comma
         body.extend_from_slice(b"]}");
-        let token = self.channel.token.as_deref();
-        let sent = self.producer.transport.send(Method::POST, "/api/v1/push", body, Duration::ZERO, token);
-        self.outcome = Some(sent.await.and_then(|results: Vec<PushResult>| match results.len() {
+        let sent = self.producer.post(body, self.channel.token.as_deref());
+        self.outcome = Some(sent.await.and_then(|results| match results.len() {
             length if length == count => Ok(results),
             length => {
                 Err(unexpected(201, &serde_json::Error::invalid_length(length, &"a result per message")))

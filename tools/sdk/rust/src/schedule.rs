@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::error::Error;
 use crate::message::PushResult;
 
-const MAX_MESSAGES: usize = 1000;
+pub(crate) const MAX_MESSAGES: usize = 1000;
 const MAX_BYTES: usize = 512 << 10;
 const MAX_REQUESTS: usize = 4;
 const MAX_TURNS: usize = 16;
@@ -84,6 +84,7 @@ pub(crate) struct Request {
 
 #[derive(Default)]
 pub(crate) struct Schedule {
+    max_messages: usize,
     entries: HashMap<u64, Entry>,
     partitions: HashMap<u64, Partition>,
     channels: HashMap<ChannelId, Channel>,
@@ -100,6 +101,10 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
+    pub(crate) fn new(max_messages: usize) -> Schedule {
+        Schedule { max_messages, ..Schedule::default() }
+    }
+
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -245,7 +250,8 @@ impl Schedule {
                 continue;
             }
             let messages = request.messages + entry.ids.len();
-            if request.messages > 0 && (messages > MAX_MESSAGES || body.len() + entry.items.len() > MAX_BYTES)
+            if request.messages > 0
+                && (messages > self.max_messages || body.len() + entry.items.len() > MAX_BYTES)
             {
                 channel.busy_until = None;
                 break;

@@ -89,6 +89,7 @@ fn is_from_comb(path: &str, status: u16, body: &[u8]) -> bool {
             None => status != 404 && (has("messages") || (has("reason") && has("detail"))),
         },
         _ if path == "/api/v1/push" => status == 201,
+        _ if path == "/api/v1/timers" => has("results"),
         _ => EXPECTED_FIELDS
             .iter()
             .all(|(start, end, name)| !(path.starts_with(start) && path.ends_with(end)) || has(name)),
@@ -173,10 +174,11 @@ impl Transport {
     ) -> Result<T, Error> {
         let body = serde_json::to_vec(&body).map_err(Error::Serialize)?;
         let body = if body == b"null" { Vec::new() } else { body };
-        self.send(method, path, body, retry_for, None).await
+        self.send(method, path, body, retry_for, None, &mut false).await
     }
 
-    /// `request` with an encoded body, and optionally with a token that the caller has obtained.
+    /// `request` with an encoded body, and optionally with a token that the caller has obtained. Sets
+    /// `is_in_doubt` at a failure after which the request may have been committed.
     pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -184,6 +186,7 @@ impl Transport {
         body: Vec<u8>,
         retry_for: Duration,
         token: Option<&str>,
+        is_in_doubt: &mut bool,
     ) -> Result<T, Error> {
         let (start, count, mut failures) = (Instant::now(), self.nodes.count(), 0);
         loop {
@@ -191,6 +194,7 @@ impl Transport {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            *is_in_doubt |= error.is_node_failure();
             // The same node is asked again only after a pause.
             failures += if error.is_node_failure() { 1 } else { count - failures % count };
             if !self.may_resend(&error) || (failures >= count && start.elapsed() >= retry_for) {

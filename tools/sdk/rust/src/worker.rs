@@ -17,6 +17,7 @@ use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
 use crate::intake::Intake;
+use crate::recurring::Schedule;
 use crate::runner::EffectRunner;
 use crate::subscription::{Session, Subscription, Tasks};
 
@@ -49,6 +50,15 @@ impl Worker {
     pub fn consume(mut self, consumer: Consumer) -> Worker {
         self.consumers.push(consumer);
         self
+    }
+
+    /// Adds a consumer. At its start, the worker declares a schedule that pushes a message to the consumer's queue at
+    /// each occurrence.
+    ///
+    /// The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
+    pub fn schedule(self, schedule: Schedule, mut consumer: Consumer) -> Worker {
+        consumer.schedule = Some(schedule);
+        self.consume(consumer)
     }
 
     /// Adds an effect.
@@ -96,8 +106,14 @@ impl Worker {
             started_at: Instant::now(),
             test: self.test,
         };
-        let prepared =
-            try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session)));
+        let prepared = async {
+            for Consumer { schedule, subscription, .. } in &self.consumers {
+                if let Some(schedule) = schedule {
+                    schedule.declare(&session, &subscription.queue).await?;
+                }
+            }
+            try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session))).await
+        };
         let runners = tokio::select! {
             runners = prepared => runners?,
             _ = &mut stop => return Ok(()),
@@ -132,10 +148,17 @@ impl Worker {
 
     fn validate(&self) -> Result<(), Error> {
         let mut seen = HashSet::new();
+        let with_schedule = self.consumers.iter().filter(|consumer| consumer.schedule.is_some());
+        let scheduled: HashSet<_> = with_schedule.map(|consumer| &consumer.subscription.queue).collect();
         let consumers = self.consumers.iter().map(|consumer| &consumer.subscription);
         for subscription in self.effects.iter().map(|effect| &effect.subscription).chain(consumers) {
             subscription.path()?;
             let Subscription { queue, group, .. } = subscription;
+            if scheduled.contains(queue) && seen.iter().any(|(other, _)| *other == queue) {
+                return Err(Error::Configuration(format!(
+                    "the handlers of {queue:?} would receive each other's messages; give each schedule its own queue"
+                )));
+            }
             if !seen.insert((queue, group)) {
                 let text =
                     format!("the group {group:?} of {queue:?} already has a handler; use another group");

@@ -1,15 +1,17 @@
 /** Individual requests to the daemon. */
 
+import { types } from "node:util";
 import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
+import { isDelayed, MAX_OPERATIONS, withdraw } from "./delays.js";
 import { ConfigurationError } from "./errors.js";
 import { uuid7 } from "./ids.js";
 import { type Json, stringify } from "./json.js";
 import { type Logger, show } from "./log.js";
 import { ackItem, parseMessages, query } from "./messages.js";
-import type { AckResult, AckStatus, Message, Operation, Pop, Push, PushResult } from "./messages.js";
-import { Producer } from "./producer.js";
+import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Pop, Push, PushResult } from "./messages.js";
+import { type Encoded, Producer } from "./producer.js";
 import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
@@ -57,7 +59,8 @@ export function popQuery(
   return query({ consumerGroup: group, batch, leaseSeconds, reserve, subscriptionMode: start, ...wait });
 }
 
-const PUSH = {
+/** @internal */
+export const PUSH_CHECKS = {
   queue: is.required(is.name),
   data: (value: unknown) =>
     ["undefined", "function", "symbol"].includes(typeof value) ? "a JSON value, such as null" : undefined,
@@ -67,6 +70,8 @@ const PUSH = {
     "a plain object of strings",
     (value) => is.isObject(value) && Object.values(value).every((each) => typeof each === "string"),
   ),
+  delaySeconds: is.rule("a finite number of seconds", Number.isFinite),
+  at: is.rule("a valid Date", (value) => types.isDate(value) && !Number.isNaN(value.getTime())),
 };
 
 /** A connection pool for one daemon or cluster. Idle connections do not keep the process alive. */
@@ -75,6 +80,7 @@ export class Client {
   readonly transport: Transport;
   readonly #retryFor: number;
   readonly #producer: Producer;
+  readonly #delayedProducer: Producer;
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -91,7 +97,8 @@ export class Client {
     });
     this.transport = new Transport(options);
     this.#retryFor = options.retryForSeconds ?? 30;
-    this.#producer = new Producer(this.transport, this.#retryFor);
+    this.#producer = new Producer(this.transport, this.#retryFor, false);
+    this.#delayedProducer = new Producer(this.transport, this.#retryFor, true);
   }
 
   /** The URL in use: the leader's, if one is known. */
@@ -117,21 +124,58 @@ export class Client {
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
   }
 
-  /** Stores messages with one request. Those for the same partition are stored atomically and in order. */
+  /**
+   * Stores messages with one request. Those for the same partition are stored atomically and in order.
+   *
+   * Delayed messages follow in requests of their own, so after an error a part may be stored.
+   */
   async pushMany(messages: Iterable<Push>, options: Abortable = {}): Promise<PushResult[]> {
     checkOptions(options, { signal: is.signal });
     const pushes = Array.from(messages, (push) => {
-      checkOptions(push, PUSH);
-      const { queue, data, partition = "Default", transactionId = uuid7(), headers } = push;
+      checkOptions(push, PUSH_CHECKS);
+      const { queue, data, partition = "Default", transactionId = uuid7(), headers, delaySeconds, at } = push;
+      if (at && delaySeconds !== undefined)
+        throw new ConfigurationError("delaySeconds and at are both set; pass only one");
       // A copy, because the caller may change its objects as soon as this function returns its promise.
-      return { queue, partition, transactionId, data: stringify(data), headers: { ...headers } };
+      const copies = { data: stringify(data), headers: { ...headers }, at: at && new Date(at) };
+      return { queue, partition, transactionId, delaySeconds, ...copies };
     });
     if (!pushes.length) return [];
     return sending(
       pushes,
       () => this.url,
-      (context) => this.#producer.store(pushes, context, options.signal),
+      (context) => this.#store(pushes, context, options.signal),
     );
+  }
+
+  async #store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
+    const delayed = pushes.filter(isDelayed);
+    if (!delayed.length) return this.#producer.store(pushes, context, signal);
+    // The immediate messages go first, to keep their position among concurrent calls.
+    const immediate = pushes.filter((push) => !isDelayed(push));
+    const stored = immediate.length ? await this.#producer.store(immediate, context, signal) : [];
+    const timers: PushResult[] = [];
+    while (delayed.length)
+      timers.push(...(await this.#delayedProducer.store(delayed.splice(0, MAX_OPERATIONS), context, signal)));
+    stored.reverse();
+    timers.reverse();
+    return pushes.map((push) => (isDelayed(push) ? timers : stored).pop()!);
+  }
+
+  /**
+   * Cancels a delayed message, in any partition by default. Returns false if none with this id was pending.
+   *
+   * Throws `Unavailable` if it is not pending after a request without a response, which may have cancelled it.
+   */
+  async cancel(
+    queue: string,
+    transactionId: string,
+    options: Abortable & { partition?: string } = {},
+  ): Promise<boolean> {
+    checkOptions({ queue, transactionId }, { queue: is.required(is.name), transactionId: is.required(is.name) });
+    checkOptions(options, { partition: is.text, signal: is.signal });
+    const { partition, signal } = options;
+    return withdraw(this.transport, { queue, txn: transactionId, partition }, { retryFor: this.#retryFor, signal });
   }
 
   /** Leases messages. Unlike a worker, it does not renew the lease. */

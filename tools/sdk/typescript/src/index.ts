@@ -24,4 +24,5 @@ export type {
   ResultId,
 } from "./messages.js";
 export type { Call, ConsumerOptions, EffectOptions } from "./options.js";
+export type { ScheduleOptions } from "./recurring.js";
 export { type RunOptions, Worker, type WorkerOptions } from "./worker.js";

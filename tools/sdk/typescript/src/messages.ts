@@ -20,12 +20,21 @@ export interface Push {
   /** Identifies the message for deduplication and as an operation. Each call generates one by default. */
   transactionId?: string;
   headers?: MessageHeaders;
+  /** The time after which the daemon appends the message to its queue, unless `cancel` removes it. */
+  delaySeconds?: number;
+  /** Like `delaySeconds`, as a point in time on the daemon's clock. */
+  at?: Date;
 }
 
 export interface PushResult {
   messageId: string;
   transactionId: string;
+  /** The position in its partition, or -1 for a delayed message. */
   offset: number;
+  /** Always set. For a delayed message it is the requested partition, before `autoPartitions` applies. */
+  partition?: string;
+  /** When a delayed message is due. A duplicate may have no such time. */
+  deliverAt?: Date;
   /** The partition already had this transaction id, so nothing was stored. */
   duplicate: boolean;
   /** The original has different data. Reported only for queues with a contract. */

@@ -2,6 +2,15 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { CONNECT_SECONDS } from "./connections.js";
+import {
+  delayedResult,
+  explain,
+  isDelayed,
+  MAX_OPERATIONS,
+  pushOperation,
+  type TimerResult,
+  TIMERS_PATH,
+} from "./delays.js";
 import { Rejected, Unavailable } from "./errors.js";
 import type { MessageHeaders, Push, PushResult } from "./messages.js";
 import { type Channel, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
@@ -12,7 +21,14 @@ import { backOff, RESPONSE_SECONDS, type Transport } from "./transport.js";
 /** A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests. */
 const REST_SECONDS = 0.05;
 
-type Stored = { message_id: string; transaction_id: string; offset: number; status: string; payloadDiffers?: true };
+type Stored = {
+  message_id: string;
+  transaction_id: string;
+  offset: number;
+  status: string;
+  partition?: string;
+  payloadDiffers?: true;
+};
 
 /** A message whose `data` is JSON text. */
 export type Encoded = Push & { data: string };
@@ -29,30 +45,33 @@ function encode(pushes: Encoded[], context?: MessageHeaders): string {
     const { queue, partition, transactionId, data } = push;
     const all = { ...push.headers, ...(hasContext(push) ? {} : context) };
     const fields = JSON.stringify({
-      queue,
-      partition,
-      transactionId,
+      ...(isDelayed(push) ? pushOperation(push) : { queue, partition, transactionId }),
       headers: Object.keys(all).length ? all : undefined,
     });
-    return `${fields.slice(0, -1)},"payload":${data}}`;
+    return `${fields.slice(0, -1)},"${isDelayed(push) ? "data" : "payload"}":${data}}`;
   });
   return items.join();
 }
 
+/** Sends either delayed messages or immediate ones, because they have different routes. */
 export class Producer {
   readonly #waiting = new Map<Entry, { resolve(outcome: Outcome): void; scope: AsyncResource }>();
-  readonly #schedule = new Schedule(
-    // The callers that are runnable join the request before it is filled.
-    (entry, channel) =>
-      this.#waiting.get(entry)?.scope.runInAsyncScope(() => process.nextTick(() => void this.#send(channel))),
-    (entry, outcome) => this.#waiting.get(entry)?.resolve(outcome),
-  );
+  readonly #schedule: Schedule;
   #timer: NodeJS.Timeout | undefined;
 
   constructor(
     private readonly transport: Transport,
     private readonly retryFor: number,
-  ) {}
+    private readonly delayed: boolean,
+  ) {
+    this.#schedule = new Schedule(
+      // The callers that are runnable join the request before it is filled.
+      (entry, channel) =>
+        this.#waiting.get(entry)?.scope.runInAsyncScope(() => process.nextTick(() => void this.#send(channel))),
+      (entry, outcome) => this.#waiting.get(entry)?.resolve(outcome),
+      delayed ? MAX_OPERATIONS : undefined,
+    );
+  }
 
   /** Stores the messages of one call, with the trace context `context`. */
   async store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
@@ -62,7 +81,9 @@ export class Producer {
       for (let failures = 0; ;) {
         try {
           // The token function may depend on the caller's context.
-          return await this.#submit(entry, await transport.token(signal), failures > 0, signal);
+          const results = await this.#submit(entry, await transport.token(signal), failures > 0, signal);
+          results.forEach((result, index) => (result.partition ??= pushes[index]!.partition || "Default"));
+          return results;
         } catch (error) {
           signal?.throwIfAborted();
           if (context && rejectsHeaders(error)) {
@@ -113,22 +134,33 @@ export class Producer {
     }
   }
 
+  async #post(items: string, token: string | undefined): Promise<PushResult[]> {
+    const post = <T>(path: string, name: string) =>
+      this.transport.send<T>("POST", path, `{"${name}":[${items}]}`, { retryFor: 0, token });
+    if (this.delayed) {
+      const { results } = await post<{ results: TimerResult[] }>(TIMERS_PATH, "operations").catch(explain);
+      return results.map(delayedResult);
+    }
+    const results = await post<Stored[]>("/api/v1/push", "items");
+    return (Array.isArray(results) ? results : []).map((result) => ({
+      messageId: result.message_id,
+      transactionId: result.transaction_id,
+      offset: result.offset,
+      partition: result.partition,
+      duplicate: result.status === "duplicate",
+      payloadDiffers: result.payloadDiffers ?? false,
+    }));
+  }
+
   async #send(channel: Channel): Promise<void> {
     const request = this.#schedule.take(channel);
     let outcome: Outcome;
     try {
-      const body = `{"items":[${request.entries.map(({ items }) => items).join()}]}`;
-      const limits = { retryFor: 0, token: channel.token };
-      const results = request.messages ? await this.transport.send<Stored[]>("POST", "/api/v1/push", body, limits) : [];
-      if (!Array.isArray(results) || results.length !== request.messages)
+      outcome = request.messages
+        ? await this.#post(request.entries.map(({ items }) => items).join(), channel.token)
+        : [];
+      if (outcome.length !== request.messages)
         throw new Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb");
-      outcome = results.map((result) => ({
-        messageId: result.message_id,
-        transactionId: result.transaction_id,
-        offset: result.offset,
-        duplicate: result.status === "duplicate",
-        payloadDiffers: result.payloadDiffers ?? false,
-      }));
     } catch (error) {
       outcome = error as Error;
       const isEarlyResend = channel.resends && request.entries.some(({ resendUntil }) => now() < resendUntil);

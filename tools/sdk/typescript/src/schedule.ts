@@ -85,6 +85,7 @@ export class Schedule {
   constructor(
     private readonly start: (entry: Entry, channel: Channel) => void,
     private readonly notify: (entry: Entry, outcome: Outcome) => void,
+    private readonly maxMessages = MAX_MESSAGES,
   ) {}
 
   /** Gives a call its position, which it keeps across resends until `remove`. */
@@ -185,7 +186,7 @@ export class Schedule {
     let bytes = 0;
     for (const entry of candidates()) {
       bytes += Buffer.byteLength(entry.items);
-      if (request.messages && (bytes > MAX_BYTES || request.messages + entry.ids.length > MAX_MESSAGES)) {
+      if (request.messages && (bytes > MAX_BYTES || request.messages + entry.ids.length > this.maxMessages)) {
         channel.busyUntil = 0;
         break;
       }

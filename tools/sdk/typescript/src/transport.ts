@@ -33,6 +33,8 @@ interface Limits {
   retryFor: number;
   wait?: number;
   signal?: AbortSignal;
+  /** Runs for each failure after which the request may have been committed. */
+  onDoubt?: () => void;
 }
 
 export function backOff(round: number, signal?: AbortSignal): Promise<void> {
@@ -62,6 +64,7 @@ function isFromComb(path: string, status: number, body: Body): boolean {
     return status !== 404 && (has("messages") || (has("reason") && has("detail")));
   }
   if (path === "/api/v1/push") return status === 201;
+  if (path === "/api/v1/timers") return has("results");
   return EXPECTED_FIELDS.every(([start, end, name]) => !(path.startsWith(start) && path.endsWith(end)) || has(name));
 }
 
@@ -133,7 +136,7 @@ export class Transport {
     method: string,
     path: string,
     body: string | undefined,
-    { retryFor, wait = 0, signal, token }: Limits & { token?: string },
+    { retryFor, wait = 0, signal, token, onDoubt }: Limits & { token?: string },
   ): Promise<T> {
     const { nodes } = this;
     const deadline = now() + retryFor;
@@ -155,7 +158,10 @@ export class Transport {
           if (error instanceof UntrustedCertificate && nodes.urls.length === 1)
             throw new ConfigurationError(error.message);
           if (!this.mayResend(error)) throw error;
-          if (!(error instanceof Rejected) || error.status >= 500) nodes.failed(url);
+          if (!(error instanceof Rejected) || error.status >= 500) {
+            nodes.failed(url);
+            onDoubt?.();
+          }
           if ((round > 1 || tried.length === nodes.urls.length) && now() >= deadline) throw error;
           this.warn(error);
         }

@@ -8,6 +8,7 @@ import { Effect } from "./effect.js";
 import { ConfigurationError } from "./errors.js";
 import { show } from "./log.js";
 import { CONSUMER_CHECKS, type ConsumerOptions, EFFECT_CHECKS, type EffectOptions } from "./options.js";
+import { Recurring, type ScheduleOptions } from "./recurring.js";
 import { Run, type Session } from "./session.js";
 import { type Subscription } from "./subscription.js";
 import { now, onAbort } from "./time.js";
@@ -30,7 +31,7 @@ export interface RunOptions {
 }
 
 /** @internal */
-export type Registration = { queue: string } & (
+export type Registration = { queue: string; schedule?: Recurring } & (
   { kind: "consumer"; options: ConsumerOptions } | { kind: "effect"; options: EffectOptions }
 );
 
@@ -52,7 +53,8 @@ export async function subscribe(run: Run, registrations: Registration[]): Promis
   if (!registrations.length)
     throw new ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume");
   const subscriptions = [];
-  for (const { kind, queue, options } of registrations) {
+  for (const { kind, queue, options, schedule } of registrations) {
+    await schedule?.declare(run.background);
     subscriptions.push(
       kind === "effect" ? await Effect.prepare(run, queue, options) : new Consumer(run, queue, options),
     );
@@ -82,6 +84,17 @@ export class Worker {
     return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
   }
 
+  /**
+   * Like `consume`, and at its start the worker declares a schedule that pushes a message at each occurrence.
+   *
+   * The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
+   */
+  schedule<T = unknown>(queue: string, options: ScheduleOptions<T>): this {
+    const schedule = new Recurring(queue, options as ScheduleOptions);
+    const consumer = is.copy<ConsumerOptions<T>>(options, CONSUMER_CHECKS) as ConsumerOptions;
+    return this.#add({ kind: "consumer", queue, options: consumer, schedule });
+  }
+
   /** Registers a handler whose call must not be repeated or skipped unnoticed. */
   effect<T = unknown>(queue: string, options: EffectOptions<T>): this {
     is.checkOptions(options, EFFECT_CHECKS);
@@ -96,7 +109,13 @@ export class Worker {
     const { group = "" } = registration.options;
     is.segment(queue);
     if (this.#active) throw new ConfigurationError("the worker is running; register all handlers before starting it");
-    if (this.registrations.some((other) => other.queue === queue && (other.options.group ?? "") === group)) {
+    const sharing = this.registrations.filter((other) => other.queue === queue);
+    if (sharing.length && [registration, ...sharing].some((each) => each.schedule)) {
+      throw new ConfigurationError(
+        `the handlers of ${show(queue)} would receive each other's messages; give each schedule its own queue`,
+      );
+    }
+    if (sharing.some((other) => (other.options.group ?? "") === group)) {
       throw new ConfigurationError(
         `the group ${show(group)} of ${show(queue)} already has a handler; use another group`,
       );

@@ -33,6 +33,10 @@ test("values that would be changed or ignored are rejected", async (t) => {
     { transactionId: "" },
     { headers: { n: 1 } },
     { headers: new Headers() },
+    { delay: 5000 },
+    { delaySeconds: NaN },
+    { at: new Date(NaN) },
+    { at: Date.now() },
   ]) {
     await assert.rejects(comb.client.push("q", 1, options as never), ConfigurationError);
   }

@@ -5,7 +5,7 @@ import { request } from "node:http";
 import { text as readText } from "node:stream/consumers";
 import { SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
 import type { SpanExporter } from "@opentelemetry/sdk-trace-node";
-import type { Call, EffectOptions, Message, Push } from "comb-worker";
+import type { Call, EffectOptions, Message, Push, ScheduleOptions } from "comb-worker";
 import { Client, DeadLetter, NoEffect, Rejected, Retry, Worker } from "comb-worker";
 import { crashAfterCall, Daemon, loseRequest, loseResponse } from "comb-worker/testing";
 
@@ -19,10 +19,12 @@ interface Settings extends Pick<
   queue: string;
   consume: boolean;
   mail?: boolean;
+  schedule?: Partial<ScheduleOptions> & { every?: number; catch_up?: "all"; skip_if_unfinished?: boolean };
+  delays?: Record<string, number>;
   lookup: boolean;
   confirmed: boolean;
   style: keyof typeof handlers;
-  push: unknown[];
+  push: { id: string }[];
   lease: number;
   timeout: number;
   shutdown_timeout: number;
@@ -131,6 +133,10 @@ function register(): Worker {
   };
   const handler = ({ data, id }: Message<string>, call: Call) => charge(data, id, call);
   if (settings.mail) worker.consume("mail", { group: "sender", leaseSeconds: 2, decode, handler });
+  if (settings.schedule) {
+    const { every: everySeconds, catch_up: catchUp, skip_if_unfinished: skipIfUnfinished, ...rest } = settings.schedule;
+    return worker.schedule(queue, { ...rest, ...common, everySeconds, catchUp, skipIfUnfinished, handler });
+  }
   if (settings.consume) return worker.consume(queue, { ...common, handler });
   return worker.effect(queue, {
     ...common,
@@ -183,26 +189,50 @@ async function installTracing(): Promise<void> {
 async function push(client = worker.client): Promise<void> {
   for (const order of settings.push) {
     await tracer.startActiveSpan("checkout", (span) =>
-      client.push(settings.queue, order, { headers: settings.headers }).finally(() => span.end()),
+      client
+        .push(settings.queue, order, { headers: settings.headers, delaySeconds: settings.delays?.[order.id] })
+        .finally(() => span.end()),
     );
   }
 }
 
-type PushCall = { id: string; timeout: number | null; messages: (Push & { transaction_id: string })[] };
+type PushCall = {
+  id: string;
+  timeout: number | null;
+  cancel: { partition: string | null } | null;
+  messages: (Omit<Push, "at"> & { transaction_id: string; delay?: number; at: number | null })[];
+};
 
 async function produce(client: Client, calls: PushCall[]): Promise<void> {
-  for (const { id, timeout, messages } of calls) {
+  for (const { id, timeout, cancel, messages } of calls) {
     const signal = timeout ? AbortSignal.timeout(timeout * 1000) : undefined;
-    const pushes = messages.map(({ transaction_id, ...rest }) => ({ ...rest, transactionId: transaction_id }));
+    const pushes = messages.map(({ transaction_id, delay, at, ...rest }) => ({
+      ...rest,
+      transactionId: transaction_id,
+      delaySeconds: delay,
+      at: at ? new Date(at * 1000) : undefined,
+    }));
     const { queue, data, ...options } = pushes[0]!;
     try {
+      if (cancel) {
+        const partition = cancel.partition ?? undefined;
+        report("push", { id, cancelled: await client.cancel(queue, options.transactionId, { partition }) });
+        continue;
+      }
       const results = pushes[1]
         ? await client.pushMany(pushes, { signal })
         : [await client.push(queue, data, { ...options, signal })];
-      report("push", { id, results: results.map((each) => ({ ...each, id: each.messageId })) });
+      report("push", {
+        id,
+        results: results.map((each) => ({
+          ...each,
+          id: each.messageId,
+          due: each.deliverAt && each.deliverAt.getTime() / 1000,
+        })),
+      });
     } catch (error) {
-      if (!(error instanceof Rejected) && error !== signal?.reason) throw error;
-      report("push", { id, error: error instanceof Rejected ? error.code : "cancelled" });
+      const text = error instanceof Rejected ? error.code : String(error);
+      report("push", { id, error: error === signal?.reason ? "cancelled" : text });
     }
   }
 }

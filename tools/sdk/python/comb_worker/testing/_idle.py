@@ -9,12 +9,14 @@ from urllib.parse import urlencode
 from .._client import Client
 from .._effect import EffectRunner
 from .._errors import CombError, Rejected, check_seconds
-from .._messages import Json
+from .._messages import Json, seconds_between
 from .._nodes import Nodes
 from .._subscription import Subscription
 from .._transport import segment
 from .._worker import Worker
 from ._faults import Fault, Injector
+
+DELAYED_PREFIX = ""
 
 
 async def list_operations(client: Client, **query: str) -> list[Json]:
@@ -31,11 +33,27 @@ async def _partitions(client: Client, operation: Json) -> set[str]:
     return {message["partition"] for message in (await client.operation(operation["id"])).get("messages", [])}
 
 
-async def _work_left(client: Client, subscription: Subscription) -> str | None:
+async def _has_short_delay(client: Client, queue: str, limit: float) -> bool:
+    query = {"prefix": DELAYED_PREFIX, "limit": "1000"}
+    with contextlib.suppress(Rejected):  # an older daemon has no timers
+        while True:
+            page = await client.request("GET", f"/api/v1/timers/{segment(queue)}?{urlencode(query)}")
+            if any(seconds_between(row["createdAt"], row["deliverAt"]) <= limit for row in page["rows"]):
+                return True
+            if not page["nextAfter"]:
+                break
+            query["after"] = page["nextAfter"]
+    return False
+
+
+async def _work_left(client: Client, subscription: Subscription, call_timeout: float) -> str | None:
     queue, group = subscription.options.queue, subscription.options.group
     label = f"the group {group!r} of {queue!r}"
     if subscription.batches_started != subscription.batches_ended:
         return f"{label} is running a handler"
+    # Before the depth, so that a message that becomes due in between is in one of the two.
+    if await _has_short_delay(client, queue, call_timeout):
+        return f"{queue!r} has a delayed message that is due soon"
     try:
         query = urlencode({"group": group or "__QUEUE_MODE__"})
         depth = await client.request("GET", f"/api/v1/resources/queues/{segment(queue)}/depth?{query}")
@@ -58,11 +76,11 @@ async def _work_left(client: Client, subscription: Subscription) -> str | None:
     return f"{label} has {pending} pending messages" if pending > 0 else None
 
 
-async def _wait_until_idle(worker: Worker, timeout: float) -> list[str]:
+async def _wait_until_idle(worker: Worker, timeout: float, call_timeout: float) -> list[str]:
     """Returns what is left after `timeout`."""
     deadline, idle_at = time.monotonic() + timeout, None
     while True:
-        left = [text for each in worker._subscriptions if (text := await _work_left(worker.client, each))]
+        left = [text for each in worker._subscriptions if (text := await _work_left(worker.client, each, call_timeout))]
         # A handler may have pushed to a queue that was already checked.
         batches = sum(each.batches_started for each in worker._subscriptions)
         if not left and idle_at == batches:
@@ -87,7 +105,7 @@ async def run_until_idle(
         transport.redirect = Nodes([url], None)
         try:
             async with worker.running():
-                left = await _wait_until_idle(worker, timeout)
+                left = await _wait_until_idle(worker, timeout, call_timeout)
         except CombError:
             if not left:
                 raise

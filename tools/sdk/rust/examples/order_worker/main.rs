@@ -3,8 +3,10 @@
 //! The tests in `tools/sdk/tests` run this program and its equivalents in the other languages through the same scenarios.
 
 mod producer;
+mod recurring;
 mod reports;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use comb_worker::testing::{Daemon, Fault};
@@ -28,6 +30,10 @@ struct Settings {
     consume: bool,
     /// Also consumes the queue `mail`.
     mail: bool,
+    /// Declares this schedule for the consumer.
+    schedule: Option<recurring::Settings>,
+    /// The delays of the orders in `push`, by id.
+    delays: HashMap<String, f64>,
     lookup: bool,
     push: Vec<Value>,
     shutdown_timeout: f64,
@@ -249,7 +255,10 @@ async fn main() -> Result<(), BoxError> {
     let producer = daemon.as_ref().map_or_else(|| client.clone(), Daemon::client);
     for order in &settings.push {
         let checkout = Context::current_with_span(global::tracer("shop").start("checkout"));
-        producer.push(Push::new(&queue, order).headers(&settings.headers)).with_context(checkout).await?;
+        let delay = order.get("id").and_then(|id| settings.delays.get(id.as_str()?));
+        let push = Push::new(&queue, order).headers(&settings.headers);
+        let push = delay.copied().map(Duration::from_secs_f64).into_iter().fold(push, Push::delay);
+        producer.push(push).with_context(checkout).await?;
     }
 
     let (timeout, lease) = (Duration::from_secs_f64(settings.timeout), Duration::from_secs(settings.lease));
@@ -263,7 +272,11 @@ async fn main() -> Result<(), BoxError> {
         let consumer = Consumer::new(settings.queue, settings.group, |message| provider.consume(message));
         let consumer =
             if settings.start.as_deref() == Some("new") { consumer.start_at_new() } else { consumer };
-        worker.consume(consumer.timeout(timeout).options(options))
+        let consumer = consumer.timeout(timeout).options(options);
+        match settings.schedule {
+            Some(schedule) => worker.schedule(schedule.into(), consumer),
+            None => worker.consume(consumer),
+        }
     } else {
         worker.effect(effect(settings, provider).timeout(timeout).options(options))
     };

@@ -1,6 +1,6 @@
 //! Runs lists of pushes concurrently, and reports the outcome of each call.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use comb_worker::{BoxError, Client, Error, Headers, Push, PushResult};
 use futures_util::future::join_all;
@@ -13,7 +13,13 @@ use crate::reports::report;
 struct Call {
     id: String,
     timeout: Option<f64>,
+    cancel: Option<Cancel>,
     messages: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+struct Cancel {
+    partition: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -23,29 +29,45 @@ struct Item {
     transaction_id: String,
     headers: Headers,
     data: Value,
+    delay: Option<f64>,
+    at: Option<f64>,
 }
 
 fn row(result: &PushResult) -> Value {
-    json!({"id": result.message_id, "offset": result.offset, "duplicate": result.is_duplicate()})
+    let due = result.deliver_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    json!({
+        "id": result.message_id,
+        "offset": result.offset,
+        "duplicate": result.is_duplicate(),
+        "partition": result.partition,
+        "due": due.as_ref().map(Duration::as_secs_f64),
+    })
 }
 
 async fn run(client: &Client, calls: Vec<Call>) {
-    for Call { id, timeout, messages } in calls {
+    for Call { id, timeout, cancel, messages } in calls {
+        let target = messages.first().map(|first| (first.queue.clone(), first.transaction_id.clone()));
         let pushes = Vec::from_iter(messages.into_iter().map(|each| {
-            Push::new(each.queue, each.data)
+            let push = Push::new(each.queue, each.data)
                 .partition(each.partition)
                 .transaction_id(each.transaction_id)
-                .headers(each.headers)
+                .headers(each.headers);
+            let push = each.delay.map(Duration::from_secs_f64).into_iter().fold(push, Push::delay);
+            each.at.map(|at| UNIX_EPOCH + Duration::from_secs_f64(at)).into_iter().fold(push, Push::at)
         }));
         let push = async {
-            match pushes.as_slice() {
-                [only] => client.push(only.clone()).await.map(|result| vec![result]),
-                all => client.push_many(all).await,
+            if let Some((Cancel { partition }, (queue, id))) = cancel.zip(target) {
+                return Ok(("cancelled", client.cancel(&queue, &id, partition.as_deref()).await?.into()));
             }
+            let results = match pushes.as_slice() {
+                [only] => vec![client.push(only.clone()).await?],
+                all => client.push_many(all).await?,
+            };
+            Ok(("results", Value::from_iter(results.iter().map(row))))
         };
         let limit = timeout.map_or(Duration::MAX, Duration::from_secs_f64);
         let (name, value) = match tokio::time::timeout(limit, push).await {
-            Ok(Ok(results)) => ("results", Value::from_iter(results.iter().map(row))),
+            Ok(Ok(outcome)) => outcome,
             Ok(Err(Error::Rejected { code, .. })) => ("error", code.into()),
             Ok(Err(error)) => ("error", error.to_string().into()),
             Err(_) => ("error", "cancelled".into()),

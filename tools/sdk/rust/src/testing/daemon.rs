@@ -184,7 +184,8 @@ impl Daemon {
     ///
     /// Each call of a handler takes the first fault that applies, and a fault that never fires is an error. So that
     /// production settings test quickly, the worker runs without grace, backoff and pauses, and with the
-    /// [call timeout](DaemonBuilder::call_timeout).
+    /// [call timeout](DaemonBuilder::call_timeout). It waits for messages whose delay is at most that long. Schedules
+    /// are validated, but do not run.
     pub async fn run_until_idle(
         &self,
         mut worker: Worker,
@@ -192,7 +193,7 @@ impl Daemon {
     ) -> Result<(), Error> {
         worker.client = self.client();
         idle::shorten_waits(&mut worker, self.settings.call_timeout);
-        idle::run(worker, Vec::from_iter(faults), self.settings.timeout).await
+        idle::run(worker, Vec::from_iter(faults), self.settings.timeout, self.settings.call_timeout).await
     }
 
     /// The records of a queue's operations, open and settled.

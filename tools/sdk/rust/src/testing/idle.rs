@@ -13,13 +13,14 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::fault::{Fault, TestRun};
 use crate::ledger::Page;
-use crate::message::Operation;
+use crate::message::{Operation, time_between};
 use crate::reconciler::may_exist_unseen;
 use crate::subscription::Subscription;
 use crate::transport::{escape, segment};
 use crate::worker::Worker;
 
 const INTERVAL: Duration = Duration::from_millis(50);
+const DELAYED_PREFIX: &str = "";
 
 pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
@@ -39,7 +40,12 @@ pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     }
 }
 
-pub(super) async fn run(mut worker: Worker, faults: Vec<Fault>, limit: Duration) -> Result<(), Error> {
+pub(super) async fn run(
+    mut worker: Worker,
+    faults: Vec<Fault>,
+    limit: Duration,
+    call_timeout: Duration,
+) -> Result<(), Error> {
     let (test, client) = (Arc::new(TestRun::default()), worker.client.clone());
     test.faults().extend(faults);
     worker.test = Some(Arc::clone(&test));
@@ -48,7 +54,8 @@ pub(super) async fn run(mut worker: Worker, faults: Vec<Fault>, limit: Duration)
     let groups: Vec<Group> = consumers.chain(effects).collect();
 
     let (mut left, mut waited) = (vec!["it has not started".to_owned()], Ok(Ok(())));
-    let idle = async { waited = timeout(limit, until_idle(&client, &test, &groups, &mut left)).await };
+    let idle =
+        async { waited = timeout(limit, until_idle(&client, &test, &groups, call_timeout, &mut left)).await };
     let stopped = worker.run_until(idle).await;
     waited
         .map_err(|_| Error::Test(format!("the worker is not idle after {limit:?}: {}", left.join("; "))))??;
@@ -64,6 +71,7 @@ async fn until_idle(
     client: &Client,
     test: &TestRun,
     groups: &[Group],
+    call_timeout: Duration,
     left: &mut Vec<String>,
 ) -> Result<(), Error> {
     while !test.has_started.load(SeqCst) {
@@ -74,6 +82,10 @@ async fn until_idle(
     loop {
         let (reported, mut found) = (test.batches_reported.load(SeqCst), Vec::new());
         for group in groups {
+            // Before the depth, so that a message that becomes due in between is in one of the two.
+            if group.has_short_delay(client, call_timeout).await? {
+                found.push(format!("{:?} has a delayed message that is due soon", group.queue));
+            }
             found.extend(group.work_left(client).await?);
         }
         if test.batches_started.load(SeqCst) != reported {
@@ -106,6 +118,20 @@ struct Row {
     pending: i64,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Timers {
+    rows: Vec<Timer>,
+    next_after: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Timer {
+    created_at: String,
+    deliver_at: String,
+}
+
 struct Group {
     queue: String,
     name: String,
@@ -116,6 +142,26 @@ impl Group {
     fn new(Subscription { queue, group, .. }: &Subscription, has_lookup: bool) -> Group {
         let name = if group.is_empty() { "__QUEUE_MODE__" } else { group };
         Group { queue: queue.clone(), name: name.to_owned(), has_lookup }
+    }
+
+    async fn has_short_delay(&self, client: &Client, limit: Duration) -> Result<bool, Error> {
+        let first =
+            format!("/api/v1/timers/{}?prefix={}&limit=1000", segment(&self.queue)?, escape(DELAYED_PREFIX));
+        let mut next = Some(first.clone());
+        while let Some(path) = next {
+            let Timers { rows, next_after } = match client.request(Method::GET, &path, ()).await {
+                Err(Error::Rejected { .. }) => break, // an older daemon has no timers
+                page => page?,
+            };
+            if rows
+                .iter()
+                .any(|row| time_between(&row.created_at, &row.deliver_at).unwrap_or_default() <= limit)
+            {
+                return Ok(true);
+            }
+            next = next_after.map(|after| format!("{first}&after={}", escape(&after)));
+        }
+        Ok(false)
     }
 
     async fn work_left(&self, client: &Client) -> Result<Vec<String>, Error> {

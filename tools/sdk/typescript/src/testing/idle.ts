@@ -9,15 +9,18 @@ import { DEFAULT_GROUP, type Operation, type Page, query } from "../messages.js"
 import { type Nodes } from "../nodes.js";
 import { Run, type Session } from "../session.js";
 import { type Subscription } from "../subscription.js";
+import { secondsBetween } from "../time.js";
 import { type Registration, subscribe, type Worker } from "../worker.js";
 import { Fault, injector } from "./faults.js";
+
+const DELAYED_PREFIX = "";
 
 export interface IdleOptions {
   /** Each applies to one call of a handler, in order. One that never fires is an error. */
   faults?: readonly Fault[];
   /** Default: 30. */
   timeoutSeconds?: number;
-  /** The maximum timeout of an effect, which a lost request waits for. Default: 2. */
+  /** The maximum timeout of an effect, which a lost request waits for, and the longest awaited delay. Default: 2. */
   callTimeoutSeconds?: number;
 }
 
@@ -39,12 +42,28 @@ function withoutDelays({ kind, queue, options }: Registration, callTimeout: numb
   return { kind, queue, options: { ...options, ...changes, contract } };
 }
 
-async function workLeft(session: Session, subscription: Subscription): Promise<string[]> {
+async function hasShortDelay(session: Session, queue: string, limit: number, after?: string): Promise<boolean> {
+  type Timers = { rows: { createdAt: string; deliverAt: string }[]; nextAfter: string | null };
+  const path = `/api/v1/timers/${is.segment(queue)}?${query({ prefix: DELAYED_PREFIX, limit: 1000, after })}`;
+  try {
+    const { rows, nextAfter } = await session.request<Timers>("GET", path);
+    if (rows.some((row) => secondsBetween(row.createdAt, row.deliverAt) <= limit)) return true;
+    return nextAfter !== null && (await hasShortDelay(session, queue, limit, nextAfter));
+  } catch (error) {
+    if (error instanceof Rejected) return false; // an older daemon has no timers
+    throw error;
+  }
+}
+
+async function workLeft(session: Session, subscription: Subscription, callTimeout: number): Promise<string[]> {
   type Depth = { pending: number; partitions: { partition: string; pending: number }[] };
   const { queue } = subscription;
   const group = subscription.options.group || DEFAULT_GROUP;
   const label = `the group ${show(group)} of ${show(queue)}`;
   if (subscription.batchesStarted !== subscription.batchesEnded) return [`${label} is running a handler`];
+  // Before the depth, so that a message that becomes due in between is in one of the two.
+  if (await hasShortDelay(session, queue, callTimeout))
+    return [`${show(queue)} has a delayed message that is due soon`];
   let depth: Depth;
   try {
     depth = await session.request("GET", `/api/v1/resources/queues/${is.segment(queue)}/depth?${query({ group })}`);
@@ -75,7 +94,12 @@ async function workLeft(session: Session, subscription: Subscription): Promise<s
   return pending > 0 ? [`${label} has ${pending} pending messages`] : [];
 }
 
-async function stopWhenIdle(run: Run, registrations: Registration[], timeout: number): Promise<void> {
+async function stopWhenIdle(
+  run: Run,
+  registrations: Registration[],
+  timeout: number,
+  callTimeout: number,
+): Promise<void> {
   let left = ["the daemon does not respond"];
   const timer = setTimeout(
     () =>
@@ -85,9 +109,13 @@ async function stopWhenIdle(run: Run, registrations: Registration[], timeout: nu
     timeout * 1000,
   );
   try {
-    const subscriptions = await subscribe(run, registrations);
+    for (const { schedule } of registrations) await schedule?.validate(run.background);
+    const subscriptions = await subscribe(
+      run,
+      registrations.map((each) => withoutDelays(each, callTimeout)),
+    );
     for (let idleAt: number | undefined; ; await run.background.sleep(0.03)) {
-      left = (await Promise.all(subscriptions.map((each) => workLeft(run.background, each)))).flat();
+      left = (await Promise.all(subscriptions.map((each) => workLeft(run.background, each, callTimeout)))).flat();
       // A handler may have pushed to a queue that was already checked.
       const batches = subscriptions.reduce((sum, each) => sum + each.batchesStarted, 0);
       if (!left.length && idleAt === batches) return run.stop();
@@ -113,10 +141,9 @@ export async function runUntilIdle(nodes: Nodes, worker: Worker, options: IdleOp
   if (transport.redirect)
     throw new ConfigurationError("another test is using this worker's client; give each concurrent test its own");
   const unused = faults.flatMap((fault) => Array<Fault>(fault.options.times ?? 1).fill(fault));
-  const registrations = worker.registrations.map((each) => withoutDelays(each, callTimeoutSeconds));
   const run = new Run(transport, injector(unused, transport.log));
   transport.redirect = nodes;
-  run.spawn(stopWhenIdle(run, registrations, timeoutSeconds));
+  run.spawn(stopWhenIdle(run, worker.registrations, timeoutSeconds, callTimeoutSeconds));
   await run.finish(timeoutSeconds).finally(() => (transport.redirect = undefined));
   if (unused[0]) throw new CombError(`the fault ${unused[0].kind} never fired; push a message before the run`);
 }

@@ -1,0 +1,57 @@
+"""Delayed messages, which the daemon keeps as timers until they are due."""
+
+import math
+from datetime import datetime, timedelta
+
+from ._errors import CombError, ConfigurationError, Rejected, Unavailable
+from ._messages import Json, Push, PushResult
+from ._transport import Transport, encode
+
+TIMERS_PATH = "/api/v1/timers"
+MAX_OPERATIONS = 256
+# The daemon rejects far shorter delays. This only prevents an overflow.
+MAX_DELAY_SECONDS = 1e12
+
+
+def is_delayed(push: Push) -> bool:
+    return push.delay is not None or push.at is not None
+
+
+def push_operation(push: Push) -> Json:
+    operation = dict(op="push", queue=push.queue, partition=push.partition, txn=push.transaction_id, data=push.data)
+    if push.at:
+        return operation | {"at": push.at.isoformat()}
+    seconds = push.delay.total_seconds() if isinstance(push.delay, timedelta) else push.delay or 0
+    return operation | {"delayMs": math.ceil(min(max(seconds, 0), MAX_DELAY_SECONDS) * 1000)}
+
+
+def delayed_result(push: Push, item: Json) -> PushResult:
+    due = datetime.fromisoformat(item["deliverAt"]) if item.get("deliverAt") else None
+    message_id, duplicate = item.get("messageId") or "", item["status"] == "duplicate"
+    return PushResult(message_id, push.transaction_id, -1, duplicate, False, partition=push.partition, deliver_at=due)
+
+
+def explain(error: CombError) -> CombError:
+    """Recognizes a daemon without delays, and sets the code, which this route sends at the start of the text."""
+    if not isinstance(error, Rejected):
+        return error
+    # An older daemon checks the timerKey, which these operations lack, before it checks their kind.
+    if error.code == "no_such_route" or error.message.startswith("timers_bad_request: timerKey must have"):
+        return Rejected(error.status, "delays_unsupported", "the daemon does not support delayed messages; upgrade it")
+    code, _, detail = error.message.partition(": ")
+    return Rejected(error.status, code, detail) if error.code == "error" and detail and code.isidentifier() else error
+
+
+async def withdraw(transport: Transport, retry_for: float, queue: str, name: str, partition: str | None) -> bool:
+    if not (isinstance(name, str) and name):
+        raise ConfigurationError(f"the transaction id is {name!r}; pass the string that the message was pushed with")
+    operation = dict(op="withdraw", queue=queue, txn=name) | ({} if partition is None else {"partition": partition})
+    body, unanswered = encode({"operations": [operation]}).encode(), list[CombError]()
+    try:
+        response = await transport.send("POST", TIMERS_PATH, body, retry_for=retry_for, on_doubt=unanswered.append)
+    except Rejected as error:
+        raise explain(error) from None
+    cancelled: bool = response["results"][0]["status"] == "cancelled"
+    if unanswered and not cancelled:
+        raise Unavailable(f"{name!r} is not pending, but a request without a response may have cancelled it")
+    return cancelled

@@ -1,0 +1,76 @@
+"""A consumer that declares a recurring schedule for its queue."""
+
+import contextlib
+from collections.abc import Mapping
+from datetime import timedelta, tzinfo
+from typing import Any
+from urllib.parse import urlencode
+
+from ._consumer import Consumer, Handler
+from ._errors import ConfigurationError, Rejected
+from ._messages import Json, Push
+from ._subscription import Options, Session
+from ._transport import encode, log, segment
+
+# A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
+TEST_QUEUE = "comb-schedule-check"
+
+
+def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
+    if (cron is None) == (every is None):
+        raise ConfigurationError("a schedule needs either cron or every; pass exactly one")
+    if cron is not None:
+        return {"cron": cron} | ({} if timezone is None else {"timezone": str(timezone)})
+    if timezone is not None:
+        raise ConfigurationError("timezone has no effect on every; remove it, or use cron")
+    seconds = every.total_seconds() if isinstance(every, timedelta) else every
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not (seconds >= 1 and seconds % 1 == 0):
+        raise ConfigurationError(f"every is {every!r}; use a whole number of seconds of at least 1, or a timedelta")
+    return {"everySeconds": int(seconds)}
+
+
+def content(data: Any, headers: Mapping[str, str] | None, partition: str | None) -> Json:
+    push = Push("", {} if data is None else data, headers=headers or {})
+    try:
+        encode(push.data)
+    except (TypeError, ValueError) as error:
+        raise ConfigurationError(f"data is not JSON: {error}; convert it") from None
+    fields = {"payload": push.data} | ({"headers": dict(push.headers)} if push.headers else {})
+    return fields | ({} if partition is None else {"partition": partition})
+
+
+class ScheduledConsumer(Consumer):
+    def __init__(self, options: Options, handler: Handler, timeout: float | None, name: str, fields: Json) -> None:
+        super().__init__(options, handler, timeout)
+        self._name, self._segment, self._fields = name, segment(name), fields
+        self._label, self._is_test = f"the schedule {name!r} of {options.queue!r}", False
+
+    def for_test(self, call_timeout: float) -> "ScheduledConsumer":
+        copy = ScheduledConsumer(self.options.for_test(), self._handler, self._timeout, self._name, self._fields)
+        copy._is_test = True
+        return copy
+
+    async def _declare(self, session: Session, queue: str) -> Any:
+        try:
+            return await session.request("PUT", f"/api/v1/schedules/{segment(queue)}/{self._segment}", self._fields)
+        except Rejected as error:
+            cause = "the daemon does not support schedules; upgrade it" if error.code == "no_such_route" else error
+            raise ConfigurationError(f"cannot declare {self._label}: {cause}") from None
+
+    async def prepare(self, session: Session) -> None:
+        if self._is_test:
+            await self._declare(session, TEST_QUEUE)
+            await session.request("DELETE", f"/api/v1/resources/queues/{TEST_QUEUE}")
+            return
+        schedule = await self._declare(session, self.options.queue)
+        for warning in schedule.get("warnings", []):
+            log.warning("%s: %s", self._label, warning)
+        if schedule["paused"]:
+            log.warning("%s is paused; `combctl schedules resume` resumes it", self._label)
+        else:
+            log.info("%s runs next at %s", self._label, ", ".join(schedule["nextRuns"]))
+        with contextlib.suppress(Rejected):
+            listed = await session.request("GET", f"/api/v1/schedules?{urlencode({'queue': self.options.queue})}")
+            if others := [each["name"] for each in listed["schedules"] if each["name"] != self._name]:
+                text = "the handler of %s also runs for %r; if they are obsolete, use `combctl schedules delete`"
+                log.warning(text, self._label, others)

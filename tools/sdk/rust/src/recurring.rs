@@ -1,0 +1,166 @@
+//! The recurring schedule that a worker declares for the queue of a consumer.
+
+use std::time::Duration;
+
+use reqwest::Method;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::error::Error;
+use crate::subscription::Session;
+use crate::transport::{escape, segment};
+
+/// A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
+const TEST_QUEUE: &str = "comb-schedule-check";
+
+/// How many of the occurrences that the daemon missed while it was down are pushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CatchUp {
+    /// One, which is the default.
+    One,
+    /// All, up to the daemon's limit.
+    All,
+    /// None.
+    None,
+}
+
+/// When the daemon pushes a message, and what it contains. See [`Worker::schedule`](crate::Worker::schedule).
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Schedule {
+    name: Option<String>,
+    fields: Map<String, Value>,
+    /// A mistake in the options, which is reported when the worker starts.
+    mistake: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Declared {
+    paused: bool,
+    next_runs: Vec<String>,
+    #[serde(default)]
+    warnings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    schedules: Vec<Named>,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+}
+
+impl Schedule {
+    /// Runs at the times of an expression such as `0 2 * * *`.
+    pub fn cron(expression: impl Into<String>) -> Schedule {
+        Schedule { name: None, fields: Map::new(), mistake: None }.with("cron", expression.into())
+    }
+
+    /// Runs at an interval of whole seconds.
+    pub fn every(interval: Duration) -> Schedule {
+        let mistake = (interval.is_zero() || interval.subsec_nanos() != 0)
+            .then(|| format!("every is {interval:?}; use a whole number of seconds of at least 1"));
+        Schedule { name: None, fields: Map::new(), mistake }.with("everySeconds", interval.as_secs())
+    }
+
+    fn with(mut self, field: &str, value: impl Into<Value>) -> Schedule {
+        self.fields.insert(field.to_owned(), value.into());
+        self
+    }
+
+    /// Sets the IANA time zone of the expression; UTC by default.
+    pub fn timezone(mut self, timezone: impl Into<String>) -> Schedule {
+        if !self.fields.contains_key("cron") {
+            self.mistake = Some("timezone has no effect on every; remove it, or use cron".to_owned());
+        }
+        self.with("timezone", timezone.into())
+    }
+
+    /// Identifies the schedule within the queue; the queue's name by default.
+    pub fn name(self, name: impl Into<String>) -> Schedule {
+        Schedule { name: Some(name.into()), ..self }
+    }
+
+    /// Sets the payload of each message; `{}` by default.
+    pub fn data(self, data: impl Serialize) -> Schedule {
+        match serde_json::to_value(data) {
+            Ok(payload) => self.with("payload", payload),
+            Err(error) => {
+                Schedule { mistake: Some(format!("data is not JSON: {error}; convert it")), ..self }
+            }
+        }
+    }
+
+    /// Sets a header of each message.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Schedule {
+        if let Value::Object(headers) = self.fields.entry("headers").or_insert_with(|| Map::new().into()) {
+            headers.insert(name.into(), value.into().into());
+        }
+        self
+    }
+
+    /// Sets the partition of each message.
+    pub fn partition(self, partition: impl Into<String>) -> Schedule {
+        self.with("partition", partition.into())
+    }
+
+    /// Sets what happens after the daemon was down.
+    pub fn catch_up(self, catch_up: CatchUp) -> Schedule {
+        let name = match catch_up {
+            CatchUp::One => "one",
+            CatchUp::All => "all",
+            CatchUp::None => "none",
+        };
+        self.with("catchUp", name)
+    }
+
+    /// Skips an occurrence while the previous one is unfinished.
+    pub fn skip_if_unfinished(self) -> Schedule {
+        self.with("skipIfUnfinished", true)
+    }
+
+    pub(crate) async fn declare(&self, session: &Session, queue: &str) -> Result<(), Error> {
+        let name = self.name.as_deref().unwrap_or(queue);
+        let label = format!("the schedule {name:?} of {queue:?}");
+        let rejected = |cause: &str| Error::Configuration(format!("cannot declare {label}: {cause}"));
+        if let Some(mistake) = &self.mistake {
+            return Err(rejected(mistake));
+        }
+        let target = if session.test.is_some() { TEST_QUEUE } else { queue };
+        let path = format!("/api/v1/schedules/{}/{}", segment(target)?, segment(name)?);
+        let declared = session.request(Method::PUT, &path, &self.fields).await;
+        let Declared { paused, next_runs, warnings } = declared.map_err(|error| match &error {
+            Error::Rejected { code, .. } if code == "no_such_route" => {
+                rejected("the daemon does not support schedules; upgrade it")
+            }
+            _ => rejected(&error.to_string()),
+        })?;
+        if session.test.is_some() {
+            let path = format!("/api/v1/resources/queues/{TEST_QUEUE}");
+            return session.request::<IgnoredAny>(Method::DELETE, &path, ()).await.map(drop);
+        }
+        for warning in warnings {
+            tracing::warn!("{label}: {warning}");
+        }
+        if paused {
+            tracing::warn!("{label} is paused; `combctl schedules resume` resumes it");
+        } else {
+            tracing::info!("{label} runs next at {}", next_runs.join(", "));
+        }
+        let path = format!("/api/v1/schedules?queue={}", escape(queue));
+        if let Ok(Listed { schedules }) = session.request(Method::GET, &path, ()).await {
+            let others = Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| *each != name));
+            if !others.is_empty() {
+                tracing::warn!(
+                    "the handler of {label} also runs for {others:?}; if they are obsolete, use `combctl schedules delete`"
+                );
+            }
+        }
+        Ok(())
+    }
+}

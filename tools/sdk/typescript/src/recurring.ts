@@ -1,0 +1,108 @@
+/** Declares the recurring schedule of a consumer. */
+
+import * as is from "./checks.js";
+import { PUSH_CHECKS } from "./client.js";
+import { ConfigurationError, Rejected } from "./errors.js";
+import { type Json, parse, stringify } from "./json.js";
+import { show } from "./log.js";
+import { type MessageHeaders, query } from "./messages.js";
+import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
+import { type Session } from "./session.js";
+
+// A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
+const TEST_QUEUE = "comb-schedule-check";
+
+export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
+  /** An expression such as "0 2 * * *". */
+  cron?: string;
+  /** The IANA time zone of `cron`. Default: UTC. */
+  timezone?: string;
+  /** An interval in whole seconds, instead of `cron`. */
+  everySeconds?: number;
+  /** Identifies the schedule within the queue. Default: the queue's name. */
+  name?: string;
+  /** The payload of each message. Default: `{}`. */
+  data?: unknown;
+  headers?: MessageHeaders;
+  partition?: string;
+  /** How many of the occurrences that the daemon missed while it was down are pushed. Default: "one". */
+  catchUp?: "one" | "all" | "none";
+  /** Skip an occurrence while the previous one is unfinished. */
+  skipIfUnfinished?: boolean;
+}
+
+const CHECKS: Record<keyof ScheduleOptions, is.Check> = {
+  ...CONSUMER_CHECKS,
+  cron: is.name,
+  timezone: is.name,
+  everySeconds: is.rule("a whole number of at least 1", (value) => Number.isSafeInteger(value) && Number(value) >= 1),
+  name: is.name,
+  data: (value) => PUSH_CHECKS.data(value ?? null),
+  headers: PUSH_CHECKS.headers,
+  partition: is.name,
+  catchUp: is.rule("'one', 'all' or 'none'", (value) => value === "one" || value === "all" || value === "none"),
+  skipIfUnfinished: is.flag,
+};
+
+type Declared = { paused: boolean; nextRuns: string[]; warnings?: string[] };
+
+/** @internal */
+export class Recurring {
+  readonly #name: string;
+  readonly #segment: string;
+  readonly #label: string;
+  readonly #fields: Json;
+
+  constructor(
+    private readonly queue: string,
+    options: ScheduleOptions,
+  ) {
+    is.checkOptions(options, CHECKS);
+    const { cron, timezone, everySeconds, name = queue, data = {}, partition, catchUp, skipIfUnfinished } = options;
+    if ((cron === undefined) === (everySeconds === undefined))
+      throw new ConfigurationError("a schedule needs either cron or everySeconds; pass exactly one");
+    if (timezone && !cron)
+      throw new ConfigurationError("timezone has no effect on everySeconds; remove it, or use cron");
+    this.#name = name;
+    this.#segment = is.segment(name);
+    this.#label = `the schedule ${show(name)} of ${show(queue)}`;
+    const message = { payload: data, headers: options.headers, partition };
+    this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
+  }
+
+  async #put(session: Session, queue: string): Promise<Declared> {
+    try {
+      return await session.request("PUT", `/api/v1/schedules/${is.segment(queue)}/${this.#segment}`, this.#fields);
+    } catch (error) {
+      if (!(error instanceof Rejected)) throw error;
+      const cause =
+        error.code === "no_such_route" ? "the daemon does not support schedules; upgrade it" : error.message;
+      throw new ConfigurationError(`cannot declare ${this.#label}: ${cause}`);
+    }
+  }
+
+  /** For a test's daemon. */
+  async validate(session: Session): Promise<void> {
+    await this.#put(session, TEST_QUEUE);
+    await session.request("DELETE", `/api/v1/resources/queues/${TEST_QUEUE}`);
+  }
+
+  async declare(session: Session): Promise<void> {
+    const { log } = session;
+    const { paused, nextRuns, warnings = [] } = await this.#put(session, this.queue);
+    for (const warning of warnings) log.warn(`${this.#label}: ${warning}`);
+    if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
+    else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
+    const { schedules } = await session
+      .request<{ schedules: { name: string }[] }>("GET", `/api/v1/schedules?${query({ queue: this.queue })}`)
+      .catch((error: unknown) => {
+        if (error instanceof Rejected) return { schedules: [] };
+        throw error;
+      });
+    const others = schedules.map(({ name }) => name).filter((name) => name !== this.#name);
+    if (!others.length) return;
+    log.warn(
+      `the handler of ${this.#label} also runs for ${show(others)}; if they are obsolete, use \`combctl schedules delete\``,
+    );
+  }
+}
