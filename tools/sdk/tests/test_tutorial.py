@@ -1,4 +1,7 @@
-"""The shop of docs/tutorial/SHOP.md: its size, its commands, its trace, and its books after random kills of every process."""
+"""The shop of docs/tutorial/SHOP.md: its size, its commands, its trace, and its books after random kills of every process.
+
+Also the commands of docs/tutorial/JOBS.md.
+"""
 
 import asyncio
 import contextlib
@@ -47,8 +50,8 @@ trace.get_tracer_provider().add_span_processor(export.SimpleSpanProcessor(export
 """
 
 
-def blocks(label: str) -> list[str]:
-    return re.findall(rf"^```{label}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+def blocks(label: str, page: str = PAGE) -> list[str]:
+    return re.findall(rf"^```{label}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
 
 
 class Site:
@@ -115,6 +118,16 @@ def test_the_page_shows_the_whole_application_in_60_lines() -> None:
 def test_the_commands_print_what_the_page_shows(site: Site) -> None:
     installation, *commands = blocks("sh")
     script = "".join([*re.findall(r"^cp .*\n", installation, re.MULTILINE), *commands])
+    assert run_commands(site, script) == "".join(blocks("text output"))
+
+
+def test_the_commands_of_the_guide_to_jobs_print_what_it_shows(site: Site) -> None:
+    page = (ROOT / "docs/tutorial/JOBS.md").read_text()
+    (site.directory / "jobs.py").write_text("".join(blocks("python", page)))
+    assert run_commands(site, "".join(blocks("sh", page)[1:])) == "".join(blocks("text output", page))
+
+
+def run_commands(site: Site, script: str) -> str:
     tools = [Path(each).absolute().parent for each in (sys.executable, os.environ["COMBD"], os.environ["COMBCTL"])]
     env = site.env | {
         "PATH": os.pathsep.join(map(str, [*tools, programs(), os.environ["PATH"]])),
@@ -132,7 +145,7 @@ def test_the_commands_print_what_the_page_shows(site: Site) -> None:
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
-    assert output.read_text() == "".join(blocks("text output"))
+    return output.read_text()
 
 
 async def test_an_order_is_one_trace(site: Site) -> None:
