@@ -18,7 +18,8 @@ def is_delayed(push: Push) -> bool:
 
 
 def push_operation(push: Push) -> Json:
-    operation = dict(op="push", queue=push.queue, partition=push.partition, txn=push.transaction_id, data=push.data)
+    partition = push.partition or "Default"
+    operation = dict(op="push", queue=push.queue, partition=partition, txn=push.transaction_id, data=push.data)
     if push.at:
         return operation | {"at": push.at.isoformat()}
     seconds = push.delay.total_seconds() if isinstance(push.delay, timedelta) else push.delay or 0
@@ -28,7 +29,8 @@ def push_operation(push: Push) -> Json:
 def delayed_result(push: Push, item: Json) -> PushResult:
     due = datetime.fromisoformat(item["deliverAt"]) if item.get("deliverAt") else None
     message_id, duplicate = item.get("messageId") or "", item["status"] == "duplicate"
-    return PushResult(message_id, push.transaction_id, -1, duplicate, False, partition=push.partition, deliver_at=due)
+    partition = push.partition or "Default"
+    return PushResult(message_id, push.transaction_id, -1, duplicate, False, partition=partition, deliver_at=due)
 
 
 def explain(error: CombError) -> CombError:

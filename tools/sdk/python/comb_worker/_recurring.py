@@ -12,9 +12,6 @@ from ._messages import Json, Push
 from ._subscription import Options, Session
 from ._transport import encode, log, segment
 
-# A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
-TEST_QUEUE = "comb-schedule-check"
-
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
     if (cron is None) == (every is None):
@@ -40,9 +37,13 @@ def content(data: Any, headers: Mapping[str, str] | None, partition: str | None)
 
 
 class ScheduledConsumer(Consumer):
-    def __init__(self, options: Options, handler: Handler, timeout: float | None, name: str, fields: Json) -> None:
+    def __init__(
+        self, options: Options, handler: Handler, timeout: float | None, name: str | None, fields: Json
+    ) -> None:
         super().__init__(options, handler, timeout)
-        self._name, self._segment, self._fields = name, segment(name), fields
+        name = options.queue.replace("/", "-") if name is None else name
+        self._name, self._fields = name, fields
+        self._schedule_path = f"/api/v1/schedules/{segment(options.queue)}/{segment(name)}"
         self._label, self._is_test = f"the schedule {name!r} of {options.queue!r}", False
 
     def for_test(self, call_timeout: float) -> "ScheduledConsumer":
@@ -50,19 +51,16 @@ class ScheduledConsumer(Consumer):
         copy._is_test = True
         return copy
 
-    async def _declare(self, session: Session, queue: str) -> Any:
+    async def prepare(self, session: Session) -> None:
+        # A test only validates the schedule, so that its outcome does not depend on the time of day.
+        path = self._schedule_path + ("?dryRun=true" if self._is_test else "")
         try:
-            return await session.request("PUT", f"/api/v1/schedules/{segment(queue)}/{self._segment}", self._fields)
+            schedule = await session.request("PUT", path, self._fields)
         except Rejected as error:
             cause = "the daemon does not support schedules; upgrade it" if error.code == "no_such_route" else error
             raise ConfigurationError(f"cannot declare {self._label}: {cause}") from None
-
-    async def prepare(self, session: Session) -> None:
         if self._is_test:
-            await self._declare(session, TEST_QUEUE)
-            await session.request("DELETE", f"/api/v1/resources/queues/{TEST_QUEUE}")
             return
-        schedule = await self._declare(session, self.options.queue)
         for warning in schedule.get("warnings", []):
             log.warning("%s: %s", self._label, warning)
         if schedule["paused"]:

@@ -108,7 +108,7 @@ class Worker:
             cron: An expression such as "0 2 * * *".
             timezone: The IANA time zone of `cron`; UTC by default.
             every: An interval in whole seconds, instead of `cron`.
-            name: Identifies the schedule within the queue; the queue's name by default.
+            name: Identifies the schedule within the queue; by default the queue's name, with dashes for slashes.
             data: The payload of each message; `{}` by default.
             catch_up: How many of the occurrences that the daemon missed while it was down are pushed.
             skip_if_unfinished: Skip an occurrence while the previous one is unfinished.
@@ -120,7 +120,7 @@ class Worker:
         fields |= {"catchUp": catch_up, "skipIfUnfinished": skip_if_unfinished}
 
         def register(handler: H) -> H:
-            self._add(ScheduledConsumer(options, handler, timeout, queue if name is None else name, fields))
+            self._add(ScheduledConsumer(options, handler, timeout, name, fields))
             return handler
 
         return register

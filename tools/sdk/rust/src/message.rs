@@ -34,7 +34,7 @@ impl<T: Serialize> Serialize for Push<T> {
         let count = 4 + 2 * usize::from(self.is_delayed()) + usize::from(!self.headers.is_empty());
         let mut fields = serializer.serialize_struct("Push", count)?;
         fields.serialize_field("queue", &self.queue)?;
-        fields.serialize_field("partition", &self.partition)?;
+        fields.serialize_field("partition", self.requested_partition())?;
         let (id, payload) = if self.is_delayed() { ("txn", "data") } else { ("transactionId", "payload") };
         fields.serialize_field(id, &self.transaction_id)?;
         fields.serialize_field(payload, &self.payload)?;
@@ -104,6 +104,11 @@ impl<T> Push<T> {
     /// Like [`Push::delay`], with a point in time on the daemon's clock.
     pub fn at(self, time: impl Into<SystemTime>) -> Push<T> {
         Push { at: Some(time.into()), ..self }
+    }
+
+    /// A push takes an empty name for `Default`, but a timer operation does not.
+    pub(crate) fn requested_partition(&self) -> &str {
+        if self.partition.is_empty() { "Default" } else { &self.partition }
     }
 
     pub(crate) fn is_delayed(&self) -> bool {

@@ -113,8 +113,7 @@ impl Producer {
                 Ok(mut results) => {
                     for (result, message) in results.iter_mut().zip(messages) {
                         if result.partition.is_empty() {
-                            let requested = Some(message.partition.as_str()).filter(|name| !name.is_empty());
-                            result.partition.push_str(requested.unwrap_or("Default"));
+                            result.partition.push_str(message.requested_partition());
                         }
                     }
                     return Ok(results);

@@ -3,16 +3,12 @@
 use std::time::Duration;
 
 use reqwest::Method;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::error::Error;
 use crate::subscription::Session;
 use crate::transport::{escape, segment};
-
-/// A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
-const TEST_QUEUE: &str = "comb-schedule-check";
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +77,7 @@ impl Schedule {
         self.with("timezone", timezone.into())
     }
 
-    /// Identifies the schedule within the queue; the queue's name by default.
+    /// Identifies the schedule within the queue; by default the queue's name, with dashes for slashes.
     pub fn name(self, name: impl Into<String>) -> Schedule {
         Schedule { name: Some(name.into()), ..self }
     }
@@ -125,14 +121,15 @@ impl Schedule {
     }
 
     pub(crate) async fn declare(&self, session: &Session, queue: &str) -> Result<(), Error> {
-        let name = self.name.as_deref().unwrap_or(queue);
+        let name = self.name.clone().unwrap_or_else(|| queue.replace('/', "-"));
         let label = format!("the schedule {name:?} of {queue:?}");
         let rejected = |cause: &str| Error::Configuration(format!("cannot declare {label}: {cause}"));
         if let Some(mistake) = &self.mistake {
             return Err(rejected(mistake));
         }
-        let target = if session.test.is_some() { TEST_QUEUE } else { queue };
-        let path = format!("/api/v1/schedules/{}/{}", segment(target)?, segment(name)?);
+        // A test only validates the schedule, so that its outcome does not depend on the time of day.
+        let is_test = session.test.is_some();
+        let path = format!("/api/v1/schedules/{}/{}?dryRun={is_test}", segment(queue)?, segment(&name)?);
         let declared = session.request(Method::PUT, &path, &self.fields).await;
         let Declared { paused, next_runs, warnings } = declared.map_err(|error| match &error {
             Error::Rejected { code, .. } if code == "no_such_route" => {
@@ -140,9 +137,8 @@ impl Schedule {
             }
             _ => rejected(&error.to_string()),
         })?;
-        if session.test.is_some() {
-            let path = format!("/api/v1/resources/queues/{TEST_QUEUE}");
-            return session.request::<IgnoredAny>(Method::DELETE, &path, ()).await.map(drop);
+        if is_test {
+            return Ok(());
         }
         for warning in warnings {
             tracing::warn!("{label}: {warning}");
@@ -154,7 +150,8 @@ impl Schedule {
         }
         let path = format!("/api/v1/schedules?queue={}", escape(queue));
         if let Ok(Listed { schedules }) = session.request(Method::GET, &path, ()).await {
-            let others = Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| *each != name));
+            let others =
+                Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| **each != name));
             if !others.is_empty() {
                 tracing::warn!(
                     "the handler of {label} also runs for {others:?}; if they are obsolete, use `combctl schedules delete`"

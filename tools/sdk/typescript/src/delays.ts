@@ -20,7 +20,7 @@ export function isDelayed({ delaySeconds, at }: Push): boolean {
 /** The fields of its timer operation, except for the data and the headers. */
 export function pushOperation({ queue, partition, transactionId, delaySeconds = 0, at }: Push): Json {
   const due = at ? { at } : { delayMs: Math.ceil(Math.min(Math.max(delaySeconds, 0), MAX_DELAY_SECONDS) * 1000) };
-  return { op: "push", queue, partition, txn: transactionId, ...due };
+  return { op: "push", queue, partition: partition || "Default", txn: transactionId, ...due };
 }
 
 export function delayedResult({ status, txn, messageId, deliverAt }: TimerResult): PushResult {

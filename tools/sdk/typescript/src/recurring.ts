@@ -9,9 +9,6 @@ import { type MessageHeaders, query } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
 import { type Session } from "./session.js";
 
-// A test has the daemon validate its schedules in this queue, so that no occurrence reaches a handler.
-const TEST_QUEUE = "comb-schedule-check";
-
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
   cron?: string;
@@ -19,7 +16,7 @@ export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   timezone?: string;
   /** An interval in whole seconds, instead of `cron`. */
   everySeconds?: number;
-  /** Identifies the schedule within the queue. Default: the queue's name. */
+  /** Identifies the schedule within the queue. Default: the queue's name, with dashes for slashes. */
   name?: string;
   /** The payload of each message. Default: `{}`. */
   data?: unknown;
@@ -49,7 +46,7 @@ type Declared = { paused: boolean; nextRuns: string[]; warnings?: string[] };
 /** @internal */
 export class Recurring {
   readonly #name: string;
-  readonly #segment: string;
+  readonly #path: string;
   readonly #label: string;
   readonly #fields: Json;
 
@@ -58,21 +55,23 @@ export class Recurring {
     options: ScheduleOptions,
   ) {
     is.checkOptions(options, CHECKS);
-    const { cron, timezone, everySeconds, name = queue, data = {}, partition, catchUp, skipIfUnfinished } = options;
+    const path = `/api/v1/schedules/${is.segment(queue)}`;
+    const { name = queue.replaceAll("/", "-") } = options;
+    const { cron, timezone, everySeconds, data = {}, partition, catchUp, skipIfUnfinished } = options;
     if ((cron === undefined) === (everySeconds === undefined))
       throw new ConfigurationError("a schedule needs either cron or everySeconds; pass exactly one");
     if (timezone && !cron)
       throw new ConfigurationError("timezone has no effect on everySeconds; remove it, or use cron");
     this.#name = name;
-    this.#segment = is.segment(name);
+    this.#path = `${path}/${is.segment(name)}`;
     this.#label = `the schedule ${show(name)} of ${show(queue)}`;
     const message = { payload: data, headers: options.headers, partition };
     this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
   }
 
-  async #put(session: Session, queue: string): Promise<Declared> {
+  async #put(session: Session, parameters = ""): Promise<Declared> {
     try {
-      return await session.request("PUT", `/api/v1/schedules/${is.segment(queue)}/${this.#segment}`, this.#fields);
+      return await session.request("PUT", this.#path + parameters, this.#fields);
     } catch (error) {
       if (!(error instanceof Rejected)) throw error;
       const cause =
@@ -81,15 +80,14 @@ export class Recurring {
     }
   }
 
-  /** For a test's daemon. */
+  /** A test only validates the schedule, so that its outcome does not depend on the time of day. */
   async validate(session: Session): Promise<void> {
-    await this.#put(session, TEST_QUEUE);
-    await session.request("DELETE", `/api/v1/resources/queues/${TEST_QUEUE}`);
+    await this.#put(session, "?dryRun=true");
   }
 
   async declare(session: Session): Promise<void> {
     const { log } = session;
-    const { paused, nextRuns, warnings = [] } = await this.#put(session, this.queue);
+    const { paused, nextRuns, warnings = [] } = await this.#put(session);
     for (const warning of warnings) log.warn(`${this.#label}: ${warning}`);
     if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
     else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);

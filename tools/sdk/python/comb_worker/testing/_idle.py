@@ -16,7 +16,8 @@ from .._transport import segment
 from .._worker import Worker
 from ._faults import Fault, Injector
 
-DELAYED_PREFIX = ""
+# The start of the timer keys of delayed pushes.
+DELAYED_PREFIX = "push:"
 
 
 async def list_operations(client: Client, **query: str) -> list[Json]:

@@ -20,7 +20,8 @@ use crate::transport::{escape, segment};
 use crate::worker::Worker;
 
 const INTERVAL: Duration = Duration::from_millis(50);
-const DELAYED_PREFIX: &str = "";
+/// The start of the timer keys of delayed pushes.
+const DELAYED_PREFIX: &str = "push:";
 
 pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);

@@ -13,7 +13,8 @@ import { secondsBetween } from "../time.js";
 import { type Registration, subscribe, type Worker } from "../worker.js";
 import { Fault, injector } from "./faults.js";
 
-const DELAYED_PREFIX = "";
+// The start of the timer keys of delayed pushes.
+const DELAYED_PREFIX = "push:";
 
 export interface IdleOptions {
   /** Each applies to one call of a handler, in order. One that never fires is an error. */
