@@ -23,7 +23,7 @@ def language() -> str:
 def simulate(rng: random.Random) -> None:
     starts, requests, bad, stored = [], [], set(), defaultdict(list)
     callers: dict[Entry, Outcome | None] = {}
-    schedule = Schedule(lambda _, channel: starts.append(channel), callers.__setitem__, max_messages=6)
+    schedule = Schedule(lambda _, channel: starts.append(channel), callers.__setitem__)
 
     def respond(request: _schedule.Request) -> Outcome:
         assert len(request.entries) == 1 or request.messages <= 6
@@ -66,6 +66,7 @@ def simulate(rng: random.Random) -> None:
 
 
 def test_every_call_ends_with_its_own_result_and_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_schedule, "MAX_MESSAGES", 6)
     monkeypatch.setattr(_schedule, "SLOW_SECONDS", math.inf)
     monkeypatch.setattr(_schedule, "MAX_TURNS", 2)
     for seed in range(40):

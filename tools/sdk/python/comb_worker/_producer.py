@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from ._delays import MAX_OPERATIONS, TIMERS_PATH, explain, is_delayed, push_operation
 from ._errors import CombError, Rejected, Unavailable
 from ._messages import Json, Push
-from ._schedule import MAX_MESSAGES, SLOW_SECONDS, Channel, Entry, Outcome, Schedule
+from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
 from ._tracing import with_context
 from ._transport import CONNECT_SECONDS, RESPONSE_SECONDS, Transport, encode
 
@@ -41,7 +41,7 @@ class Producer(ABC):
 
     def __init__(self, transport: Transport, retry_for: float, delayed: bool) -> None:
         self._transport, self._retry_for, self._delayed = transport, retry_for, delayed
-        self._schedule = Schedule(self._start, self._notify, MAX_OPERATIONS if delayed else MAX_MESSAGES)
+        self._schedule = Schedule(self._start, self._notify, MAX_OPERATIONS if delayed else None)
         # Reentrant, because the garbage collector may close an abandoned call at any point.
         self._lock = threading.RLock()
 

@@ -98,10 +98,10 @@ class Schedule:
         self,
         start: Callable[[Entry, Channel], None],
         notify: Callable[[Entry, Outcome], None],
-        max_messages: int = MAX_MESSAGES,
+        max_messages: int | None = None,
     ) -> None:
         """`start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller."""
-        self._start, self._notify, self._max_messages = start, notify, max_messages
+        self._start, self._notify, self._max_messages = start, notify, max_messages or MAX_MESSAGES
         self._partitions: dict[tuple[str, str], Partition] = {}
         self._shared: dict[str | None, Channel] = {}
         self._numbers = itertools.count()
