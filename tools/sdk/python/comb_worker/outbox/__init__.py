@@ -9,7 +9,7 @@
 The manual is docs/libraries/OUTBOX.md in Comb's repository.
 """
 
-from ._application import Status, add, create_table, schema, status
+from ._application import Status, add, cancel, create_table, schema, status
 from ._relay import Relay
 
-__all__ = ["Relay", "Status", "add", "create_table", "schema", "status"]
+__all__ = ["Relay", "Status", "add", "cancel", "create_table", "schema", "status"]

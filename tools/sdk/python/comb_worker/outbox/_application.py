@@ -4,11 +4,13 @@ import json
 import secrets
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Any, Protocol, overload
 
 from .._errors import ConfigurationError
-from .._messages import Push, random_id
+from .._messages import Json, Push, random_id
 from .._tracing import creating
+from . import _timers
 from ._drivers import Dialect, Driver, Rows, check_dialect, run
 from ._sql import DEFAULT_TABLE, Statements
 
@@ -67,6 +69,8 @@ def add(
     partition: str = ...,
     transaction_id: str | None = ...,
     headers: Mapping[str, str] | None = ...,
+    delay: float | timedelta | None = ...,
+    at: datetime | None = ...,
     table: str = ...,
 ) -> str: ...
 @overload
@@ -78,6 +82,8 @@ def add(
     partition: str = ...,
     transaction_id: str | None = ...,
     headers: Mapping[str, str] | None = ...,
+    delay: float | timedelta | None = ...,
+    at: datetime | None = ...,
     table: str = ...,
 ) -> Awaitable[str]: ...
 def add(
@@ -88,36 +94,69 @@ def add(
     partition: str = "Default",
     transaction_id: str | None = None,
     headers: Mapping[str, str] | None = None,
+    delay: float | timedelta | None = None,
+    at: datetime | None = None,
     table: str = DEFAULT_TABLE,
 ) -> object:
     """Adds a message to the connection's transaction, and returns its transaction id. A `Relay` publishes it.
 
-    The options are those of `Client.push`. With an asynchronous connection, await the result.
+    The options are those of `Client.push`, and a `delay` counts from this call. With an asynchronous connection, await
+    the result.
     """
     name = random_id() if transaction_id is None else transaction_id
     push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
     _check(push)
+    payload, timing = _encode(data), _timers.timing(delay, at)
+    if timing and len(payload) > _timers.MAX_PAYLOAD_BYTES:
+        raise ConfigurationError("the data of a delayed message exceeds 1 MiB; store it elsewhere and pass a reference")
     with creating(push) as traced:
         context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
-        values = {
-            "token": secrets.token_hex(8),
-            "queue": queue,
-            "partition": partition,
-            "transaction_id": name,
-            "payload": _encode(data),
-            "headers": _encode(dict(headers)) if headers else None,
-            "trace_context": _encode(context) if context else None,
-        }
+    values: Json = {"payload": payload, "trace_context": _encode(context) if context else None}
+    if timing:
+        values |= _timer_columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
+    else:
+        values |= {"partition": partition, "headers": _encode(dict(headers)) if headers else None}
+    return _insert(connection, table, push, values, name)
 
+
+@overload
+def cancel(
+    connection: Connection, queue: str, transaction_id: str, partition: str | None = ..., *, table: str = ...
+) -> None: ...
+@overload
+def cancel(
+    connection: AsyncConnection, queue: str, transaction_id: str, partition: str | None = ..., *, table: str = ...
+) -> Awaitable[None]: ...
+def cancel(
+    connection: object, queue: str, transaction_id: str, partition: str | None = None, *, table: str = DEFAULT_TABLE
+) -> object:
+    """Cancels a delayed message when the connection's transaction commits, in any partition unless one is named.
+
+    The message can be in the outbox or in the daemon. Nothing happens if it has been delivered, or never existed.
+    """
+    push = Push(queue, None, partition="Default" if partition is None else partition, transaction_id=transaction_id)
+    _check(push)
+    operation = {"op": "withdraw"} | ({} if partition is None else {"partition": partition})
+    values = {"payload": "", "trace_context": None, **_timer_columns(transaction_id, operation)}
+    return _insert(connection, table, push, values, None)
+
+
+def _timer_columns(transaction_id: str, operation: Json) -> Json:
+    return {"partition": _timers.ordering_key(transaction_id), "headers": _encode([operation])}
+
+
+def _insert(connection: object, table: str, push: Push, values: Json, result: str | None) -> object:
     def plan(driver: Driver) -> list[str]:
         if driver.autocommits():
             raise ConfigurationError(
                 "the connection is in autocommit mode, so the message would not commit together with your changes; "
-                "call outbox.add inside a transaction, such as connection.transaction() or transaction.atomic()"
+                "call outbox.add and outbox.cancel inside a transaction, such as connection.transaction() or "
+                "transaction.atomic()"
             )
         return [Statements(driver.dialect, table).insert()]
 
-    return run(connection, plan, values, lambda _: name)
+    names = {"token": secrets.token_hex(8), "queue": push.queue, "transaction_id": push.transaction_id}
+    return run(connection, plan, names | values, lambda _: result)
 
 
 def schema(dialect: Dialect, *, table: str = DEFAULT_TABLE) -> list[str]:

@@ -34,7 +34,7 @@ def check_dialect(name: str) -> Dialect:
 
 
 def _pyformat(sql: str) -> str:
-    return re.sub(r":(\w+)", r"%(\1)s", sql)
+    return re.sub(r":(\w+)", r"%(\1)s", sql.replace("%", "%%"))
 
 
 def _fetch(cursor: Any, sql: str, values: Values) -> Rows:

@@ -13,6 +13,7 @@ from .._errors import Rejected, Unavailable
 from .._messages import Json
 from .._producer import may_concern_headers
 from .._transport import Transport, log, segment
+from . import _timers
 from ._sql import SET_ASIDE
 from ._table import Row, Table
 
@@ -22,7 +23,7 @@ PAUSE_SECONDS = 1
 READY_SHARE = 20
 NEVER_SECONDS = 50 * 365 * 24 * 3600
 # What decoding and encoding raise for a row that was edited by hand.
-_INVALID_ROW = (ValueError, TypeError, RecursionError)
+_INVALID_ROW = (ValueError, TypeError, RecursionError, OverflowError)
 
 
 class _Overtaken(Exception):
@@ -47,7 +48,27 @@ def _concerns_only_the_row(error: Exception) -> bool:
     """Whether the daemon may accept other rows for the same queue."""
     if not isinstance(error, Rejected):
         return isinstance(error, _INVALID_ROW)
-    return error.status in (200, 400, 409, 413) or error._never_fits or error._quota == "partitions"
+    if error.status in (200, 400, 409, 413) or error.code in ("timers_quota_exceeded", "timer_horizon_exceeded"):
+        return True
+    return error._never_fits or error._quota == "partitions"
+
+
+def _reason(error: Exception) -> str:
+    if _timers.is_unsupported(error):
+        return "the daemon is too old for delayed messages; upgrade it to version 0.4.0 or later"
+    return f"invalid JSON in the row: {error}" if isinstance(error, _INVALID_ROW) else str(error)
+
+
+def _rejected_together(rows: list[Row], error: Exception) -> list[Row]:
+    """The new rows that are marked at once, because finding each by halving would hold up the ordinary rows.
+
+    Only the first row of an id qualifies: a marked row is retried before the rows that it blocks.
+    """
+    if not _timers.rejects_all(error):
+        return []
+    firsts = {row.identity: row for row in reversed(rows) if row.is_timer}.values()
+    affected = [row for row in firsts if row.payload or _timers.is_unsupported(error)]
+    return [row for row in affected if not (row.cancelled or row.rejections)]
 
 
 def _without_repeats(checked: list[tuple[Row, Json]]) -> list[Row]:
@@ -114,8 +135,11 @@ class Publisher:
         self._version = version
 
     async def _publish(self, rows: list[Row], pauses: _Pauses) -> bool:
+        """Returns false if the rows failed, and fewer might succeed."""
         try:
-            if len({row.identity for row in rows}) < len(rows):
+            rows = await self._table.mark_cancelled(rows)
+            identities = [row.identity for row in rows if not row.is_timer]
+            if len(set(identities)) < len(identities):
                 rows = await self._settle_duplicates(rows)
             try:
                 await self._push(rows)
@@ -127,6 +151,12 @@ class Publisher:
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
             if (await self._receipt())[0] != self._version:
                 raise _Overtaken from None
+            if delayed := _rejected_together(rows, error):
+                await self._commit([], [])
+                await self._table.reject(delayed, _reason(error), 1)
+                message = "%d delayed rows of %s were rejected, and block no ordinary row: %r; they are retried"
+                log.error(message, len(delayed), self._table.name, _reason(error))
+                return True
             if len(rows) == 1:
                 await self._settle(rows[0], error, pauses)
             return False
@@ -163,6 +193,7 @@ class Publisher:
 
     async def _settle_duplicates(self, rows: list[Row]) -> list[Row]:
         """Deletes the duplicates, sets those with different data aside, and returns the rows to publish now."""
+        rows, timers = [row for row in rows if not row.is_timer], [row for row in rows if row.is_timer]
         checked = list(zip(rows, await self._check(rows), strict=True))
         differs = {row: verdict.get("payloadDiffers") for row, verdict in checked if verdict.get("duplicate")}
         if differs:
@@ -177,13 +208,13 @@ class Publisher:
         for row in filter(differs.get, differs):
             # A retry would publish the row as soon as the deduplication window has ended.
             reason = f"{row.queue!r} already has the transaction id {row.transaction_id!r} with different data"
-            await self._table.reject(row, f"{SET_ASIDE}: payload_differs: {reason}", NEVER_SECONDS)
+            await self._table.reject([row], f"{SET_ASIDE}: payload_differs: {reason}", NEVER_SECONDS)
             log.error(
                 "row %d of %s is not published (payload_differs): %s; delete the row, or give it another "
                 "transaction_id and set retry_at to NULL",
                 *(row.id, self._table.name, reason),
             )
-        return _without_repeats([(row, verdict) for row, verdict in checked if row not in differs])
+        return _without_repeats([(row, verdict) for row, verdict in checked if row not in differs]) + timers
 
     async def _keeps_order(self, row: Row) -> bool:
         """Whether later rows of its partition must wait for it. In doubt they do, until its next retry."""
@@ -196,14 +227,16 @@ class Publisher:
         """Handles a row that failed on its own."""
         # This raises if the cause is not the row. Otherwise it fences a request that is still in flight.
         await self._commit([], [])
-        reason = f"invalid JSON in the row: {error}" if isinstance(error, _INVALID_ROW) else str(error)
+        reason = _reason(error)
         seconds = MAX_RETRY_SECONDS if row.rejections > 4 else 2**row.rejections
         if not _concerns_only_the_row(error):
-            pauses.add(row.queue)
+            pauses.add(row.pause_key)
             seconds = PAUSE_SECONDS
         blocks = await self._keeps_order(row)
-        await self._table.reject(row, reason if blocks else f"{SET_ASIDE}: {reason}", seconds)
+        await self._table.reject([row], reason if blocks else f"{SET_ASIDE}: {reason}", seconds)
         blocked = f"the partition {row.partition!r}" if blocks else "no other row"
+        if row.is_timer:
+            blocked = f"the delayed message {row.transaction_id!r}"
         log.error(
             "row %d of %s was rejected, and blocks %s of %r: %r; it is retried until you remove the cause, or correct "
             "or delete the row",
@@ -214,9 +247,12 @@ class Publisher:
         """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
         keys = [(row.id, row.token) for row in finished]
         receipt = {"op": "put", "ns": self._namespace, "key": self._key, "value": {"rows": keys}, "forever": True}
+        items = [row.item() for row in pushed if not row.is_timer]
+        timers = [row.timer() for row in pushed if row.is_timer and not row.cancelled]
         body = {
-            "operations": [{"type": "push", "items": [row.item() for row in pushed]}] if pushed else [],
+            "operations": [{"type": "push", "items": items}] if items else [],
             "kv": [receipt | {"expect": self._version, "required": True}],
+            "timers": timers,
         }
         response = await self._transport.request("POST", "/api/v1/transaction", body, retry_for=0)
         if not response["success"]:
@@ -224,4 +260,9 @@ class Publisher:
                 raise _Overtaken
             raise Rejected(200, response["reason"], response["error"])
         await self._table.delete(keys)
-        self._version = response["results"][-1]["version"]
+        stored, *results = response["results"][-1 - len(timers) :]
+        self._version = stored["version"]
+        outcomes = zip(timers, results, strict=True)
+        if names := [(timer["queue"], timer["txn"]) for timer, result in outcomes if result["status"] == "duplicate"]:
+            message = "deleted delayed rows of %s whose transaction ids are already pending or stored: %r"
+            log.warning(message, self._table.name, names)

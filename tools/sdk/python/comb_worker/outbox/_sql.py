@@ -1,9 +1,10 @@
-"""The outbox's tables and statements."""
+"""The outbox's tables and statements. The TypeScript library has a copy of those for PostgreSQL."""
 
 import re
 
 from .._errors import ConfigurationError
 from ._drivers import Dialect
+from ._timers import KEY_PREFIX
 
 DEFAULT_TABLE = "comb_outbox"
 BATCH_BYTES = 1 << 20
@@ -26,6 +27,11 @@ def _parameters(prefix: str, count: int) -> str:
     return ", ".join(f":{prefix}{index}" for index in range(count))
 
 
+def _chosen(ids: list[int]) -> str:
+    """The random tokens tell rows apart if ids repeat, as they do after a restore of the database."""
+    return f"id IN ({', '.join(str(int(each)) for each in ids)}) AND token IN ({_parameters('token', len(ids))})"
+
+
 class Statements:
     def __init__(self, dialect: Dialect, table: str) -> None:
         check_table(table)
@@ -33,8 +39,9 @@ class Statements:
         if "." in table and not self._postgres:
             raise ConfigurationError(f"table is {table!r}, but SQLite has no schemas; use a plain name")
         self._table, self._identity = _quoted(table), _quoted(f"{table}_identity")
-        self._index = _quoted(f"{table.rpartition('.')[2]}_rejected")
+        self._name = table.rpartition(".")[2]
         self._now = "statement_timestamp()" if self._postgres else "strftime('%Y-%m-%d %H:%M:%f', 'now')"
+        self._row = f"{_ROW}, {self._age('created_at')}"
         # The relay's commits must be durable even if the server's default is an asynchronous commit.
         self._durably = (
             "(SELECT set_config('synchronous_commit', "
@@ -42,6 +49,14 @@ class Statements:
             if self._postgres
             else "true"
         )
+
+    def _age(self, time: str) -> str:
+        if self._postgres:
+            return f"coalesce(extract(epoch FROM {self._now} - {time}), 0)"
+        return f"coalesce((julianday('now') - julianday({time})) * 86400, 0)"
+
+    def _index(self, suffix: str, columns: str, condition: str) -> str:
+        return f'CREATE INDEX IF NOT EXISTS "{self._name}_{suffix}" ON {self._table} ({columns}) WHERE {condition}'
 
     def schema(self) -> list[str]:
         if self._postgres:
@@ -63,7 +78,9 @@ class Statements:
         ]
         return [
             f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(columns)}){options}",
-            f"CREATE INDEX IF NOT EXISTS {self._index} ON {self._table} (queue, partition_key) WHERE error IS NOT NULL",
+            self._index("rejected", "queue, partition_key", "error IS NOT NULL"),
+            # Only for speed. Tables of version 0.3.0 lack it.
+            self._index("cancels", "partition_key", "payload = ''"),
             f"CREATE TABLE IF NOT EXISTS {self._identity} (id integer PRIMARY KEY CHECK (id = 1), name text NOT NULL)",
         ]
 
@@ -77,18 +94,15 @@ class Statements:
         ]
 
     def insert(self) -> str:
+        """A delay counts from `created_at`, whose default is the start of the transaction or a whole second."""
         return (
-            f"INSERT INTO {self._table} (token, queue, partition_key, transaction_id, payload, headers, trace_context) "
-            "VALUES (:token, :queue, :partition, :transaction_id, :payload, :headers, :trace_context)"
+            f"INSERT INTO {self._table} "
+            "(token, queue, partition_key, transaction_id, payload, headers, trace_context, created_at) "
+            f"VALUES (:token, :queue, :partition, :transaction_id, :payload, :headers, :trace_context, {self._now})"
         )
 
     def status(self) -> str:
-        age = (
-            f"extract(epoch FROM {self._now} - min(created_at))"
-            if self._postgres
-            else "(julianday('now') - julianday(min(created_at))) * 86400"
-        )
-        return f"SELECT count(*), count(error), coalesce({age}, 0) FROM {self._table}"
+        return f"SELECT count(*), count(error), {self._age('min(created_at)')} FROM {self._table}"
 
     def identity(self) -> str:
         return f"SELECT name FROM {self._identity}"
@@ -98,7 +112,9 @@ class Statements:
 
     @staticmethod
     def _unpaused(queues: int) -> str:
-        return f"queue NOT IN ({_parameters('queue', queues)})" if queues else "true"
+        """Compares with `Row.pause_key`."""
+        kind = f"CASE substr(partition_key, 1, {len(KEY_PREFIX)}) WHEN '{KEY_PREFIX}' THEN 'd' ELSE 'o' END"
+        return f"{kind} || queue NOT IN ({_parameters('queue', queues)})" if queues else "true"
 
     def ready(self, limit: int, paused_queues: int) -> str:
         """The oldest rows that are neither rejected nor blocked, up to the one that reaches BATCH_BYTES."""
@@ -126,17 +142,24 @@ class Statements:
                 ) AS oldest
             ) AS measured WHERE bytes_before < {BATCH_BYTES}"""
         chosen = f"= ANY (ARRAY({ids}))" if self._postgres else f"IN ({ids})"
-        return f"SELECT {_ROW} FROM {self._table} WHERE id {chosen} ORDER BY id"
+        return f"SELECT {self._row} FROM {self._table} WHERE id {chosen} ORDER BY id"
 
     def due(self, paused_queues: int) -> str:
         """The rejected row whose retry is most overdue."""
         return (
-            f"SELECT {_ROW} FROM {self._table} WHERE id = ("
+            f"SELECT {self._row} FROM {self._table} WHERE id = ("
             f"SELECT id FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} "
             f"AND (retry_at IS NULL OR retry_at <= {self._now}) ORDER BY retry_at, id LIMIT 1)"
         )
 
-    def reject(self, seconds: int) -> str:
+    def cancellations(self, keys: int) -> str:
+        """The latest cancellation of each message whose `partition_key` is given."""
+        return (
+            f"SELECT max(id), queue, transaction_id, headers FROM {self._table} WHERE payload = '' "
+            f"AND partition_key IN ({_parameters('key', keys)}) GROUP BY queue, transaction_id, headers"
+        )
+
+    def reject(self, ids: list[int], seconds: int) -> str:
         later = (
             f"{self._now} + interval '{seconds} seconds'"
             if self._postgres
@@ -144,12 +167,8 @@ class Statements:
         )
         return (
             f"UPDATE {self._table} SET error = :error, rejections = rejections + 1, retry_at = {later} "
-            "WHERE id = :id AND token = :token"
+            f"WHERE {_chosen(ids)}"
         )
 
     def delete(self, ids: list[int]) -> str:
-        """The random tokens tell rows apart if ids repeat, as they do after a restore of the database."""
-        return (
-            f"DELETE FROM {self._table} WHERE id IN ({', '.join(str(int(each)) for each in ids)}) "
-            f"AND token IN ({_parameters('token', len(ids))}) AND {self._durably}"
-        )
+        return f"DELETE FROM {self._table} WHERE {_chosen(ids)} AND {self._durably}"

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from ._connect import Opener, autocommitting
 from ._drivers import Driver, Rows, Values
 from ._lock import locked
 from ._sql import Statements
+from ._timers import KEY_PREFIX
 
 CLOSE_SECONDS = 2
 
@@ -31,15 +33,43 @@ class Row(NamedTuple):
     headers: str | None
     trace_context: str | None
     rejections: int
+    age: float
+    """Seconds since the row was added, by the database's clock."""
+    cancelled: bool = False
+    """A later row cancels this delayed message, so it is deleted without being sent."""
+
+    @property
+    def is_timer(self) -> bool:
+        """Whether the row is a delayed message or a cancellation; see `_timers`."""
+        return (self.headers or "").startswith("[")
 
     @property
     def identity(self) -> tuple[str, str, str]:
         return self.queue, self.partition, self.transaction_id
 
+    @property
+    def pause_key(self) -> str:
+        """The delayed and the ordinary rows of a queue pause separately, so that a full queue holds no cancellation."""
+        return ("d" if self.partition.startswith(KEY_PREFIX) else "o") + self.queue
+
     def item(self) -> Json:
         headers = {**json.loads(self.headers or "{}"), **json.loads(self.trace_context or "{}")}
         names = {"queue": self.queue, "partition": self.partition, "transactionId": self.transaction_id}
         return {**names, "payload": json.loads(self.payload), **({"headers": headers} if headers else {})}
+
+    def timer(self) -> Json:
+        operation: Json = _operation(self.headers) | {"queue": self.queue, "txn": self.transaction_id}
+        if operation.get("op") == "withdraw":
+            return operation
+        if "delayMs" in operation:
+            operation["delayMs"] = math.ceil(operation["delayMs"] - 1000 * max(0.0, float(self.age)))
+        headers = {**operation.pop("headers", {}), **json.loads(self.trace_context or "{}")}
+        return {**operation, "data": json.loads(self.payload), **({"headers": headers} if headers else {})}
+
+
+def _operation(headers: str | None) -> Json:
+    (operation,) = json.loads(headers or "")
+    return {**operation}
 
 
 def _numbered(prefix: str, values: Iterable[object]) -> Values:
@@ -79,9 +109,22 @@ class Table:
     async def due(self, paused: Collection[str]) -> list[Row]:
         return [Row(*row) for row in await self._execute(lambda sql: sql.due(len(paused)), _numbered("queue", paused))]
 
-    async def reject(self, row: Row, error: str, seconds: int) -> None:
-        values = {"id": row.id, "token": row.token, "error": error.replace("\0", "")[:1000]}
-        await self._execute(lambda sql: sql.reject(seconds), values)
+    async def mark_cancelled(self, rows: list[Row]) -> list[Row]:
+        """Looks beyond the batch, because an overdue message would be delivered before its cancellation arrives."""
+        if not (keys := {row.partition for row in rows if row.is_timer and row.payload}):
+            return rows
+        found = await self._execute(lambda sql: sql.cancellations(len(keys)), _numbered("key", keys))
+        latest = {(queue, name, _operation(text).get("partition")): last for last, queue, name, text in sorted(found)}
+
+        def is_cancelled(row: Row) -> bool:
+            partitions = (None, _operation(row.headers).get("partition"))
+            return any(latest.get((row.queue, row.transaction_id, each), row.id) > row.id for each in partitions)
+
+        return [row._replace(cancelled=is_cancelled(row)) if row.is_timer and row.payload else row for row in rows]
+
+    async def reject(self, rows: Sequence[Row], error: str, seconds: int) -> None:
+        values = {**_numbered("token", (row.token for row in rows)), "error": error.replace("\0", "")[:1000]}
+        await self._execute(lambda sql: sql.reject([row.id for row in rows], seconds), values)
 
     async def delete(self, keys: Sequence[tuple[int, str]]) -> None:
         if keys:

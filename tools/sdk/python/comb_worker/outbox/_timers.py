@@ -1,0 +1,53 @@
+"""Rows that stand for a timer operation of the daemon: delayed messages, and their cancellations.
+
+They use the columns of an ordinary row, so that no table needs a migration:
+
+- `headers` is a JSON array that holds the operation. A relay of version 0.3.0 expects an object there, so it keeps the
+  row as invalid instead of publishing it.
+- `partition_key` is derived from the transaction id, and the real partition is part of the operation. A rejected row
+  therefore blocks the later operations on its id, and no ordinary row.
+- `payload` is empty in a cancellation.
+
+The TypeScript library writes and reads the same format.
+"""
+
+import hashlib
+from datetime import UTC, datetime, timedelta
+
+from .._errors import ConfigurationError, Rejected
+from .._messages import Json
+
+KEY_PREFIX = "delayed "
+MAX_DELAY = timedelta(days=3650)
+MAX_PAYLOAD_BYTES = 1 << 20
+
+
+def ordering_key(transaction_id: str) -> str:
+    return KEY_PREFIX + hashlib.sha256(transaction_id.encode()).hexdigest()[:32]
+
+
+def timing(delay: float | timedelta | None, at: datetime | None) -> Json:
+    """The field of the operation that says when the message is due, or none for an ordinary message."""
+    if at is not None:
+        if delay is not None:
+            raise ConfigurationError("both delay and at are set; pass only one")
+        if not isinstance(at, datetime) or at.utcoffset() is None or at - datetime.now(UTC) > MAX_DELAY:
+            raise ConfigurationError(f"at is {at!r}; pass a datetime with a time zone, at most 10 years from now")
+        return {"at": max(at, datetime.fromtimestamp(0, UTC)).astimezone(UTC).isoformat()}
+    if delay is None:
+        return {}
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if isinstance(seconds, bool) or not (isinstance(seconds, int | float) and seconds <= MAX_DELAY.total_seconds()):
+        raise ConfigurationError(f"delay is {delay!r}; pass seconds or a timedelta, of at most 10 years")
+    return {"delayMs": max(0, seconds) * 1000}
+
+
+def is_unsupported(error: Exception) -> bool:
+    """Whether the daemon predates these operations. Depending on its version, it misses a key or a known `op`."""
+    return isinstance(error, Rejected) and error.message.startswith(("timerKey must have", "op must be"))
+
+
+def rejects_all(error: Exception) -> bool:
+    """Whether the daemon accepts no delayed message at present."""
+    codes = ("timers_quota_exceeded", "cluster_upgrade_pending")
+    return is_unsupported(error) or (isinstance(error, Rejected) and error.code in codes)
