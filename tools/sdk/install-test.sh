@@ -48,6 +48,8 @@ new_project typescript
 npm init --yes >/dev/null
 npm install ./comb-worker-*.tgz
 test -f node_modules/comb-worker/dist/index.d.ts
+test ! -e node_modules/pg
+node --input-type=module --eval 'import { schema } from "comb-worker/outbox"; schema()'
 cp "$sdk/typescript/examples/quickstart.mjs" .
 run_example node quickstart.mjs
 

@@ -27,6 +27,8 @@ export class Rejected extends CombError {
   override name = "Rejected";
   /** @internal The request is larger than a whole backlog limit or quota. */
   declare neverFits?: true;
+  /** @internal The name of the quota that is used up. */
+  declare quota?: string;
 
   constructor(
     readonly status: number,

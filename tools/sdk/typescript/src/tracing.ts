@@ -67,6 +67,16 @@ export function hasContext(push: Push): boolean {
   return push.headers?.traceparent !== undefined;
 }
 
+/** Traces the creation of a message that is sent later. `store` receives the headers of a new trace context. */
+export async function creating(push: Push, store: (context?: MessageHeaders) => Promise<void>): Promise<void> {
+  const api = await installed;
+  if (!api || hasContext(push)) return store();
+  const options = { kind: api.SpanKind.PRODUCER, attributes: identity(push) };
+  return inSpan(api, "create", push.queue, api.context.active(), options, (span) =>
+    store(api.isSpanContextValid(span.spanContext()) ? inject(span.spanContext()) : undefined),
+  );
+}
+
 /** Traces a push. `send` receives the headers for the messages that have no trace context yet. */
 export async function sending(
   pushes: Push[],

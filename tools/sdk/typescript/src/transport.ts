@@ -27,7 +27,7 @@ const TOO_LARGE = [413, 414, 431];
 const ALWAYS_FOUND = /^\/api\/v1\/(ack|push|lease\/|operations\/batch|operations\?|transaction)/;
 const ERRORS_WITHOUT_CODE = /^\/(api\/v1\/(dlq|messages|consumer-groups)|streams\/)/;
 
-type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean } | null;
+type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean; quota?: string } | null;
 
 interface Limits {
   retryFor: number;
@@ -83,6 +83,7 @@ function rejection(status: number, text: string, body: Body): Rejected {
     [body.error, body.detail].filter(Boolean).join(": ") + remedy,
   );
   if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
+  if (body.quota) error.quota = body.quota;
   return error;
 }
 

@@ -5,7 +5,11 @@ import { fileURLToPath } from "node:url";
 
 import ts from "typescript";
 
-const ENTRY_POINTS = { "comb-worker": "dist/index.d.ts", "comb-worker/testing": "dist/testing/index.d.ts" };
+const ENTRY_POINTS = {
+  "comb-worker": "dist/index.d.ts",
+  "comb-worker/outbox": "dist/outbox/index.d.ts",
+  "comb-worker/testing": "dist/testing/index.d.ts",
+};
 
 /** The numbers of arguments that a function or a constructor accepts. */
 function* calls(checker: ts.TypeChecker, name: string, type: ts.Type): Generator<string> {

@@ -1,0 +1,277 @@
+/**
+ * Moves rows from the table to the daemon, once each, by the same rules as the Python library.
+ *
+ * A batch is pushed in one transaction with its receipt: a key-value entry that lists its rows. The transaction requires
+ * the version of the previous receipt, whose rows were deleted before the batch was read. So the only published rows in
+ * the table are those of the current receipt, and a batch that another relay has overtaken rolls back.
+ */
+
+import { segment } from "../checks.js";
+import { Rejected, Unavailable } from "../errors.js";
+import { stringify } from "../json.js";
+import { show } from "../log.js";
+import { now } from "../time.js";
+import type { Transport } from "../transport.js";
+import { KEY_PREFIX, SET_ASIDE } from "./sql.js";
+import { encode, InvalidRow, type Key, type Row, type Table } from "./table.js";
+
+const MAX_RETRY_SECONDS = 30;
+const PAUSE_SECONDS = 1;
+/** While other rows are ready, they get this multiple of the time that a failed retry took. */
+const READY_SHARE = 20;
+const NEVER_SECONDS = 50 * 365 * 24 * 3600;
+
+type Version = number | bigint;
+type Verdict = { duplicate?: boolean; payloadDiffers?: boolean; deduplicates?: boolean; keepsOrder?: boolean };
+type Committed = { success: boolean; reason: string; error: string; results: { version: Version; status?: string }[] };
+
+/** The receipt has changed since the batch was read. */
+class Overtaken extends Error {}
+
+/** Queues that are left alone until a time, so that a full one is not tried once for each of its partitions. */
+class Pauses extends Map<string, number> {
+  current(): string[] {
+    for (const [queue, end] of this) if (end <= now()) this.delete(queue);
+    return [...this.keys()];
+  }
+}
+
+const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
+/** The delayed and the ordinary rows of a queue pause separately, so that a full queue holds no cancellation. */
+const pauseKey = (row: Row) => (row.key.startsWith(KEY_PREFIX) ? "d" : "o") + row.queue;
+const names = (rows: Row[]) => JSON.stringify(rows.map((row) => [row.queue, row.txn]));
+const untraced = (row: Row): Row => ({ ...row, trace: null });
+const hasCode = (error: unknown, ...codes: string[]) => error instanceof Rejected && codes.includes(error.code);
+/** The daemon predates delayed messages. Depending on its version, it misses a key or a known `op`. */
+const isUnsupported = (error: Error) => /^(timerKey must have|op must be)/.test(error.message);
+
+function reasonOf(error: Error): string {
+  if (!isUnsupported(error)) return error.message;
+  return "the daemon is too old for delayed messages; upgrade it to version 0.4.0 or later";
+}
+
+/** Whether the daemon may accept other rows for the same queue. */
+function concernsOnlyTheRow(error: Error): boolean {
+  if (hasCode(error, "timers_quota_exceeded", "timer_horizon_exceeded")) return true;
+  if (!(error instanceof Rejected)) return error instanceof InvalidRow;
+  return [200, 400, 409, 413].includes(error.status) || error.neverFits || error.quota === "partitions";
+}
+
+/**
+ * The new rows that are marked at once, because finding each by halving would hold up the ordinary rows.
+ * Only the first row of an id qualifies: a marked row is retried before the rows that it blocks.
+ */
+function rejectedTogether(rows: Row[], error: Error): Row[] {
+  if (!isUnsupported(error) && !hasCode(error, "timers_quota_exceeded", "cluster_upgrade_pending")) return [];
+  const firsts = [...new Map(rows.toReversed().map((row) => [identity(row), row])).values()];
+  return firsts.filter(
+    (row) => row.isTimer && (row.payload || isUnsupported(error)) && !row.cancelled && !row.rejections,
+  );
+}
+
+export class Publisher {
+  /** The last step found that another relay is active. */
+  overtaken = false;
+  #limit: number;
+  #key = "";
+  /** The version of a receipt whose rows are deleted, or 0 before the first. Undefined if it has to be read. */
+  #version: Version | undefined;
+  // Separate, so that neither retries nor new rows can starve the other.
+  readonly #pausedRetries = new Pauses();
+  readonly #pausedRows = new Pauses();
+  #retryAt = 0;
+
+  constructor(
+    private readonly table: Table,
+    private readonly transport: Transport,
+    private readonly namespace: string,
+    private readonly batch: number,
+    private readonly signal: AbortSignal,
+  ) {
+    this.#limit = batch;
+  }
+
+  /** Publishes one batch and retries one rejected row. Returns false if there was neither. */
+  async step(): Promise<boolean> {
+    this.overtaken = false;
+    try {
+      if (this.#version === undefined) await this.#recover();
+      const rows = await this.table.ready(this.#limit, this.#pausedRows.current());
+      if (rows.length) {
+        // Halving finds the row that the daemon rejects, or the size that it accepts.
+        const stored = await this.#publish(rows, this.#pausedRows);
+        this.#limit = stored ? Math.min(2 * this.#limit, this.batch) : Math.max(1, rows.length >> 1);
+      }
+      const started = now();
+      if (started < this.#retryAt && rows.length) return true;
+      const due = await this.table.due(this.#pausedRetries.current());
+      if (!(due.length && (await this.#publish(due, this.#pausedRetries))))
+        this.#retryAt = started + Math.min(READY_SHARE * (now() - started), MAX_RETRY_SECONDS);
+      return due.length + rows.length > 0;
+    } catch (error) {
+      this.#version = undefined;
+      if (!(error instanceof Overtaken)) throw error;
+      return (this.overtaken = true);
+    }
+  }
+
+  #send<T>(route: string, body?: string): Promise<T> {
+    return this.transport.send(body ? "POST" : "GET", `/api/v1/${route}`, body, { retryFor: 0, signal: this.signal });
+  }
+
+  async #receipt(): Promise<{ version: Version; value: { rows: Key[] } }> {
+    type Entry = { found: boolean; version: Version; value: { rows: Key[] } };
+    const entry = await this.#send<Entry>(`kv/${this.namespace}/${segment(this.#key)}`);
+    return entry.found ? entry : { version: 0, value: { rows: [] } };
+  }
+
+  async #recover(): Promise<void> {
+    this.#key = await this.table.identity();
+    const { version, value } = await this.#receipt();
+    await this.table.delete(value.rows);
+    this.#version = version;
+  }
+
+  /** Returns false if the rows failed, and fewer might succeed. */
+  async #publish(rows: Row[], pauses: Pauses): Promise<boolean> {
+    try {
+      await this.table.markCancelled(rows);
+      const identities = rows.filter((row) => !row.isTimer).map(identity);
+      if (new Set(identities).size < identities.length) rows = await this.#settleDuplicates(rows);
+      await this.#push(rows).catch(async (error: unknown) => {
+        if (!hasCode(error, "duplicate")) throw error;
+        await this.#push(await this.#settleDuplicates(rows));
+      });
+      return true;
+    } catch (error) {
+      if (!(error instanceof Rejected || error instanceof Unavailable || error instanceof InvalidRow)) throw error;
+      // The daemon checks the pushes first, so a stale or resent batch can fail in any way.
+      if ((await this.#receipt()).version !== this.#version) throw new Overtaken();
+      const delayed = rejectedTogether(rows, error);
+      if (delayed.length) {
+        await this.#commit([], []);
+        await this.table.reject(delayed, reasonOf(error), 1);
+        this.transport.log.error(
+          `${delayed.length} delayed rows of ${this.table.sql.name} were rejected, and block no ordinary row: ` +
+            `${show(reasonOf(error))}; they are retried`,
+        );
+      } else if (rows.length === 1) await this.#settle(rows[0]!, error, pauses);
+      return delayed.length > 0;
+    }
+  }
+
+  async #push(rows: Row[]): Promise<void> {
+    try {
+      if (rows.length) await this.#commit(rows, rows);
+    } catch (error) {
+      const isTooLarge = error instanceof Rejected && [400, 413].includes(error.status) && /header/.test(error.message);
+      const mayHelp = hasCode(error, "cluster_upgrade_pending") || (isTooLarge && rows.length === 1);
+      if (!mayHelp || !rows.some((row) => row.trace)) throw error;
+      // Tracing must not block a message that is valid without it.
+      await this.#commit(rows.map(untraced), rows);
+    }
+  }
+
+  /** Asks the daemon which rows it already has. A single row is checked only after it failed as a duplicate. */
+  async #check(rows: Row[]): Promise<Verdict[]> {
+    const body = `{"items":[${rows.map(untraced).map(encode).join()}]}`;
+    try {
+      return await this.#send("push/check", body);
+    } catch (error) {
+      if (!hasCode(error, "no_such_route")) throw error;
+    }
+    // With a daemon older than 0.4.0, halving finds each duplicate, and only a push compares its payload.
+    if (rows.length > 1) return [];
+    await this.#commit([], []);
+    return (await this.#send<Verdict[]>("push", body)).map((result) => ({ ...result, duplicate: true }));
+  }
+
+  /** Deletes the duplicates, sets those with different data aside, and returns the rows to publish now. */
+  async #settleDuplicates(all: Row[]): Promise<Row[]> {
+    const [{ log }, table] = [this.transport, this.table.sql.name];
+    const rows = all.filter((row) => !row.isTimer);
+    const verdicts = await this.#check(rows);
+    const checked = rows.map((row, index) => ({ ...verdicts[index], ...row }));
+    const deleted = checked.filter((row) => row.duplicate && !row.payloadDiffers);
+    if (checked.some((row) => row.duplicate)) await this.#commit([], deleted);
+    if (deleted.length) {
+      log.warn(
+        `deleted rows of ${table} whose queues already have their transaction ids: ${names(deleted)}; ` +
+          "a row with different data is kept only if its queue has a contract",
+      );
+    }
+    for (const row of checked.filter((row) => row.duplicate && row.payloadDiffers)) {
+      const reason = `${show(row.queue)} already has the transaction id ${show(row.txn)} with different data`;
+      // A retry would publish the row as soon as the deduplication window has ended.
+      await this.table.reject([row], `${SET_ASIDE}: payload_differs: ${reason}`, NEVER_SECONDS);
+      log.error(
+        `row ${row.id} of ${table} is not published (payload_differs): ${reason}; ` +
+          "delete the row, or give it another transaction_id and set retry_at to NULL",
+      );
+    }
+    // The daemon would merge a row with an earlier one of the same id. In a queue that deduplicates, a row with other
+    // data is left for a later batch, which compares it. In any other queue it is published, so the batch ends there.
+    const [remaining, firsts] = [all.filter((row) => row.isTimer), new Map<string, Row>()];
+    for (const row of checked.filter((row) => !row.duplicate)) {
+      const first = firsts.get(identity(row));
+      if (!first) firsts.set(identity(row), row);
+      else if (!row.deduplicates) break;
+      if (!first || first.payload === row.payload) remaining.push(row);
+    }
+    return remaining;
+  }
+
+  /** Whether later rows of its partition must wait for it. In doubt they do, until its next retry. */
+  async #keepsOrder({ queue, key }: Row): Promise<boolean> {
+    if (key !== "Default") return true;
+    try {
+      const [verdict] = await this.#send<Verdict[]>("push/check", stringify({ items: [{ queue, payload: 0 }] }));
+      return verdict?.keepsOrder ?? true;
+    } catch (error) {
+      if (error instanceof Rejected) return true;
+      throw error;
+    }
+  }
+
+  /** Handles a row that failed on its own. */
+  async #settle(row: Row, error: Error, pauses: Pauses): Promise<void> {
+    // This throws if the cause is not the row. Otherwise it fences a request that is still in flight.
+    await this.#commit([], []);
+    const [reason, isAlone] = [reasonOf(error), concernsOnlyTheRow(error)];
+    if (!isAlone) pauses.set(pauseKey(row), now() + PAUSE_SECONDS);
+    const seconds = isAlone ? Math.min(2 ** row.rejections, MAX_RETRY_SECONDS) : PAUSE_SECONDS;
+    const blocks = await this.#keepsOrder(row);
+    await this.table.reject([row], blocks ? reason : `${SET_ASIDE}: ${reason}`, seconds);
+    const blocked = row.isTimer ? `the delayed message ${show(row.txn)}` : `the partition ${show(row.key)}`;
+    this.transport.log.error(
+      `row ${row.id} of ${this.table.sql.name} was rejected, and blocks ${blocks ? blocked : "no other row"} of ` +
+        `${show(row.queue)}: ${show(reason)}; it is retried until you remove the cause, or correct or delete the row`,
+    );
+  }
+
+  /** Stores `pushed` together with a receipt for `finished`, and then deletes those. */
+  async #commit(pushed: Row[], finished: Row[]): Promise<void> {
+    const rows = finished.map((row): Key => [row.id, row.token]);
+    const receipt = { op: "put", ns: this.namespace, key: this.#key, value: { rows }, forever: true };
+    const items = pushed.filter((row) => !row.isTimer).map(encode);
+    const timers = pushed.filter((row) => row.isTimer && !row.cancelled);
+    const operations = items.length ? `{"type":"push","items":[${items.join()}]}` : "";
+    const kv = stringify({ ...receipt, expect: this.#version, required: true });
+    const body = `{"operations":[${operations}],"kv":[${kv}],"timers":[${timers.map(encode).join()}]}`;
+    const response = await this.#send<Committed>("transaction", body);
+    if (!response.success)
+      throw response.reason === "kv_precondition"
+        ? new Overtaken()
+        : new Rejected(200, response.reason, response.error);
+    await this.table.delete(rows);
+    const [stored, ...results] = response.results.slice(-1 - timers.length);
+    this.#version = stored?.version;
+    const duplicates = timers.filter((_, index) => results[index]?.status === "duplicate");
+    if (duplicates.length) {
+      this.transport.log.warn(
+        `deleted delayed rows of ${this.table.sql.name} whose transaction ids are already pending or stored: ` +
+          names(duplicates),
+      );
+    }
+  }
+}
