@@ -516,6 +516,23 @@ async def test_duplicates_take_few_requests(db: Database, comb: Daemon, relay: A
 
 
 @each_language
+async def test_duplicates_with_a_daemon_that_cannot_check_pushes(db: Database, comb: Daemon, relay: Any) -> None:
+    async def outdated(request: web.BaseRequest) -> web.Response:
+        if request.path.endswith("/push/check"):
+            return web.json_response({"code": "no_such_route", "error": "not found"}, status=404)
+        return await proxy.handle(request)
+
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.request("PUT", "/api/v1/contracts/q/billing", {})
+    comb.client.push("q", 1, transaction_id="stored")
+    db.add(1, 2, transaction_id="stored")
+    db.add(3)
+    async with proxy_to(comb.url) as proxy, serve(outdated) as url:
+        await relay(url).drain()
+    assert (take(comb), db.counts()) == ([1, 3], (1, 1))
+
+
+@each_language
 async def test_equal_ids_stay_separate_without_deduplication(db: Database, comb: Daemon, relay: Any) -> None:
     db.add(1, 1, 2, transaction_id="same")
     db.add(3)
@@ -783,8 +800,25 @@ async def test_cancel_finds_a_message_in_the_daemon_or_the_table(
     db.cancel("f")
     db.add("added again", transaction_id="d", delay=0)
     await relay(batch=batch).drain()
+    assert db.counts() == (0, 0)
     await until(lambda: pending(comb) == 2)
-    assert (sorted(take(comb)), take(comb, "other"), db.counts()) == (["added again", "ordinary"], ["kept"], (0, 0))
+    assert (sorted(take(comb)), take(comb, "other")) == (["added again", "ordinary"], ["kept"])
+
+
+@each_language
+async def test_cancel_reaches_every_partition_with_the_id(db: Database, comb: Daemon, relay: Any) -> None:
+    configure(comb, autoPartitions="each")
+    with db.transaction() as connection:
+        for partition in ["Default", *(f"{number}:%" for number in range(100))]:
+            outbox.add(connection, "q", 0, partition=partition, transaction_id="é:%&" * 200, delay=3600)
+        for name in ("automatic", "kept"):
+            outbox.add(connection, "q", 0, transaction_id=name, delay=3600)
+    await relay().drain()
+    assert pending(comb) == 103
+    db.cancel("é:%&" * 200)
+    db.cancel("automatic", "Default")
+    await relay().drain()
+    assert (pending(comb), db.counts()) == (1, (0, 0))
 
 
 @each_language
@@ -907,7 +941,7 @@ def test_invalid_delays_fail_early(db: Database) -> None:
         for options in [*delays, *times, {"delay": 1, "at": now}, {"delay": 1, "data": "x" * 2**20}]:
             with pytest.raises(ConfigurationError):
                 outbox.add(**{"connection": connection, "queue": "q", "data": 0} | options)
-        for names in [("", "a"), ("q", None), ("q", "a", "")]:
+        for names in [("", "a"), ("q", None), ("q", "a", ""), ("q", "a" * 20_000)]:
             with pytest.raises(ConfigurationError):
                 outbox.cancel(connection, *names)
     with contextlib.closing(db.connect(isolation_level=None)) as connection:

@@ -113,7 +113,7 @@ def add(
         context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
     values: Json = {"payload": payload, "trace_context": _encode(context) if context else None}
     if timing:
-        values |= _timer_columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
+        values |= _timers.columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
     else:
         values |= {"partition": partition, "headers": _encode(dict(headers)) if headers else None}
     return _insert(connection, table, push, values, name)
@@ -130,19 +130,15 @@ def cancel(
 def cancel(
     connection: object, queue: str, transaction_id: str, partition: str | None = None, *, table: str = DEFAULT_TABLE
 ) -> object:
-    """Cancels a delayed message when the connection's transaction commits, in any partition unless one is named.
+    """Cancels a delayed message when the connection's transaction commits, in every partition unless one is named.
 
     The message can be in the outbox or in the daemon. Nothing happens if it has been delivered, or never existed.
     """
     push = Push(queue, None, partition="Default" if partition is None else partition, transaction_id=transaction_id)
     _check(push)
     operation = {"op": "withdraw"} | ({} if partition is None else {"partition": partition})
-    values = {"payload": "", "trace_context": None, **_timer_columns(transaction_id, operation)}
+    values = {"payload": "", "trace_context": None, **_timers.columns(transaction_id, operation)}
     return _insert(connection, table, push, values, None)
-
-
-def _timer_columns(transaction_id: str, operation: Json) -> Json:
-    return {"partition": _timers.ordering_key(transaction_id), "headers": _encode([operation])}
 
 
 def _insert(connection: object, table: str, push: Push, values: Json, result: str | None) -> object:

@@ -21,6 +21,8 @@ MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
 # While other rows are ready, they get this multiple of the time that a failed retry took.
 READY_SHARE = 20
+# Limits the timer keys that one transaction cancels, so that it fits a daemon with small files.
+PAGE_BYTES = 1 << 15
 NEVER_SECONDS = 50 * 365 * 24 * 3600
 # What decoding and encoding raise for a row that was edited by hand.
 _INVALID_ROW = (ValueError, TypeError, RecursionError, OverflowError)
@@ -168,11 +170,27 @@ class Publisher:
         try:
             await self._commit(rows, rows)
         except Rejected as error:
+            if len(rows) == 1 and error.message.startswith("several partitions"):
+                await self._cancel_each(rows[0])
+                return
             concerns_all = len(rows) == 1 or error.code == "cluster_upgrade_pending"
             if not (concerns_all and may_concern_headers(error) and any(row.trace_context for row in rows)):
                 raise
             # Tracing must not block a message that is valid without it.
             await self._commit([row._replace(trace_context=None) for row in rows], rows)
+
+    async def _cancel_each(self, row: Row) -> None:
+        """Names each partition that has the row's id pending, as the daemon requires if there are several.
+
+        The application has already committed, so it cannot be asked. The row stays until its last page.
+        """
+        prefix = segment(f"push:{row.transaction_id.replace('%', '%25').replace(':', '%3A')}:")
+        limit = 1 + PAGE_BYTES // (len(prefix) + 256)
+        path = f"/api/v1/timers/{segment(row.queue)}?limit={limit}&prefix={prefix}"
+        page = await self._transport.request("GET", path, None, retry_for=0)
+        operations = ({"op": "withdraw", "partition": timer["partition"]} for timer in page["rows"])
+        named = [row._replace(**_timers.columns(row.transaction_id, each)) for each in operations]
+        await self._commit(named, [] if page["nextAfter"] else [row])
 
     async def _post(self, route: str, items: list[Json]) -> list[Json]:
         return list(await self._transport.request("POST", f"/api/v1/{route}", {"items": items}, retry_for=0))

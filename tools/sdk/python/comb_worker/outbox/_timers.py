@@ -12,6 +12,7 @@ The TypeScript library writes and reads the same format.
 """
 
 import hashlib
+import json
 from datetime import UTC, datetime, timedelta
 
 from .._errors import ConfigurationError, Rejected
@@ -20,10 +21,13 @@ from .._messages import Json
 KEY_PREFIX = "delayed "
 MAX_DELAY = timedelta(days=3650)
 MAX_PAYLOAD_BYTES = 1 << 20
+MAX_ID_BYTES = 16 << 10
 
 
-def ordering_key(transaction_id: str) -> str:
-    return KEY_PREFIX + hashlib.sha256(transaction_id.encode()).hexdigest()[:32]
+def columns(transaction_id: str, operation: Json) -> Json:
+    if len(name := transaction_id.encode()) > MAX_ID_BYTES:
+        raise ConfigurationError(f"the id of a delayed message exceeds {MAX_ID_BYTES} bytes; use a shorter one")
+    return {"partition": KEY_PREFIX + hashlib.sha256(name).hexdigest()[:32], "headers": json.dumps([operation])}
 
 
 def timing(delay: float | timedelta | None, at: datetime | None) -> Json:

@@ -16,7 +16,7 @@ export interface TableOptions {
 }
 
 export interface CancelOptions extends TableOptions {
-  /** Default: any partition. */
+  /** Default: every partition. */
   partition?: string;
 }
 
@@ -43,6 +43,7 @@ export interface Status {
 const MAX_NAME_BYTES = 411;
 const MAX_DELAY_SECONDS = 3650 * 24 * 3600;
 const MAX_DELAYED_BYTES = 1 << 20;
+const MAX_DELAYED_ID_BYTES = 16 << 10;
 
 const isText = (value: unknown): value is string => typeof value === "string" && !/\p{Cs}/u.test(value);
 const fits = (text: string, bytes: number) => text !== "" && Buffer.byteLength(text) <= bytes;
@@ -99,6 +100,10 @@ interface Columns {
  * invalid. Its `partition_key` comes from its id, so that a rejected one blocks only later operations on that id.
  */
 function timerColumns(transactionId: string, operation: Json): Pick<Columns, "key" | "headers"> {
+  if (!fits(transactionId, MAX_DELAYED_ID_BYTES))
+    throw new ConfigurationError(
+      `the id of a delayed message exceeds ${MAX_DELAYED_ID_BYTES} bytes; use a shorter one`,
+    );
   const hash = createHash("sha256").update(transactionId).digest("hex");
   return { key: KEY_PREFIX + hash.slice(0, 32), headers: JSON.stringify([operation]) };
 }

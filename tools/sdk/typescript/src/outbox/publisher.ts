@@ -9,7 +9,7 @@
 import { segment } from "../checks.js";
 import { Rejected, Unavailable } from "../errors.js";
 import { stringify } from "../json.js";
-import { show } from "../log.js";
+import { show, textOf } from "../log.js";
 import { now } from "../time.js";
 import type { Transport } from "../transport.js";
 import { KEY_PREFIX, SET_ASIDE } from "./sql.js";
@@ -19,6 +19,8 @@ const MAX_RETRY_SECONDS = 30;
 const PAUSE_SECONDS = 1;
 /** While other rows are ready, they get this multiple of the time that a failed retry took. */
 const READY_SHARE = 20;
+/** Limits the timer keys that one transaction cancels, so that it fits a daemon with small files. */
+const PAGE_BYTES = 1 << 15;
 const NEVER_SECONDS = 50 * 365 * 24 * 3600;
 
 type Version = number | bigint;
@@ -164,12 +166,26 @@ export class Publisher {
     try {
       if (rows.length) await this.#commit(rows, rows);
     } catch (error) {
+      if (rows.length === 1 && textOf(error).startsWith("several partitions")) return this.#cancelEach(rows[0]!);
       const isTooLarge = error instanceof Rejected && [400, 413].includes(error.status) && /header/.test(error.message);
       const mayHelp = hasCode(error, "cluster_upgrade_pending") || (isTooLarge && rows.length === 1);
       if (!mayHelp || !rows.some((row) => row.trace)) throw error;
       // Tracing must not block a message that is valid without it.
       await this.#commit(rows.map(untraced), rows);
     }
+  }
+
+  /**
+   * Names each partition that has the row's id pending, as the daemon requires if there are several.
+   * The application has already committed, so it cannot be asked. The row stays until its last page.
+   */
+  async #cancelEach(row: Row): Promise<void> {
+    type Page = { rows: { partition: string }[]; nextAfter: string | null };
+    const prefix = segment(`push:${row.txn.replace(/[%:]/g, encodeURIComponent)}:`);
+    const limit = 1 + Math.floor(PAGE_BYTES / (prefix.length + 256));
+    const page = await this.#send<Page>(`timers/${segment(row.queue)}?limit=${limit}&prefix=${prefix}`);
+    const named = page.rows.map(({ partition }) => ({ ...row, headers: stringify([{ op: "withdraw", partition }]) }));
+    await this.#commit(named, page.nextAfter ? [] : [row]);
   }
 
   /** Asks the daemon which rows it already has. A single row is checked only after it failed as a duplicate. */
