@@ -172,6 +172,16 @@ impl Client {
         })
     }
 
+    /// Has the daemon validate a change without making it.
+    pub(super) fn dry_run<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        route: &Route,
+        body: &str,
+    ) -> Result<T, Failure> {
+        self.call(&method, &route.with("dryRun", true), body.to_owned().into(), |failure| failure)
+    }
+
     /// A POST with a binary body.
     pub(super) fn post_bytes(&self, route: &Route, body: Bytes) -> Result<Value, Failure> {
         self.call(&Method::POST, route, body, |failure| failure)
@@ -236,6 +246,14 @@ impl Client {
             (429 | 500.., _) => Failure::Unavailable(message),
             _ => Failure::Plain(message),
         }
+    }
+}
+
+/// Converts the response of an older daemon that lacks the route to `None`.
+pub(super) fn if_supported<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(Failure::Plain(text)) if text.contains("(no_such_route)") => Ok(None),
+        other => other.map(Some),
     }
 }
 

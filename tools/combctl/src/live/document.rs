@@ -23,6 +23,11 @@ pub(crate) struct Document {
 }
 
 impl Document {
+    /// For a command that does not require the value.
+    pub(super) fn read_optional(&self) -> Result<Option<String>, Failure> {
+        (self.value.is_some() || self.file.is_some()).then(|| self.read()).transpose()
+    }
+
     /// The value as JSON text, with its numbers and key order unchanged.
     pub(super) fn read(&self) -> Result<String, Failure> {
         let text = match self.value.as_deref() {

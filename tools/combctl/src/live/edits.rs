@@ -12,6 +12,7 @@ use serde::de::{Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
+use super::client::if_supported;
 use super::{Client, Route, input, print};
 use crate::failure::Failure;
 
@@ -144,10 +145,7 @@ fn assign(target: &mut Map<String, Value>, current: &Value, key: &str, value: &V
 
 /// Has the daemon validate a request and fill in its defaults. `None` from a release that cannot do so.
 pub(super) fn preview(client: &Client, route: &Route, body: &Value) -> Result<Option<Value>, Failure> {
-    match client.query(route, body) {
-        Err(Failure::Plain(text)) if text.contains("(no_such_route)") => Ok(None),
-        other => other.map(Some),
-    }
+    if_supported(client.query(route, body))
 }
 
 /// The end of a plan's sentence, from a preview's count of expiring messages. Release 0.3.0 does not count.

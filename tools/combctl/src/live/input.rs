@@ -18,6 +18,16 @@ pub(super) fn time(text: &str) -> Result<Timestamp, comb::config::parse::ParseEr
     crate::arguments::time(text).map(timestamp)
 }
 
+/// Elsewhere `1h` means an hour ago, which here would fire at once.
+pub(super) fn future_time(text: &str) -> Result<Timestamp, String> {
+    let time = time(text).map_err(|error| error.to_string())?;
+    if time > Timestamp::now() {
+        Ok(time)
+    } else {
+        Err(format!("{time} is in the past; for a delay, use --in or --delay"))
+    }
+}
+
 pub(super) fn timestamp(time: comb::types::WallTime) -> Timestamp {
     Timestamp::from_microsecond(i64::try_from(time.0).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }

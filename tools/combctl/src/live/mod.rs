@@ -33,6 +33,7 @@ mod problems;
 mod push;
 mod queues;
 mod record;
+mod schedules;
 mod spreadsheet;
 mod status;
 mod streams;
@@ -62,7 +63,7 @@ pub(crate) enum Command {
     /// Force options and set quotas by queue pattern.
     #[command(subcommand, alias = "policy")]
     Policies(policies::Command),
-    /// Export, compare and apply queues, contracts, group limits and policies as one file.
+    /// Export, compare and apply queues, contracts, group limits, schedules and policies as one file.
     #[command(subcommand)]
     Config(config::Command),
     /// Push messages to a queue.
@@ -73,6 +74,7 @@ Examples:
   combctl push orders '{\"total\": 19.99}' --partition eu --transaction-id order-4711
   combctl push orders --file orders.ndjson --id-field /order/id
   combctl push orders --file orders.csv --partition-field customer --id-field order --number total
+  combctl push reminders '{\"order\": 4711}' --delay 10m --id remind-4711
   echo hello | combctl push greetings --text")]
     Push(push::Push),
     /// Print stored messages without consuming them.
@@ -114,6 +116,9 @@ Examples:
     /// List, show, schedule and cancel timers.
     #[command(subcommand, alias = "timer")]
     Timers(timers::Command),
+    /// List, set, pause, run and delete recurring schedules.
+    #[command(subcommand, alias = "schedule")]
+    Schedules(schedules::Command),
     /// List and release locks and semaphores.
     #[command(subcommand, alias = "lock")]
     Locks(locks::Command),
@@ -177,6 +182,7 @@ impl Command {
             Command::Dlq(command) => command.run(session),
             Command::Kv(command) => command.run(session),
             Command::Timers(command) => command.run(session),
+            Command::Schedules(command) => command.run(session),
             Command::Locks(command) => command.run(session),
             Command::Streams(command) => command.run(session),
             Command::Ephemeral(command) => command.run(session),

@@ -4,16 +4,19 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
+use jiff::Timestamp;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::input::{self, name};
-use super::print::{self, count, rows};
+use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
-use super::{Route, Session};
+use super::{Route, Session, timers};
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
@@ -57,6 +60,12 @@ pub(crate) struct Push {
     id_field: Option<String>,
     #[command(flatten)]
     headers: HeaderArgs,
+    /// Deliver after this delay. Until then, `combctl timers cancel --id` cancels a message.
+    #[arg(long, alias = "in", value_name = "DURATION", value_parser = input::duration)]
+    delay: Option<Duration>,
+    /// Deliver at this time; UTC unless it has an offset.
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = input::future_time)]
+    at: Option<Timestamp>,
     /// Skip the first N messages, to resume a push that failed.
     #[arg(long, default_value_t = 0, value_name = "N")]
     skip: usize,
@@ -89,21 +98,21 @@ impl Push {
                 "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them, and so does the queue option autoPartitions",
             );
         }
-        let partitions: BTreeSet<_> = partitions.iter().skip(self.skip).collect();
+        let (mut requested, mut partitions) = (partitions.iter().skip(self.skip), BTreeSet::new());
+        let batch_max = if self.is_delayed() { timers::OPERATIONS_PER_REQUEST } else { usize::MAX };
         let progress = Progress::new("pushing");
         let (mut sent, mut duplicates, mut response) = (0, 0, Value::Null);
         let mut request_bytes = REQUEST_BYTES;
         while self.skip + sent < items.len() {
             let (mut batch, mut bytes) = (Vec::new(), 0);
-            for item in items.iter().skip(self.skip + sent).take(self.batch.into()) {
+            for item in items.iter().skip(self.skip + sent).take(batch_max.min(self.batch.into())) {
                 if !batch.is_empty() && bytes + item.len() > request_bytes {
                     break;
                 }
                 bytes += item.len();
                 batch.push(item.as_str());
             }
-            let body = format!("{{\"items\":[{}]}}", batch.join(","));
-            response = match session.client.change(Method::POST, &Route::api(&["push"]), body) {
+            response = match self.send(session, &batch.join(",")) {
                 Ok(response) => response,
                 Err(Failure::TooLarge(_)) if batch.len() > 1 => {
                     request_bytes = bytes / 2;
@@ -120,22 +129,34 @@ impl Push {
             sent += batch.len();
             duplicates +=
                 rows(&response).iter().filter(|result| result["status"] == "duplicate").count() as u64;
+            for (result, requested) in rows(&response).iter().zip(&mut requested) {
+                partitions.insert(result["partition"].as_str().unwrap_or(requested).to_owned());
+                result["warning"].as_str().into_iter().for_each(warn);
+            }
             progress.set((self.skip + sent) as u64, items.len() as u64);
         }
         drop(progress);
         let (stored, last) = (sent as u64 - duplicates, rows(&response).last().unwrap_or(&Value::Null));
         let place = match partitions.first().filter(|_| partitions.len() == 1) {
+            // `autoPartitions` chooses the partition when the timer fires.
+            Some(only) if self.is_delayed() && only == "Default" => format!("queue {:?}", self.queue),
             Some(only) => format!("partition {only:?} of queue {:?}", self.queue),
             None => format!("{} partitions of queue {:?}", partitions.len(), self.queue),
         };
-        let text = match (stored, duplicates) {
-            (1, 0) => format!("Pushed {} to {place} at offset {}.", last["transaction_id"], last["offset"]),
-            (_, 0) => format!("Pushed {} to {place}.", count(stored, "message")),
-            _ => format!(
-                "Pushed {} to {place}; skipped {}.",
-                count(stored, "message"),
-                count(duplicates, "duplicate")
-            ),
+        let messages = count(stored, "message");
+        let text = match ((stored, duplicates), self.is_delayed()) {
+            ((1, 0), false) => {
+                format!("Pushed {} to {place} at offset {}", last["transaction_id"], last["offset"])
+            }
+            ((1, 0), true) => {
+                format!("Scheduled {} for {place} at {}", last["txn"], plain(&last["deliverAt"]))
+            }
+            (_, false) => format!("Pushed {messages} to {place}"),
+            (_, true) => format!("Scheduled {messages} for {place}"),
+        };
+        let text = match duplicates {
+            0 => format!("{text}."),
+            _ => format!("{text}; skipped {}.", count(duplicates, "duplicate")),
         };
         print::result(
             session.output,
@@ -144,7 +165,43 @@ impl Push {
         )
     }
 
-    /// Reads and validates all messages, and returns them as the items of a push request, with their partitions.
+    fn is_delayed(&self) -> bool {
+        self.delay.is_some() || self.at.is_some()
+    }
+
+    /// Sends items that are separated by commas, and returns the array of their results.
+    fn send(&self, session: &Session, items: &str) -> Result<Value, Failure> {
+        let post = |route, list| {
+            session.client.change(Method::POST, &Route::api(&[route]), format!("{{\"{list}\":[{items}]}}"))
+        };
+        if !self.is_delayed() {
+            return post("push", "items");
+        }
+        match post("timers", "operations") {
+            Err(Failure::Plain(text)) if text.contains("timerKey must have") => Err(Failure::Plain(
+                "this daemon has no delayed pushes; upgrade it, or use `combctl timers schedule`".into(),
+            )),
+            response => Ok(response?["results"].clone()),
+        }
+    }
+
+    /// The item of a push request, or the timer operation of a delayed one.
+    fn item(&self, partition: &str, id: Option<String>, payload: &str) -> String {
+        let mut item = self.headers.added_to(json!({"queue": self.queue, "partition": partition}));
+        match (self.delay, self.at) {
+            (Some(delay), _) => item["delayMs"] = timers::millis(delay).into(),
+            (_, Some(at)) => item["at"] = at.to_string().into(),
+            (None, None) => {
+                item["transactionId"] = id.into();
+                return with_raw(&item, "payload", payload);
+            }
+        }
+        item["op"] = "push".into();
+        item["txn"] = id.unwrap_or_else(|| Uuid::now_v7().to_string()).into();
+        with_raw(&item, "data", payload)
+    }
+
+    /// Reads and validates all messages, and returns them as the items of a request, with their partitions.
     fn items(&self) -> Result<(Vec<String>, Vec<String>), Failure> {
         if self.payload.is_none() && self.file.is_none() && std::io::stdin().is_terminal() {
             return Err(Failure::Plain(
@@ -202,14 +259,7 @@ impl Push {
             };
             let id = id_field.as_ref().map(value_of).transpose()?.or_else(|| self.transaction_id.clone());
             let partition = partition_field.as_ref().map_or_else(|| Ok(self.partition.clone()), value_of)?;
-            let item = with_raw(
-                &self
-                    .headers
-                    .added_to(json!({"queue": self.queue, "partition": partition, "transactionId": id})),
-                "payload",
-                payload,
-            );
-            Ok((item, partition))
+            Ok((self.item(&partition, id, payload), partition))
         };
         payloads.iter().enumerate().map(item).collect()
     }
@@ -217,7 +267,8 @@ impl Push {
     /// Whether the queue is known to have automatic partitions.
     fn is_spread(&self, session: &Session) -> bool {
         let queue = session.client.get::<Value>(&Route::api(&["resources", "queues", &self.queue]));
-        queue.is_ok_and(|queue| queue["options"]["autoPartitions"].as_u64() > Some(1))
+        let option = &queue.unwrap_or_default()["options"]["autoPartitions"];
+        *option == "each" || option.as_u64() > Some(1)
     }
 
     /// The input's text, and its rows if it is CSV.

@@ -9,7 +9,7 @@ use super::confirm::{Confirm, Plan, preview};
 use super::edits::{self, Edits};
 use super::input::name;
 use super::print::{self, Column, count, number, plain, rows, size, text};
-use super::{Client, Route, Session, contracts, groups};
+use super::{Client, Route, Session, contracts, groups, schedules};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -88,7 +88,7 @@ Examples:
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Delete a queue with its messages, dead letters, cursors and contracts.
+    /// Delete a queue with its messages, dead letters, cursors, contracts and schedules.
     #[command(alias = "rm")]
     Delete {
         /// Queue name.
@@ -286,13 +286,19 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     let current = get(client, queue)?;
     let groups = groups::matching(client, Some(queue), None)?;
     let contracts = contracts::matching(client, Some(queue), None)?;
+    let mut recurring = Vec::new();
+    schedules::each(session, Some(queue), |schedule| recurring.push(schedule))?;
+    let with_schedules = match recurring.len() as u64 {
+        0 => String::new(),
+        total => format!(", {}", count(total, "schedule")),
+    };
     // After the deletion, the daemon reports the same.
     if confirm.previews() {
         warn_about_recreation(client, queue)?;
     }
     let plan = Plan {
         action: format!(
-            "delete queue {queue:?} with {} and {}{}",
+            "delete queue {queue:?} with {}{with_schedules} and {}{}",
             count(number(&current["totals"]["total"]), "message"),
             count(number(&current["totals"]["deadLetter"]), "dead letter"),
             contracts::effect_of_deletion(&contracts, force)?
@@ -300,8 +306,11 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
         details: print::sections(&[
             print::summary(SUMMARY, &current),
             preview(groups::LIST, &groups, groups.len()),
+            preview(schedules::LIST, &recurring, recurring.len()),
         ]),
-        affected: json!({"queue": queue, "messages": current["totals"], "groups": groups, "contracts": contracts}),
+        affected: json!({
+            "queue": queue, "messages": current["totals"], "groups": groups, "contracts": contracts, "schedules": recurring,
+        }),
     };
     confirm.run(session, plan, || {
         let response = client.change(Method::DELETE, &route(queue).with("force", force), "")?;

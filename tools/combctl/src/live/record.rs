@@ -12,7 +12,7 @@ use super::{Route, Session};
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// An object whose member `value` is kept as text, because parsing it would round numbers and sort keys.
+/// An object whose members `value` and `payload` are kept as text, because parsing would round numbers and sort keys.
 pub(super) struct Record {
     pub(super) json: String,
     pub(super) fields: Value,
@@ -23,7 +23,7 @@ impl<'de> Deserialize<'de> for Record {
         let json = Box::<RawValue>::deserialize(deserializer)?.to_string();
         let members: BTreeMap<String, &RawValue> = serde_json::from_str(&json).map_err(D::Error::custom)?;
         let fields = members.into_iter().map(|(name, member)| match name.as_str() {
-            "value" => Ok((name, Value::from(print::one_line(member.get())))),
+            "value" | "payload" => Ok((name, Value::from(print::one_line(member.get())))),
             _ => serde_json::from_str(member.get()).map(|member| (name, member)),
         });
         Ok(Record { fields: fields.collect::<Result<_, _>>().map_err(D::Error::custom)?, json })
@@ -43,7 +43,7 @@ impl Record {
 #[derive(Deserialize)]
 pub(super) struct Page {
     #[serde(alias = "namespaces", alias = "partitions", alias = "permits")]
-    #[serde(alias = "queues", alias = "results", alias = "streams")]
+    #[serde(alias = "queues", alias = "results", alias = "schedules", alias = "streams")]
     pub(super) rows: Vec<Record>,
     #[serde(alias = "nextAfter")]
     next: Option<String>,

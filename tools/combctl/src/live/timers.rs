@@ -20,7 +20,7 @@ use super::{Client, Route, Session};
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
 
-const OPERATIONS_PER_REQUEST: usize = 256;
+pub(super) const OPERATIONS_PER_REQUEST: usize = 256;
 
 const QUEUES: &[Column] = &[("QUEUE", "/queue", plain), (">TIMERS", "/timers", plain)];
 
@@ -65,11 +65,24 @@ pub(crate) enum Command {
         after_help = "Example:\n  combctl timers schedule reminders order-4711 '{\"order\": 4711}' --in 15m"
     )]
     Schedule(Schedule),
-    /// Cancel a timer.
-    #[command(aliases = ["delete", "rm"])]
+    /// Cancel a timer, or a delayed push.
+    #[command(
+        aliases = ["delete", "rm"],
+        after_help = "Examples:\n  combctl timers cancel reminders order-4711\n  combctl timers cancel reminders --id remind-4711"
+    )]
     Cancel {
-        #[command(flatten)]
-        timer: Timer,
+        /// The queue that receives the message.
+        #[arg(value_parser = name)]
+        queue: String,
+        /// Timer key.
+        #[arg(required_unless_present = "id", value_parser = name)]
+        key: Option<String>,
+        /// Transaction id of a delayed push, instead of a key.
+        #[arg(long, alias = "transaction-id", conflicts_with = "key", value_parser = name)]
+        id: Option<String>,
+        /// Partition of the delayed push, if several have its id.
+        #[arg(short, long, conflicts_with = "key", value_parser = name)]
+        partition: Option<String>,
         #[command(flatten)]
         confirm: Confirm,
     },
@@ -108,7 +121,7 @@ pub(crate) struct Schedule {
     #[arg(long = "in", alias = "delay", value_name = "DURATION", required_unless_present = "at", value_parser = input::duration)]
     delay: Option<Duration>,
     /// Fire at this time, by this machine's clock.
-    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = future_time)]
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = input::future_time)]
     at: Option<Timestamp>,
     /// Partition name.
     #[arg(short, long, default_value = "Default", value_parser = name)]
@@ -120,14 +133,9 @@ pub(crate) struct Schedule {
     confirm: Confirm,
 }
 
-/// Elsewhere `1h` means an hour ago, which here would fire at once.
-fn future_time(text: &str) -> Result<Timestamp, String> {
-    let time = input::time(text).map_err(|error| error.to_string())?;
-    if time > Timestamp::now() {
-        Ok(time)
-    } else {
-        Err(format!("{time} is in the past; for a delay, use --in"))
-    }
+/// A `delayMs`, rounded up.
+pub(super) fn millis(delay: Duration) -> i64 {
+    i64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)
 }
 
 impl Command {
@@ -157,7 +165,11 @@ impl Command {
                 print::result(session.output, &timer, &[print::summary(SUMMARY, &timer), payload])
             }
             Command::Schedule(schedule) => schedule.run(session),
-            Command::Cancel { timer, confirm } => {
+            Command::Cancel { queue, id: Some(id), partition, confirm, .. } => {
+                withdraw(session, queue, id, partition.as_deref(), *confirm)
+            }
+            Command::Cancel { queue, key, confirm, .. } => {
+                let timer = Timer { queue: queue.clone(), key: key.clone().unwrap_or_default() };
                 confirm.run(session, timer.plan("cancel", Some(timer.get(&session.client)?)), || {
                     let response = session.client.change(Method::DELETE, &timer.route(), "")?;
                     if response["ok"] != true {
@@ -217,7 +229,7 @@ impl Schedule {
                     "queue": timer.queue,
                     "timerKey": timer.key,
                     "partition": self.partition,
-                    "delayMs": i64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX),
+                    "delayMs": millis(delay),
                     "txn": self.transaction_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string()),
                     "payload": STANDARD.encode(payload),
                 });
@@ -233,6 +245,53 @@ impl Schedule {
 
 fn apply(client: &Client, operations: Value) -> Result<Value, Failure> {
     client.change(Method::POST, &Route::api(&["timers"]), json!({"operations": operations}))
+}
+
+/// Cancels a delayed push.
+fn withdraw(
+    session: &Session,
+    queue: &str,
+    id: &str,
+    partition: Option<&str>,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let message = format!("delayed message {id:?} of queue {queue:?}");
+    let missing =
+        || Failure::NotFound(format!("there is no {message}; it may have fired. See `combctl timers list`"));
+    // The daemon derives the timer's key from the id and the partition.
+    let prefix = format!("push:{}:", id.replace('%', "%25").replace(':', "%3A"));
+    let mut pending = Vec::new();
+    record::pages(session, Route::api(&["timers", queue]).with("prefix", prefix), PAGE_ROWS).walk(
+        |timer| {
+            pending.extend(
+                Some(timer.fields).filter(|timer| partition.is_none_or(|name| timer["partition"] == name)),
+            );
+            Ok(pending.len() < 2)
+        },
+    )?;
+    let timer = match pending.as_slice() {
+        [] => return Err(missing()),
+        [timer] => timer,
+        [first, second, ..] => {
+            return Err(Failure::Plain(format!(
+                "several partitions have a {message}, such as {} and {}; choose one with --partition",
+                first["partition"], second["partition"]
+            )));
+        }
+    };
+    let plan = Plan {
+        action: format!("cancel {message}"),
+        details: print::table(LIST, &pending),
+        affected: json!({"timer": timer}),
+    };
+    confirm.run(session, plan, || {
+        let operation = json!({"op": "withdraw", "queue": queue, "txn": id, "partition": timer["partition"]});
+        let result = &apply(&session.client, json!([operation]))?["results"][0];
+        if result["ok"] != true {
+            return Err(missing());
+        }
+        print::result(session.output, result, &[format!("Cancelled {message}.")])
+    })
 }
 
 fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confirm) -> Result<bool, Failure> {

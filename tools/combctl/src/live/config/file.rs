@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 use crate::failure::Failure;
 use crate::live::edits::UniqueKeys;
 use crate::live::print::{flatten, rows, text};
-use crate::live::{Client, Route, contracts, input, policies, queues};
+use crate::live::schedules::definition::{self, PAYLOAD_JSON};
+use crate::live::{Route, Session, contracts, input, policies, queues, schedules};
+use crate::output::warn;
 
 /// Options that are exported only if they differ from their defaults, because few queues use them.
 const RARE: [&str; 7] = [
@@ -24,7 +26,7 @@ const RARE: [&str; 7] = [
 ];
 
 pub(super) type Table = Map<String, Value>;
-/// By queue, then by consumer group.
+/// By queue, then by consumer group or schedule name.
 pub(super) type ByGroup = BTreeMap<String, BTreeMap<String, Table>>;
 
 #[derive(Default, Deserialize, Serialize)]
@@ -34,6 +36,9 @@ pub(super) struct Config {
     pub(super) queues: BTreeMap<String, Table>,
     pub(super) contracts: ByGroup,
     pub(super) limits: ByGroup,
+    /// Left out if empty, because older releases reject the key.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) schedules: ByGroup,
 }
 
 /// An object without nulls and empty objects, which both stand for defaults.
@@ -87,6 +92,18 @@ fn own_options(shown: &Value) -> Table {
     options
 }
 
+/// Turns a schedule's payload from JSON text into a value, if TOML can hold it exactly.
+fn export_payload(schedule: &mut Table) {
+    let Some(Value::String(json)) = schedule.get(PAYLOAD_JSON) else { return };
+    let Ok(payload) = serde_json::from_str(json) else { return };
+    let reread = toml::from_str::<Table>(&format!("payload = {}", literal(&payload)));
+    let exact = Table::from_iter([(PAYLOAD_JSON.to_owned(), json!(json))]);
+    if reread.is_ok_and(|table| definition::of_file(table) == Ok(exact)) {
+        schedule.remove(PAYLOAD_JSON);
+        schedule.insert("payload".into(), payload);
+    }
+}
+
 fn by_group(rows: &[Value], group: &str, part: &str) -> ByGroup {
     let mut all = ByGroup::new();
     for (row, table) in
@@ -99,6 +116,18 @@ fn by_group(rows: &[Value], group: &str, part: &str) -> ByGroup {
 
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, Failure> {
+        let mut config = Config::parse(path)?;
+        for (queue, schedules) in &mut config.schedules {
+            for (name, table) in schedules {
+                *table = definition::of_file(std::mem::take(table)).map_err(|cause| {
+                    input::invalid(path, format!("schedule {name:?} of queue {queue:?}: {cause}"))
+                })?;
+            }
+        }
+        Ok(config)
+    }
+
+    fn parse(path: &Path) -> Result<Config, Failure> {
         let text = input::read(path)?;
         if text.trim().is_empty() {
             return Err(input::invalid(path, "it is empty; create one with `combctl config export`"));
@@ -122,7 +151,8 @@ impl Config {
     }
 
     /// The daemon's configuration, without the options of its queues.
-    pub(super) fn outline(client: &Client) -> Result<Config, Failure> {
+    pub(super) fn outline(session: &Session) -> Result<Config, Failure> {
+        let client = &session.client;
         let name = |row: &Value| text(&row["name"]).to_owned();
         let policy = |row: &Value| {
             let mut table = trimmed(&policies::document(row).into());
@@ -131,7 +161,19 @@ impl Config {
         };
         let queues: Value = client.get(&Route::api(&["resources", "queues"]))?;
         let controls: Value = client.get(&Route::api(&["group-controls"]))?;
+        let mut schedules = ByGroup::new();
+        schedules::each(session, None, |row| {
+            if row["payload"].is_null() {
+                let (name, queue) = (&row["name"], &row["queue"]);
+                return warn(&format!(
+                    "ignoring schedule {name} of queue {queue}, whose encryption key is missing"
+                ));
+            }
+            let of_queue = schedules.entry(text(&row["queue"]).to_owned()).or_default();
+            of_queue.insert(name(&row), definition::of_stored(&row));
+        })?;
         Ok(Config {
+            schedules,
             policies: policies::all(client)?.iter().map(policy).collect(),
             queues: rows(&queues["queues"]).iter().map(|row| (name(row), Table::new())).collect(),
             contracts: by_group(&contracts::matching(client, None, None)?, "group", "contract"),
@@ -139,20 +181,21 @@ impl Config {
         })
     }
 
-    pub(super) fn export(client: &Client) -> Result<Config, Failure> {
-        let mut config = Config::outline(client)?;
+    pub(super) fn export(session: &Session) -> Result<Config, Failure> {
+        let mut config = Config::outline(session)?;
         for (queue, options) in &mut config.queues {
-            let shown: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+            let shown: Value = session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
             *options = own_options(&shown);
         }
+        config.schedules.values_mut().flat_map(BTreeMap::values_mut).for_each(export_payload);
         Ok(config)
     }
 
     pub(super) fn to_toml(&self) -> Result<String, Failure> {
         let mut text = String::from("# Apply with `combctl config apply`.\n");
         let all = json!(self);
-        for section in ["policies", "queues", "contracts", "limits"] {
-            if all[section] != json!({}) {
+        for section in ["policies", "queues", "contracts", "limits", "schedules"] {
+            if all[section].is_object() {
                 write_tables(
                     &mut text,
                     section,
@@ -165,9 +208,16 @@ impl Config {
     }
 }
 
-/// JSON scalars and arrays are valid TOML. Unlike TOML's literal strings, they can escape every unprintable character.
+/// JSON scalars are valid TOML. Unlike TOML's literal strings, they can escape every unprintable character.
 fn literal(value: &Value) -> String {
-    escape::json(&value.to_string()).replace('\x7f', "\\u007f")
+    let member = |(key, value): (&String, &Value)| format!("{} = {}", literal(&json!(key)), literal(value));
+    match value {
+        Value::Array(elements) => format!("[{}]", elements.iter().map(literal).collect::<Vec<_>>().join(",")),
+        Value::Object(members) => {
+            format!("{{{}}}", members.iter().map(member).collect::<Vec<_>>().join(", "))
+        }
+        _ => escape::json(&value.to_string()).replace('\x7f', "\\u007f"),
+    }
 }
 
 /// Writes a table for each object that is `depth` names below `path`, with one line for each value.
@@ -178,7 +228,12 @@ fn write_tables(out: &mut String, path: &str, value: &Value, depth: usize) -> Re
         }
         return Ok(());
     }
-    let lines = flatten(value).into_iter().map(|(key, value)| format!("{key} = {}\n", literal(value)));
+    // The keys of payloads and headers need quotes, so those are written inline.
+    let values = match value.as_object().filter(|_| path.starts_with("schedules.")) {
+        Some(schedule) => schedule.iter().map(|(key, value)| (key.clone(), value)).collect(),
+        None => flatten(value),
+    };
+    let lines = values.into_iter().map(|(key, value)| format!("{key} = {}\n", literal(value)));
     let table = format!("\n[{path}]\n{}", lines.collect::<String>());
     if let Err(error) = toml::from_str::<Value>(&table) {
         return Err(Failure::Plain(format!(

@@ -1,4 +1,4 @@
-//! `combctl config`: policies, queues, contracts and group limits in one file.
+//! `combctl config`: policies, queues, contracts, group limits and schedules in one file.
 
 mod batch;
 mod file;
@@ -20,7 +20,7 @@ use crate::output::warn;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print the policies, queues, contracts and group limits as TOML, or as JSON with --json.
+    /// Print the policies, queues, contracts, group limits and schedules as TOML, or as JSON with --json.
     #[command(after_help = "Example:\n  combctl config export > queues.toml")]
     Export,
     /// Validate a file, and show what applying it would change.
@@ -29,7 +29,7 @@ pub(crate) enum Command {
     /// Make the daemon's configuration match a file.
     ///
     /// The whole file is validated first. Options that a listed queue leaves out are reset. Changes to retention,
-    /// to encryption and to existing contracts need confirmation, as do removals.
+    /// to encryption and to existing contracts and schedules need confirmation, as do removals.
     Apply {
         #[command(flatten)]
         source: Source,
@@ -49,12 +49,15 @@ pub(crate) struct Source {
     /// Also remove the policies, contracts and limits that the file lacks. Queues are never deleted.
     #[arg(long)]
     prune: bool,
+    /// Also remove the schedules that the file lacks, including those that workers declare when they start.
+    #[arg(long)]
+    prune_schedules: bool,
 }
 
 impl Source {
     fn planner<'a>(&self, session: &'a Session) -> Result<Planner<'a>, Failure> {
         let wanted = Config::read(&self.path.clone().or(self.file.clone()).unwrap_or_default())?;
-        Ok(Planner { client: &session.client, wanted, prune: self.prune })
+        Ok(Planner { session, wanted, prune: self.prune, prune_schedules: self.prune_schedules })
     }
 }
 
@@ -62,7 +65,7 @@ impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         match self {
             Command::Export => {
-                let config = Config::export(&session.client)?;
+                let config = Config::export(session)?;
                 let text = if session.output.is_json { String::new() } else { config.to_toml()? };
                 print::result(session.output, &json!(config), &[text])
             }
@@ -169,7 +172,7 @@ fn apply_separately(
     let risky: Vec<_> = planned.changes.iter().filter(|change| change.affects_discarding).collect();
     if risky.len() > 1
         && risky.iter().any(|change| change.phase == Phase::Policy)
-        && !Config::outline(&session.client)?.queues.is_empty()
+        && !Config::outline(session)?.queues.is_empty()
     {
         return Err(Failure::Plain(
             "this daemon cannot change several retention rules at once, and a state in between could delete messages; \

@@ -10,7 +10,9 @@ use super::batch::Batch;
 use super::file::{ByGroup, Config, Table};
 use crate::failure::Failure;
 use crate::live::print::{count, number, rows, text};
-use crate::live::{Client, Route, contracts, edits, policies, queues};
+use crate::live::record::Record;
+use crate::live::schedules::{self, definition};
+use crate::live::{Client, Route, Session, contracts, edits, policies, queues};
 use crate::output::warn;
 
 /// One request that brings the daemon closer to the file.
@@ -87,14 +89,17 @@ struct Item {
     /// Of a policy or queue.
     name: String,
     group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedule: Option<String>,
 }
 
 impl std::fmt::Display for Item {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Item { kind, name, group } = self;
-        match group {
-            Some(group) => write!(formatter, "the {kind} of group {group:?} in queue {name:?}"),
-            None => write!(formatter, "{kind} {name:?}"),
+        let Item { kind, name, group, schedule } = self;
+        match (group, schedule) {
+            (_, Some(schedule)) => write!(formatter, "schedule {schedule:?} of queue {name:?}"),
+            (Some(group), _) => write!(formatter, "the {kind} of group {group:?} in queue {name:?}"),
+            _ => write!(formatter, "{kind} {name:?}"),
         }
     }
 }
@@ -142,7 +147,14 @@ impl Change {
 
     pub(super) fn apply(&self, client: &Client) -> Result<(), Failure> {
         let (method, route, body) = &self.request;
-        let response = client.change(method.clone(), route, body).map_err(|failure| {
+        let response = match self.item.schedule {
+            // A record does not parse the payload, which can exceed the limits of a `Value`.
+            Some(_) => {
+                client.change_as(method.clone(), route, definition::request(body)).map(|it: Record| it.fields)
+            }
+            None => client.change(method.clone(), route, body),
+        };
+        let response = response.map_err(|failure| {
             failure.note(format!(
                 "could not {}; earlier changes were made, so fix this and apply the file again",
                 self.summary
@@ -156,9 +168,11 @@ impl Change {
 }
 
 pub(super) struct Planner<'a> {
-    pub(super) client: &'a Client,
+    pub(super) session: &'a Session,
     pub(super) wanted: Config,
     pub(super) prune: bool,
+    /// Separate from `prune`, because a worker declares its schedules only when it starts.
+    pub(super) prune_schedules: bool,
 }
 
 /// An item with its table in the daemon and in the file.
@@ -172,19 +186,22 @@ fn pairs<'a>(stored: &'a Config, wanted: &'a Config) -> Vec<Pair<'a>> {
     {
         // Removals come last, so that a renamed policy leaves no gap.
         let names = new.keys().chain(old.keys().filter(|name| !new.contains_key(*name)));
-        all.extend(
-            names.map(|name| (Item { kind, name: name.clone(), group: None }, old.get(name), new.get(name))),
-        );
+        all.extend(names.map(|name| {
+            (Item { kind, name: name.clone(), group: None, schedule: None }, old.get(name), new.get(name))
+        }));
     }
-    for (kind, old, new) in
-        [("contract", &stored.contracts, &wanted.contracts), ("limits", &stored.limits, &wanted.limits)]
-    {
+    for (kind, old, new) in [
+        ("contract", &stored.contracts, &wanted.contracts),
+        ("limits", &stored.limits, &wanted.limits),
+        ("schedule", &stored.schedules, &wanted.schedules),
+    ] {
         let keys =
             old.iter().chain(new).flat_map(|(queue, groups)| groups.keys().map(move |group| (queue, group)));
         for (queue, group) in keys.collect::<BTreeSet<_>>() {
             let table = |side: &'a ByGroup| side.get(queue)?.get(group);
+            let named = |is_schedule: bool| (is_schedule == (kind == "schedule")).then(|| group.clone());
             all.push((
-                Item { kind, name: queue.clone(), group: Some(group.clone()) },
+                Item { kind, name: queue.clone(), group: named(false), schedule: named(true) },
                 table(old),
                 table(new),
             ));
@@ -199,7 +216,7 @@ fn differs(old: Option<&Table>, new: Option<&Table>) -> bool {
 
 impl Planner<'_> {
     pub(super) fn plan(&self) -> Result<Planned, Failure> {
-        let stored = Config::outline(self.client)?;
+        let stored = Config::outline(self.session)?;
         let (mut batch, mut bodies) = (Batch::default(), BTreeMap::new());
         for (item, old, new) in pairs(&stored, &self.wanted) {
             if item.kind == "policy" && (new.is_some() || self.prune) && differs(old, new) {
@@ -213,7 +230,7 @@ impl Planner<'_> {
             }
         }
         batch.queues.extend(bodies.values().cloned());
-        match batch.preview(self.client) {
+        match batch.preview(&self.session.client) {
             Ok(effect) => self.compare(&stored, &bodies, effect),
             // Separate previews name the invalid item.
             Err(failure) => self.compare(&stored, &bodies, None).and(Err(failure)),
@@ -229,7 +246,12 @@ impl Planner<'_> {
     ) -> Result<Planned, Failure> {
         let (mut changes, mut warnings, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
         for (item, old, new) in pairs(stored, &self.wanted) {
-            if new.is_none() && (item.kind == "queue" || !self.prune) {
+            let is_pruned = match item.kind {
+                "queue" => false,
+                "schedule" => self.prune_schedules,
+                _ => self.prune,
+            };
+            if new.is_none() && !is_pruned {
                 unlisted.push(item);
                 continue;
             }
@@ -238,13 +260,14 @@ impl Planner<'_> {
                 continue;
             }
             let has_queue = [stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
-            let change = match (item.kind, item.group.as_deref()) {
+            let change = match (item.kind, item.group.as_deref().or(item.schedule.as_deref())) {
                 ("policy", _) => self.policy(&item, old, new, effect.as_ref()),
                 (_, None) => self.queue(&item, json!(bodies.get(&item.name)), effect.as_ref(), &mut warnings),
                 _ if !has_queue => {
                     Err(Failure::Plain("the queue neither exists nor is in the file's queues".into()))
                 }
                 ("contract", Some(group)) => self.contract(&item, group, old, new, stored),
+                ("schedule", Some(name)) => self.schedule(&item, name, old, new, effect.is_some()),
                 (_, Some(group)) => limits(&item, group, old, new),
             };
             let change = change
@@ -257,6 +280,11 @@ impl Planner<'_> {
             warnings.push(format!(
                 "keeping {} that the file lacks, such as {first}",
                 count(unlisted.len() as u64, "item")
+            ));
+        }
+        if let Some(first) = unlisted.iter().find(|item| self.prune && item.schedule.is_some()) {
+            warnings.push(format!(
+                "--prune keeps schedules, because workers declare them too; to remove those that the file lacks, such as {first}, add --prune-schedules"
             ));
         }
         warnings
@@ -275,7 +303,7 @@ impl Planner<'_> {
             (if new.is_some() { Method::PUT } else { Method::DELETE }, policies::route(&item.name));
         let preview = match effect {
             Some(effect) => effect["policies"][&item.name].clone(),
-            None => self.client.change(method.clone(), &route.with("dryRun", true), json!(new))?,
+            None => self.session.client.change(method.clone(), &route.with("dryRun", true), json!(new))?,
         };
         let mut change = item.change(
             (old.is_some(), new.is_some()),
@@ -292,7 +320,7 @@ impl Planner<'_> {
     }
 
     fn queue_request(&self, queue: &str, mut options: Value) -> Result<Value, Failure> {
-        let stored: Value = self.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+        let stored: Value = self.session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
         queues::keep_inferred_labels(queue, &stored["current"], &mut options);
         // Only an explicit `false` turns encryption off.
         if options["encryptionEnabled"].is_null() && stored["options"]["encryptionEnabled"] == true {
@@ -310,7 +338,7 @@ impl Planner<'_> {
     ) -> Result<Change, Failure> {
         let preview: Value = match effect {
             Some(effect) => effect["queues"][&item.name].clone(),
-            None => self.client.query(&queues::preview_route(), &body)?,
+            None => self.session.client.query(&queues::preview_route(), &body)?,
         };
         warnings.extend(queues::overridden(&preview).map(|cause| {
             format!("{item}: {cause}, so the file's value is ignored while the policy applies")
@@ -346,7 +374,9 @@ impl Planner<'_> {
         stored: &Config,
     ) -> Result<Change, Failure> {
         let (method, normalised) = match new {
-            Some(new) => (Method::PUT, contracts::normalised(self.client, &item.name, group, &json!(new))?),
+            Some(new) => {
+                (Method::PUT, contracts::normalised(&self.session.client, &item.name, group, &json!(new))?)
+            }
             None => (Method::DELETE, Value::Null),
         };
         let request = (method, Route::api(&["contracts", &item.name, group]), json!(new));
@@ -364,6 +394,30 @@ impl Planner<'_> {
         } else if holds > held && stored.queues.contains_key(&item.name) {
             change.phase = Phase::Hold;
         }
+        Ok(Change { destructive: old.is_some(), ..change })
+    }
+
+    fn schedule(
+        &self,
+        item: &Item,
+        name: &str,
+        old: Option<&Table>,
+        new: Option<&Table>,
+        changes_policies: bool,
+    ) -> Result<Change, Failure> {
+        let (route, body) = (schedules::route(&item.name, name), json!(new));
+        let checked =
+            new.map(|_| definition::check(&self.session.client, &route, &definition::request(&body)));
+        let (method, normalised) = match checked {
+            None => (Method::DELETE, Value::Null),
+            // The definition is valid, and the file may raise the quota first.
+            Some(Err(failure)) if changes_policies && failure.to_string().contains("quota_exceeded") => {
+                (Method::PUT, body.clone())
+            }
+            Some(checked) => (Method::PUT, definition::of_stored(&checked?).into()),
+        };
+        let values = edits::differences(&json!(old), &normalised);
+        let change = item.change((old.is_some(), new.is_some()), &values, (method, route, body));
         Ok(Change { destructive: old.is_some(), ..change })
     }
 }
