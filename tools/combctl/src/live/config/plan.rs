@@ -147,12 +147,12 @@ impl Change {
 
     pub(super) fn apply(&self, client: &Client) -> Result<(), Failure> {
         let (method, route, body) = &self.request;
-        let response = match self.item.schedule {
+        let response = if self.item.schedule.is_some() {
+            let body = if body.is_null() { String::new() } else { definition::request(body) };
             // A record does not parse the payload, which can exceed the limits of a `Value`.
-            Some(_) => {
-                client.change_as(method.clone(), route, definition::request(body)).map(|it: Record| it.fields)
-            }
-            None => client.change(method.clone(), route, body),
+            client.change_as(method.clone(), route, body).map(|it: Record| it.fields)
+        } else {
+            client.change(method.clone(), route, body)
         };
         let response = response.map_err(|failure| {
             failure.note(format!(

@@ -164,7 +164,11 @@ pub(super) fn each(
         each(schedule.fields);
         Ok(true)
     });
-    if_supported(walked).map(drop)
+    match walked {
+        // An older daemon requires write access for an unknown route. This one needs only what listing queues needs.
+        Err(Failure::Denied(text)) if text.contains("needs the role read-write") => Ok(()),
+        other => if_supported(other).map(drop),
+    }
 }
 
 impl Command {

@@ -55,10 +55,22 @@ async fn an_import_compares_duplicates_in_automatic_partitions() {
 }
 
 #[tokio::test]
+async fn a_push_names_the_partition_that_the_daemon_chose() {
+    let (_, cli) = start(&[]);
+    cli.text("queues configure Q autoPartitions=each");
+    let pushed = cli.text("push Q 1 --id a");
+    let partition = &cli.json("queues show Q")["partitions"][0]["name"];
+    assert!(partition != "Default" && pushed.contains(&format!("partition {partition}")), "{pushed}");
+    let many = cli.feed("push Q", "1\n".repeat(1000), 0);
+    assert!(many.out.contains("1000 partitions") && many.error.is_empty(), "{many:?}");
+}
+
+#[tokio::test]
 async fn copied_options_keep_whether_the_retry_delay_is_enforced() {
     let ((_, source), (_, target)) = (start(&[]), start(&[]));
     let queues = [
         ("unset", "autoPartitions=8 windowBuffer=2 windowBufferMax=1m", false),
+        ("each", "autoPartitions=each", false),
         ("explicit", "retryDelay=1s", true),
         ("stored", "retryDelay=5s retryDelayEnforced=false", false),
     ];

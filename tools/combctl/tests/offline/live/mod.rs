@@ -11,6 +11,7 @@ mod messages;
 mod migrate;
 mod operations;
 pub(crate) mod problems;
+mod schedules;
 mod security;
 mod state;
 mod transfer;
