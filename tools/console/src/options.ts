@@ -22,7 +22,10 @@ export const OPTION_SECTIONS: Record<string, Record<string, Option>> = {
     delayedProcessing: { kind: "seconds", hint: "Time before a message can be delivered" },
     windowBuffer: { kind: "seconds", hint: "Time without a push before delivery" },
     windowBufferMax: { kind: "seconds", hint: "Maximum wait under windowBuffer; 0 is unlimited" },
-    autoPartitions: { kind: "number", hint: "Spreads messages without a partition, which lose their order" },
+    autoPartitions: {
+      kind: "number",
+      hint: 'Spreads messages without a partition, and drops their order: a count, or "each" for one per message',
+    },
   },
   Failures: {
     retryLimit: { kind: "number", hint: "Redeliveries before a failure is dead-lettered" },

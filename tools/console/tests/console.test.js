@@ -16,6 +16,7 @@ const PAGES = [
   "/policies",
   "/kv",
   "/timers",
+  "/schedules",
   "/streams",
   "/ephemeral",
   "/locks",

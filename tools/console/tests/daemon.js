@@ -68,13 +68,13 @@ export async function startDaemon({ authenticated = true, disk = "", settings = 
     admin,
     demo: () => combctl(["demo", "--url", url, "--token", admin, "--seconds", "0"]),
     /**
-     * Sends a GET, or a POST if there is a body, and returns the response's text.
+     * Sends a GET, or by default a POST if there is a body, and returns the response's text.
      * @param {string} path
      * @param {object} [body]
      */
-    async call(path, body) {
+    async call(path, body, method = body ? "POST" : "GET") {
       const response = await fetch(new URL(path, `${url}/api/v1/`), {
-        method: body ? "POST" : "GET",
+        method,
         headers: { authorization: `Bearer ${admin}` },
         body: JSON.stringify(body),
       });

@@ -1,8 +1,9 @@
-// The pages for key-value state, timers, locks, streams and ephemeral queues.
+// The pages for key-value state, timers, schedules, locks, streams and ephemeral queues.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { loaded } from "./browser.js";
-import { click, confirm, daemon, dialog, field, follow, page, pop, see, signIn, visit } from "./user.js";
+import { eventually } from "./daemon.js";
+import { click, confirm, daemon, dialog, field, follow, page, pop, row, see, signIn, visit } from "./user.js";
 
 const firstColumn = () => page.locator("td:first-child").allTextContents();
 const shownJson = async () => (await field("Payload").innerText()).replace(/\s/g, "");
@@ -106,6 +107,59 @@ test("a timer is cancelled, and one that is already gone is not reported as canc
   await click("Cancel timer");
   await batch("timers", { op: "cancel", queue: "reminders", timerKey: "order/2" });
   await confirm("Delete timer", "no longer pending");
+});
+
+test("a schedule is run, paused and resumed, within the token's role and scope", async () => {
+  const name = "<img src=x> 50%?";
+  const yearly = { cron: "0 0 1 1 *", timezone: "Europe/Rome", payload: "report" };
+  for (const queue of ["yearly", "hidden"])
+    await daemon.call(`schedules/${queue}/${encodeURIComponent(name)}`, yearly, "PUT");
+  const times = () => row("yearly").locator("time");
+  await signIn("/schedules", daemon.token("--role", "read-write", "--queue", "yearly"));
+  assert.deepEqual(await firstColumn(), [name]);
+  assert.match(await row("yearly").innerText(), /0 0 1 1 \*\s+Europe\/Rome/);
+  assert.match(String(await times().getAttribute("datetime")), /-12-31T23:00:00/);
+  await click("Run now");
+  await confirm("Run now", "Pushed a message");
+  await times().nth(1).waitFor();
+  assert.deepEqual(
+    (await pop("yearly", "worker")).map(({ data }) => data),
+    ["report"],
+  );
+  await click("Pause");
+  await confirm("Pause", `Paused ${name}.`);
+  await row("yearly").getByText("Paused").waitFor();
+  assert.equal(await times().count(), 1);
+  await click("Resume");
+  await confirm("Resume", "Resumed");
+  await row("yearly").getByText("Active").waitFor();
+
+  await click("Sign out");
+  await signIn("/schedules?queue=hidden", daemon.token("--role", "read-only"));
+  assert.deepEqual(await firstColumn(), [name]);
+  assert.equal(await page.locator("td button, main img").count(), 0);
+});
+
+test("a blocked schedule shows why, and deleting its queue removes it", async () => {
+  await daemon.call("configure", { queue: "full", options: { maxBacklog: { messages: 1 } } });
+  await daemon.call("push", { items: [{ queue: "full", payload: 1 }] });
+  await pop("full", "worker", "batch=1");
+  await daemon.call("schedules/full/tick", { everySeconds: 1 }, "PUT");
+  await eventually("an error", async () => (await daemon.call("schedules/full/tick")).includes('"lastError":"'));
+  await signIn("/schedules?queue=full");
+  assert.match(await row("full").innerText(), /every 1s.*Blocked.*backlog/is);
+  await follow("full");
+  await follow("Options");
+  await click("Edit options");
+  await dialog().getByLabel("autoPartitions").fill("each");
+  await confirm("Save", "Saved autoPartitions.");
+  assert.match(await daemon.call("resources/queues/full"), /"autoPartitions":"each"/);
+  await click("Delete queue");
+  await see("removes its schedules");
+  await dialog().getByRole("textbox").fill("full");
+  await confirm("Delete", "Deleted queue full.");
+  await visit("/schedules?queue=full");
+  await see("No schedules found");
 });
 
 test("a lock is released after a renewal, but not after it has changed hands", async () => {

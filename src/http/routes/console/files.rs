@@ -21,7 +21,7 @@ const FILES: [(&str, &str, &[u8]); 6] = [
 ];
 
 /// The first path segments of the console's pages. Other unknown paths remain 404.
-const SECTIONS: [&str; 15] = [
+const SECTIONS: [&str; 16] = [
     "operations",
     "dlq",
     "queues",
@@ -31,6 +31,7 @@ const SECTIONS: [&str; 15] = [
     "policies",
     "kv",
     "timers",
+    "schedules",
     "locks",
     "streams",
     "ephemeral",

@@ -21,6 +21,7 @@ interface Props<Row> {
   columns: Column<Row>[];
   id: (row: Row) => unknown;
   empty: ComponentChildren;
+  stacked?: boolean;
 }
 
 export function useRows<Row>({ url, field, post, filter }: Source) {

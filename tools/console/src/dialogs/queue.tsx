@@ -124,7 +124,8 @@ export function DeleteQueue({ queue }: { queue: Queue }) {
       <Notice tone="warn">
         This permanently deletes <Code value={queue.name} /> with{" "}
         {queue.stored === null ? "all its messages" : plural(queue.stored, "message")},{" "}
-        {plural(queue.deadLetters, "dead letter")} and {plural(queue.groups, "consumer group")}, and ends its contracts.
+        {plural(queue.deadLetters, "dead letter")} and {plural(queue.groups, "consumer group")}, ends its contracts and
+        removes its schedules.
       </Notice>
       <Field label="Type the queue's name to confirm" name="name" required />
     </Confirm>

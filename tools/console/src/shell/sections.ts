@@ -12,6 +12,7 @@ export const SECTIONS = [
   { path: "/find", title: "Find", key: "f", icon: "M14 9A5 5 0 1 0 4 9a5 5 0 0 0 10 0M13 13l4 4" },
   { path: "/kv", title: "Key-value", key: "v", icon: "M9 10a3 3 0 1 0-6 0 3 3 0 0 0 6 0h9M14 10v3M17 10v2" },
   { path: "/timers", title: "Timers", key: "t", icon: "M17 10a7 7 0 1 0-14 0 7 7 0 0 0 14 0M10 6v4l3 2" },
+  { path: "/schedules", title: "Schedules", key: "r", icon: "M3 5h14v12H3zM3 9h14M7 3v3M13 3v3" },
   { path: "/locks", title: "Locks", key: "l", icon: "M4 9h12v8H4zM7 9V6a3 3 0 0 1 6 0v3", node: true },
   { path: "/streams", title: "Streams", key: "w", icon: "M2 7q4-4 8 0t8 0M2 13q4-4 8 0t8 0" },
   { path: "/ephemeral", title: "Ephemeral queues", key: "e", icon: "M11 2l-7 9h5l-1 7 8-10h-6z" },

@@ -25,6 +25,7 @@ import { Policies } from "../pages/policies";
 import { QueuePage } from "../pages/queue";
 import { Queues } from "../pages/queues";
 import { Runbook } from "../pages/runbook";
+import { Schedules } from "../pages/schedules";
 import { StoragePage } from "../pages/storage";
 import { StreamPage, Streams } from "../pages/streams";
 import { Timers } from "../pages/timers";
@@ -57,6 +58,8 @@ function page(section: string, item: string, summary: Resource<Summary>) {
       return <KeyValue />;
     case "/timers":
       return <Timers />;
+    case "/schedules":
+      return <Schedules />;
     case "/locks":
       return <Locks />;
     case "/streams":
