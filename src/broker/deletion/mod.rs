@@ -40,6 +40,8 @@ pub(crate) struct Contents {
     pub(crate) open_operations: u64,
     pub(crate) unproven_messages: u64,
     pub(crate) has_stream_state: bool,
+    /// Some of the timers are schedules.
+    pub(crate) has_schedules: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +132,7 @@ impl Task for DeletePartition {
         (timers, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let pending = self.timers.find(cx, &self.queue, &self.name)?;
+        let has_schedules = self.timers.has_schedules;
         let (partitions, mut cursors) = self.locate(cx.state)?;
         if self.mode == Mode::Preview {
             let letters = &mut self.contents.get_or_insert_default().dead_letters;
@@ -138,7 +141,7 @@ impl Task for DeletePartition {
                 return Err(Wait::Yield.into());
             }
             let found = count(cx.state, &partitions, &mut cursors)?;
-            return Ok(Ok(Contents { timers: pending, dead_letters: *letters, ..found }));
+            return Ok(Ok(Contents { timers: pending, has_schedules, dead_letters: *letters, ..found }));
         }
         cx.require_format(SINCE_FORMAT, "deleting a partition")?;
         if !self.is_emptied {
@@ -167,7 +170,7 @@ impl Task for DeletePartition {
             part.map_or(Ok(()), |_| Err(Wait::Yield))?;
         }
         partitions.iter().for_each(|id| retention.remove_deleted(cx, *id));
-        Ok(Ok(Contents { timers, dead_letters, ..self.contents.unwrap_or_default() }))
+        Ok(Ok(Contents { timers, has_schedules, dead_letters, ..self.contents.unwrap_or_default() }))
     }
 }
 

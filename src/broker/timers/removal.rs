@@ -20,6 +20,7 @@ pub(in crate::broker) struct PartitionTimers {
     is_searched: bool,
     found: Vec<Row>,
     cancelled: u64,
+    pub(in crate::broker) has_schedules: bool,
 }
 
 impl PartitionTimers {
@@ -40,6 +41,7 @@ impl PartitionTimers {
             };
             let mut rows = cx.state.rows(Space::Timers).scan(queue.as_bytes(), Some(&after)).inspect(|row| {
                 if timer_of(row).is_some_and(is_inside) {
+                    self.has_schedules |= is_schedule(row.key());
                     self.found.push(Row::clone(row));
                 }
             });

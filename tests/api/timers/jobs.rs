@@ -154,6 +154,8 @@ async fn a_blocked_schedule_says_why_and_goes_with_its_queue_or_partition() {
         [json!(["tick"]), json!(["yearly"])]
     );
     let queue = format!("/api/v1/resources/queues/{}", lane.queue);
+    let preview = lane.api.get(&format!("{queue}/partitions/eu")).await.json();
+    assert!(preview["warnings"][0].as_str().unwrap().contains("recurring schedules"), "{preview}");
     for (deleted, left) in
         [(format!("{queue}/partitions/{}", lane.partition), json!(["yearly"])), (queue, json!([]))]
     {
@@ -180,5 +182,5 @@ async fn a_schedule_of_an_encrypted_queue_moves_to_the_newest_key() {
         assert_eq!(schedule(&lane, "s").await["lastError"].is_null(), status == 200);
         assert_eq!(lane.api.post(&path(&lane, "s/run"), &json!({})).await.status, status);
     }
-    assert_eq!(lane.pop(1).await.messages[0].data, SECRET);
+    assert_eq!(Vec::from_iter(lane.pop(9).await.messages.iter().map(|message| &message.data)), [SECRET; 2]);
 }

@@ -185,8 +185,7 @@ impl<'a> Recurring<'a> {
 
 /// The transaction id of an occurrence.
 fn occurrence_id(name: &str, time: WallTime) -> String {
-    let time =
-        jiff::Timestamp::from_second((time.0 / 1_000_000).cast_signed()).unwrap_or(jiff::Timestamp::MAX);
+    let time = jiff::Timestamp::from_microsecond(time.0.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
     format!("{name}@{time}")
 }
 

@@ -176,7 +176,7 @@ impl Task for ControlSchedule {
                 schedule.row_for(cx, time, now)
             }
             (Action::Run, _) => {
-                let (id, next) = (occurrence_id(&self.name, now.wall) + "-manual", schedule.next());
+                let (id, next) = (occurrence_id(&self.name, cx.stamp()) + "-manual", schedule.next());
                 match schedule.store(
                     cx,
                     (keeper, retention, &mut Batch::default()),

@@ -64,6 +64,8 @@ async fn delete(request: &mut Request) -> Reply {
 
 async fn respond(request: &mut Request, mode: Mode) -> Reply {
     const STREAM_STATE: &str = "a stream keeps its state for this partition; delete those keys in the stream, or run `combctl streams reset`";
+    const SCHEDULES: &str =
+        "the timers include recurring schedules that name this partition, and the deletion ends them";
     let (queue, partition) = (request.param("queue")?, request.param("partition")?);
     let found = request.app.delete_partition(&queue, &partition, mode).await?;
     Ok(json_value(&PartitionContents {
@@ -77,6 +79,9 @@ async fn respond(request: &mut Request, mode: Mode) -> Reply {
         traces: found.traces,
         open_operations: found.open_operations,
         unproven_messages: found.unproven_messages,
-        warnings: Vec::from_iter(found.has_stream_state.then_some(STREAM_STATE)),
+        warnings: [found.has_stream_state.then_some(STREAM_STATE), found.has_schedules.then_some(SCHEDULES)]
+            .into_iter()
+            .flatten()
+            .collect(),
     }))
 }
