@@ -172,7 +172,7 @@ codes! {
         "check the results with the provider, undo one, and record that with `combctl operations compensate`";
     OperationsOverdue "operations_overdue" Critical "operations-need-attention"
         "operations have been unresolved for longer than their contract allows"
-        "find them with `combctl operations list`, and reconcile them or record their local commit";
+        "find them with `combctl operations list`, and reconcile them or record their local commit or failure step";
     OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
         "the outcome of operations is unknown"
         "ask the provider, and record the results with `combctl operations reconcile`";

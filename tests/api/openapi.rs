@@ -126,7 +126,17 @@ async fn a_redelivered_operation_renders_every_documented_field() {
     let Lane { api, queue, group, .. } = &desk.lane;
     let release = json!({"releaseLease": third.message.lease_id, "pop": false});
     api.ask(&format!("/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}"), &release).await;
-    assert_covers("DeliveredOperation", [&second.operation, &desk.reserve().await.operation]);
+    let failing = Desk::new("schema-failure", json!({"failureStep": "required"})).await;
+    failing.lane.push(&["a"]).await;
+    for _ in 0..2 {
+        failing.ack_with(&failing.reserve().await, "dlq", json!({"retryAfterMs": 0})).await;
+    }
+    let due = failing.reserve().await;
+    failing.taken(due.id(), "conclude", &json!({})).await;
+    failing.ack(&due, "failed").await;
+    api.ask(&format!("/api/v1/dlq/replay?queue={}", failing.lane.queue), &json!({})).await;
+    let (committed, concluded) = (desk.reserve().await, failing.reserve().await);
+    assert_covers("DeliveredOperation", [&second, &committed, &due, &concluded].map(|job| &job.operation));
 }
 
 #[tokio::test]

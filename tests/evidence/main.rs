@@ -11,6 +11,7 @@
 
 mod books;
 mod deletion;
+mod failure_step;
 mod identity;
 mod local_commit;
 mod lookup;

@@ -17,7 +17,7 @@ use super::Dispatcher;
 use super::metering::count_acks;
 use super::removed::ack_removed;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::{contract_over, storable_error};
+use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
 use crate::broker::evidence::judged::{Addressed, Judged};
 use crate::broker::evidence::lane::stage_lane;
@@ -526,7 +526,10 @@ pub(in crate::broker) fn plan_ack<'a>(
         Err(block) => return AckOutcome::Load(block),
     };
     let fate = decision.fate;
-    let delay_of = |item| group.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
+    let delay_of = |item| {
+        let asked = group.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
+        retry_delay(cx.state, (key, &operations), items.get(item)?, (asked, policy.backoff.is_some()))
+    };
     let mut nack = Nack::find(&policy, &before, &items, &decision, delay_of);
     if let Some(nack) = nack.as_mut().filter(|_| is_ambiguous) {
         nack.isolate(&items, &decision, queue.options.retry_limit);

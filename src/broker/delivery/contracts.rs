@@ -26,6 +26,7 @@ use crate::format::attribute::team::Quota;
 use crate::format::contract::Contract;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::ledger::{ContractDef, LedgerDelta};
+use crate::format::note::FAILURE_STEP_FORMAT;
 use crate::types::{GroupId, name_bytes};
 
 /// Partitions that are examined for the history of a new group.
@@ -98,6 +99,11 @@ impl Dispatcher {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
             return Ok(Err(BrokerError::NameTooLong { bytes, limit }.into()));
+        }
+        if more.failure_step
+            && let Err(error) = cx.require_format(FAILURE_STEP_FORMAT, "a contract with failureStep")
+        {
+            return Ok(Err(error));
         }
         let has_options = *more != ContractOptions::default();
         let what =

@@ -9,7 +9,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
 use crate::broker::state::journal::Journal;
-use crate::format::ledger::Effect;
+use crate::format::ledger::{Effect, Settlement};
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
 /// Groups or operations per step.
@@ -26,6 +26,8 @@ pub(crate) struct GroupHealth {
     pub(crate) indeterminate: u64,
     /// Operations that await their local commit.
     pub(crate) uncommitted: u64,
+    /// Operations that await their failure step.
+    pub(crate) unconcluded: u64,
     pub(crate) overdue: u64,
     /// See `Dispatcher::serialized_backlog`.
     pub(crate) serialized_backlog: Option<u64>,
@@ -60,6 +62,7 @@ impl ListGroupHealth {
                 events: if has_ledger { meter.events.counts().collect() } else { Vec::new() },
                 indeterminate: 0,
                 uncommitted: 0,
+                unconcluded: 0,
                 overdue: 0,
                 serialized_backlog: dispatcher.serialized_backlog(cx, queue, group),
             };
@@ -92,7 +95,8 @@ impl Task for ListGroupHealth {
                     .contract_of(operation)
                     .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
                 health.indeterminate += u64::from(is_unknown);
-                health.uncommitted += u64::from(!is_unknown);
+                health.uncommitted += u64::from(operation.effect == Effect::Confirmed);
+                health.unconcluded += u64::from(operation.settlement == Settlement::Terminal);
                 health.overdue +=
                     u64::from(limit_us.is_some_and(|limit_us| cx.view().age_us(since) > limit_us));
             }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::extend::taken_at;
 use super::gate::{self, Passage};
 use super::holes::held_up_by;
+use super::judge::follow_termination;
 use super::judged::{Addressed, Judged, commit_event};
 use super::keeper::EvidenceKeeper;
 use super::lane::put_aside;
@@ -25,7 +26,9 @@ use super::stage::Ahead;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Standing, Step as Taking};
-use crate::broker::operation::{budget, history, local_commit, no_effect, unproven, unresolved};
+use crate::broker::operation::{
+    budget, failure_step, history, local_commit, no_effect, unproven, unresolved,
+};
 use crate::broker::protocol::evidence::AckEvidence;
 use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
@@ -50,6 +53,30 @@ const WITHHELD_REASON: &str = "failed (the reason is withheld by privacy.forbid)
 /// The error of an ack, unless the contract forbids storing it.
 pub(in crate::broker) fn storable_error<'a>(contract: &Contract, error: &'a str) -> &'a str {
     privacy::check_value(contract, "error", error).map_or(WITHHELD_REASON, |()| error)
+}
+
+/// The delay after a failure step that failed, if neither the ack nor the queue sets one. A worker that does not know the
+/// step fails every delivery at once.
+const FAILURE_STEP_RETRY_MS: u32 = 1000;
+
+/// The retry delay of a nacked message, where `asked` is the ack's. If the operation awaits its failure step, a delay that
+/// was meant for the next attempt does not apply.
+pub(in crate::broker) fn retry_delay(
+    state: &State,
+    ((partition, group), changed): (CursorKey, &Ahead),
+    item: &Item<'_>,
+    (asked, has_backoff): (Option<u32>, bool),
+) -> Option<u32> {
+    let Found::In(offset) = item.found else { return asked };
+    let known = state.ledger.contract(group).and_then(|_| state.ledger.at(group, partition, offset));
+    match known
+        .map(|known| changed.get(&known.id).unwrap_or(known))
+        .filter(|known| failure_step::is_missing(known))
+    {
+        Some(known) if !failure_step::was_delivered(known) => Some(0),
+        Some(_) if item.status != AckStatus::Retry && !has_backoff => asked.or(Some(FAILURE_STEP_RETRY_MS)),
+        _ => asked,
+    }
 }
 
 /// The operations of a partition and group, over what is known of them.
@@ -337,7 +364,7 @@ impl<J: Journal> Changes<'_, J> {
         }
     }
 
-    /// Notes an explicit failure. If the operation is given up by it: how often it had failed before.
+    /// Notes an explicit failure. If the message takes the terminal route now: how often it had failed before.
     fn charge(
         &mut self,
         offset: Offset,
@@ -358,6 +385,9 @@ impl<J: Journal> Changes<'_, J> {
         if status == AckStatus::Failed && lease.is_some_and(|lease| no_effect::is_postponed(operation, lease))
         {
             return None;
+        }
+        if note::FAILURE_STEP.is_on(operation) {
+            return Some(operation.failures.saturating_sub(1));
         }
         let is_commit_failure = local_commit::is_awaited(operation);
         let is_counted = delivery.is_some_and(|delivery| budget::is_counted(operation, delivery));
@@ -382,6 +412,13 @@ impl<J: Journal> Changes<'_, J> {
             self.change(offset, |operation| local_commit::count_failure(operation, event));
             return None;
         }
+        if failure_step::is_missing(operation) {
+            if failure_step::was_delivered(operation) {
+                self.change(offset, |operation| failure_step::count_failure(operation, event));
+            }
+            return None;
+        }
+        let (state, before) = (&*self.cx.state, Arc::clone(operation));
         self.change(offset, |operation| {
             history::record(operation, event);
             if let Some(lease) = unannounced_run {
@@ -394,8 +431,9 @@ impl<J: Journal> Changes<'_, J> {
                 true => steps::give_up(operation, reason, "", time),
                 false => operation.reason = reason.into(),
             }
+            follow_termination(state, &before, operation);
         });
-        gives_up.then_some(failures)
+        (gives_up && !failure_step::is_missing(self.at(offset)?)).then_some(failures)
     }
 }
 

@@ -34,7 +34,7 @@ use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
-use crate::broker::operation::{history, unresolved};
+use crate::broker::operation::{failure_step, history, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
@@ -44,7 +44,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::ledger::places::PassedMessages;
 use crate::format::alike::Batch;
 use crate::format::attribute::contract_options::SINCE_FORMAT;
-use crate::format::ledger::{Delivery, Effect, Operation, Place};
+use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
 use crate::format::note;
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
 
@@ -180,6 +180,9 @@ impl EvidenceKeeper {
                 if unresolved::stop_after_window(&mut operation, window, cx.moment()) {
                     seen.is_owner = None;
                 }
+            }
+            if failure_step::is_missing(&operation) && !failure_step::was_delivered(&operation) {
+                failure_step::note_delivery(Arc::make_mut(&mut operation));
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
             let bytes_before = bytes;
@@ -438,6 +441,7 @@ fn has_past(operation: &Operation) -> bool {
         || operation.handoff.is_some()
         || operation.evidence.is_some()
         || !operation.reason.is_empty()
+        || operation.settlement == Settlement::Terminal
 }
 
 /// Whether somebody may cause the effect of an operation, now or as soon as an open attempt is denied.

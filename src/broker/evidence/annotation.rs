@@ -1,4 +1,4 @@
-//! Steps that add to an operation's record without changing its state: heartbeats and evidence of compensation.
+//! Steps that add to an operation's record without changing its state: heartbeats, evidence of compensation and the failure step.
 
 use std::sync::Arc;
 
@@ -6,9 +6,9 @@ use crate::broker::operation::history;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, StepKind};
-use crate::broker::operation::verdict::Verdict;
+use crate::broker::operation::verdict::{Verdict, may_have_happened};
 use crate::format::ledger::Operation;
-use crate::format::note::{self, Event, Heartbeat};
+use crate::format::note::{self, Event, EventKind, Heartbeat};
 
 /// No compensation is added once there are this many, or their texts are this long.
 const COMPENSATIONS_MAX: usize = 32;
@@ -53,5 +53,27 @@ pub(super) fn compensate(operation: &mut Arc<Operation>, event: Event) -> Result
     let time = event.at;
     recorded.list.push(event);
     note::COMPENSATIONS.set(operation, &recorded, time);
+    Ok(())
+}
+
+/// Records the failure step, and its result as a compensation.
+///
+/// A result of the effect may have arrived while the step ran. The step is recorded all the same, but it knew nothing of
+/// that result and must not count as its compensation.
+pub(super) fn conclude(operation: &mut Arc<Operation>, event: Event) -> Result<(), Rejection> {
+    if Standing::of(operation) != Standing::Terminal || !note::FAILURE_STEP_REQUIRED.is_on(operation) {
+        return Err(Rejection::NoFailureStep);
+    }
+    if note::FAILURE_STEP.is_on(operation) {
+        return Ok(());
+    }
+    let next = Arc::make_mut(operation);
+    note::FAILURE_STEP.set(next, &(), event.at);
+    history::record(next, event.clone());
+    if !event.result.is_empty() && !may_have_happened(operation) {
+        let by = if event.by.is_empty() { "the failure step".into() } else { event.by.clone() };
+        // If the list is full, the history still has the result.
+        _ = compensate(operation, Event { kind: EventKind::Compensated, by, ..event });
+    }
     Ok(())
 }

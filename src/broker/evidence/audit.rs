@@ -11,7 +11,7 @@ use super::keeper::EvidenceKeeper;
 use super::view::{list_operations, view_of};
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{local_commit, lookup};
+use crate::broker::operation::{failure_step, local_commit, lookup};
 use crate::broker::protocol::evidence::{ContractQuery, OperationPage, OperationQuery, OperationView};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
@@ -36,6 +36,7 @@ enum_table! {
     pub(crate) enum Awaiting {
         LocalCommit => "local_commit",
         Recheck => "recheck",
+        FailureStep => "failure_step",
     }
 
     pub(crate) const ALL;
@@ -47,6 +48,7 @@ impl Awaiting {
         match self {
             Awaiting::LocalCommit => local_commit::is_missing(operation),
             Awaiting::Recheck => lookup::awaits_recheck(operation),
+            Awaiting::FailureStep => failure_step::is_missing(operation),
         }
     }
 }
@@ -86,9 +88,14 @@ impl Task for InMemory {
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<OperationPage, Interrupt> {
         let InMemory(query, filter, page) = self;
-        if filter.awaiting.is_some() {
+        if let Some(awaiting) = filter.awaiting {
             // The worker libraries send this filter to find out whether they can use the steps that it concerns.
-            cx.require_format(note::WORKFLOW_FORMAT, "the parameter awaiting")?;
+            match awaiting {
+                Awaiting::FailureStep => {
+                    cx.require_format(note::FAILURE_STEP_FORMAT, "awaiting=failure_step")?
+                }
+                _ => cx.require_format(note::WORKFLOW_FORMAT, "the parameter awaiting")?,
+            }
         }
         list_operations(cx, query, page, |operation| filter.matches(operation))?;
         Ok(std::mem::take(page))

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::catalog;
-use super::judge::note_live_run;
+use super::judge::{follow_termination, note_live_run};
 use super::keeper::MESSAGES_PER_TURN;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
@@ -88,7 +88,7 @@ pub(in crate::broker) fn delete_contract(
     let Some(group) = group.filter(|group| cx.state.ledger.contract(*group).is_some()) else {
         return Ok(Ok(false));
     };
-    let open = cx.state.ledger.open(group);
+    let open = cx.state.ledger.unfinished(group);
     if open > 0 {
         return Ok(Err(ContractRefusal::OperationsOpen { open }));
     }
@@ -103,7 +103,7 @@ pub(in crate::broker) fn end_operations(
     groups: &[GroupId],
     force: bool,
 ) -> Result<(), Interrupt> {
-    let open: u64 = groups.iter().map(|group| cx.state.ledger.open(*group)).sum();
+    let open: u64 = groups.iter().map(|group| cx.state.ledger.unfinished(*group)).sum();
     if open > 0 && !force {
         return Err(BrokerError::OperationsOpen { open }.into());
     }
@@ -140,6 +140,7 @@ pub(in crate::broker) fn give_up_open(
         let mut ended = Operation::clone(&operation);
         steps::give_up(&mut ended, reason, "", cx.moment());
         note_live_run(cx, &operation, &mut ended);
+        follow_termination(cx.state, &operation, &mut ended);
         history::attribute(&operation, &mut ended, cx.subject());
         ledger_room(cx, record_bytes(&ended))?;
         stage_operation(cx, Arc::new(ended));

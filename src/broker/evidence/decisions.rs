@@ -89,7 +89,7 @@ fn applied(operation: &Operation) -> impl Iterator<Item = u64> {
 }
 
 /// Rejects a decision that is not about the operation's current attempt. `owner` is its encoded `Subject`.
-pub(super) fn check(operation: &Operation, step: &Step, owner: Option<OwnerProof>) -> Result<(), Rejection> {
+pub(super) fn check_subject(operation: &Operation, owner: Option<OwnerProof>) -> Result<(), Rejection> {
     let (named, current) = (Subject::decode(owner), Subject::of(operation));
     if named.attempt.is_some() && named.attempt != current.attempt {
         return Err(Rejection::StaleAttempt);
@@ -97,8 +97,15 @@ pub(super) fn check(operation: &Operation, step: &Step, owner: Option<OwnerProof
     if named.fence.is_some() && named.fence != current.fence {
         return Err(Rejection::StaleDecision);
     }
+    Ok(())
+}
+
+/// Like `check_subject`, and also rejects a decision that was already applied.
+pub(super) fn check(operation: &Operation, step: &Step, owner: Option<OwnerProof>) -> Result<(), Rejection> {
+    check_subject(operation, owner)?;
     let Some(digest) = request_digest(step, owner) else { return Ok(()) };
-    let may_be_forgotten = named == Subject::default() && applied(operation).count() >= DIGESTS_MAX;
+    let may_be_forgotten =
+        Subject::decode(owner) == Subject::default() && applied(operation).count() >= DIGESTS_MAX;
     if may_be_forgotten || applied(operation).any(|known| known == digest) {
         return Err(Rejection::RepeatedDecision);
     }

@@ -15,7 +15,7 @@ use super::contracts::give_up_open;
 use super::extend::taken_at;
 use super::fanout::fan_out_some;
 use super::gate::Passage;
-use super::judge::retries_by_itself;
+use super::judge::{follow_termination, retries_by_itself};
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lane::is_bound_for_dead_letters;
 use super::owners::{contract_for, owner_lives};
@@ -23,7 +23,7 @@ use super::stage::{ledger_room, stage_operation, stage_operations};
 use super::view::record_bytes;
 use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::{local_commit, unresolved};
+use crate::broker::operation::{failure_step, local_commit, unresolved};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::{Signal, Staging, View};
@@ -266,6 +266,7 @@ fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
                 unresolved::note_run(next, known.times.reserved, time);
             }
             budget::charge(next, contract, "the claim expired", time);
+            follow_termination(cx.state, known, next);
         }
         cx.room(record_bytes(&ended))?;
         stage_operation(cx, ended);
@@ -299,13 +300,17 @@ fn charged_for_expiry(
     let is_new_failure =
         known.owner.is_some_and(|owner| owner.lease == Some(lease.id)) || delivery.count > known.failures;
     let (contract, time, mut next) = (contract_for(cx.state, known), cx.moment(), Arc::clone(known));
+    let event = || Event::new(EventKind::Failed, time).decided("", "the lease expired");
     match Standing::of(known) {
         Standing::Received | Standing::Reserved | Standing::PendingEffect if is_new_failure => {
             charge(Arc::make_mut(&mut next), contract, "the lease expired", time);
         }
         Standing::Confirmed if local_commit::is_awaited(known) => {
-            let event = Event::new(EventKind::Failed, time).decided("", "the lease expired");
-            local_commit::count_failure(Arc::make_mut(&mut next), event);
+            local_commit::count_failure(Arc::make_mut(&mut next), event());
+        }
+        Standing::Terminal if failure_step::is_missing(known) => {
+            failure_step::was_delivered(known)
+                .then(|| failure_step::count_failure(Arc::make_mut(&mut next), event()))?;
         }
         Standing::Conflicting if is_new_failure => {
             charge(Arc::make_mut(&mut next), contract, &known.reason, time)
@@ -317,5 +322,6 @@ fn charged_for_expiry(
         }
         _ => return None,
     }
+    follow_termination(cx.state, known, Arc::make_mut(&mut next));
     Some(next)
 }

@@ -13,7 +13,7 @@ use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
 use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::{history, local_commit, lookup, no_effect};
+use crate::broker::operation::{failure_step, history, local_commit, lookup, no_effect};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -37,6 +37,21 @@ pub(super) fn requires_local_commit(state: &State, operation: &Operation) -> boo
         .into_iter()
         .chain(state.ledger.version_of(operation))
         .any(|def| state.contract_options(def).local_commit)
+}
+
+fn requires_failure_step(state: &State, operation: &Operation) -> bool {
+    let current = state.ledger.contract(operation.group).and_then(|bound| bound.current());
+    current.is_some_and(|def| state.contract_options(def).failure_step)
+}
+
+/// Requires the failure step of an operation that has just been terminated, if the group's current contract does.
+pub(super) fn follow_termination(state: &State, before: &Operation, after: &mut Operation) {
+    if after.settlement == Settlement::Terminal
+        && before.settlement != Settlement::Terminal
+        && requires_failure_step(state, before)
+    {
+        failure_step::require(after);
+    }
 }
 
 fn options<'a>(state: &'a State, operation: &Operation) -> Option<&'a ContractOptions> {
@@ -77,7 +92,7 @@ impl EvidenceKeeper {
         operation: &Arc<Operation>,
         request: &AnyStep,
     ) -> Taken {
-        if request.needs_new_notes() && !cx.allows_format(note::WORKFLOW_FORMAT) {
+        if request.format_version().is_some_and(|version| !cx.allows_format(version)) {
             return Taken { operation: None, verdict: Err(Rejection::UpgradePending) };
         }
         let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
@@ -94,10 +109,20 @@ impl EvidenceKeeper {
         {
             local_commit::require(&mut next);
         }
+        // If the contract requires the step anyway, only an operation that fails needs the note.
+        if request.requires_failure_step
+            && verdict.is_ok()
+            && !Standing::of(operation).is_settled()
+            && !note::FAILURE_STEP_REQUIRED.is_on(&next)
+            && !requires_failure_step(cx.state, operation)
+        {
+            failure_step::require(Arc::make_mut(&mut next));
+        }
         if Arc::ptr_eq(&next, operation) {
             return Taken { operation: None, verdict };
         }
         let changed = Arc::make_mut(&mut next);
+        follow_termination(cx.state, operation, changed);
         if changed.effect != operation.effect {
             note::LOOKUP.remove(changed);
         }
@@ -184,6 +209,10 @@ fn act(
         }
         Action::Found { evidence, by } => Ok(lookup::found(operation, evidence, by, context)?),
         Action::Commit(event) => local_commit::record(operation, stamped(cx, event)),
+        Action::Conclude(event) => {
+            decisions::check_subject(operation, request.owner)?;
+            annotation::conclude(operation, stamped(cx, event))
+        }
         Action::Heartbeat { attempt, progress } => {
             Ok(annotation::heartbeat(operation, attempt, progress, context)?)
         }

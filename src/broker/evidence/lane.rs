@@ -15,8 +15,8 @@ use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::owners::{contract_for, end_lease, holds};
 use super::stage::stage_operation;
 use super::view::record_bytes;
-use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
+use crate::broker::operation::{failure_step, history};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::staging::Staging;
@@ -72,8 +72,10 @@ fn try_to_park(
     let operation = operation.filter(|operation| {
         cx.state.ledger.place_of(operation, partition, offset) == Place::Waiting
             && match Standing::of(operation).is_settled() {
-                true => cx.state.ledger.awaits_routing(operation, partition, offset),
-                false => stored.is_some(),
+                true if !failure_step::is_missing(operation) => {
+                    cx.state.ledger.awaits_routing(operation, partition, offset)
+                }
+                _ => stored.is_some(),
             }
     });
     let Some(operation) = operation.filter(|_| live_lease(&cursor, cx.now).is_none()) else {

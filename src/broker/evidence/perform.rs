@@ -18,10 +18,12 @@ use super::request::{Action, AnyStep, Outcome};
 use super::stage::{ledger_room, stage_operation};
 use super::tokens::owner_token;
 use super::view::view_of;
+use crate::broker::operation::failure_step;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::Step as Taking;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::rules::retry::end_backoff;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
@@ -102,6 +104,9 @@ impl EvidenceKeeper {
                 taken.verdict = Err(rejection);
             } else {
                 stage_operation(cx, Arc::clone(&changed));
+                if failure_step::is_missing(&changed) && !failure_step::is_missing(&known) {
+                    end_delays(cx, &changed);
+                }
                 close_holes(cx, &[changed]);
             }
         }
@@ -112,6 +117,20 @@ impl EvidenceKeeper {
         let token = verdict.token.filter(|_| rejection.is_none());
         let refusal = rejection.map(|rejection| rejection.released());
         Ok(Outcome { verdict: StepVerdict { token, refusal, ..verdict }, rejection })
+    }
+}
+
+/// Lets the failure step run without waiting for the delay of an attempt that will not be made.
+fn end_delays(cx: &mut Staging<'_, impl Journal>, operation: &Operation) {
+    for key @ (partition, group) in keys(operation) {
+        let head = cx
+            .state
+            .resident_cursor(key)
+            .and_then(|cursor| cx.state.ledger.at(group, partition, cursor.next));
+        if head.is_some_and(|head| head.id == operation.id) {
+            // `step_bytes` has reserved a record for each cursor, and nothing is acknowledged.
+            _ = end_backoff(cx, key);
+        }
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) fn check_action(contract: &Contract, action: &Action) -> Result<(), R
         Action::Transition(step) => check(contract, step),
         Action::NoEffect { attempt, reason, .. } => all(&[("attemptId", attempt), ("reason", reason)]),
         Action::Found { evidence, by } => check_evidence(contract, evidence).and(all(&[("reconciler", by)])),
-        Action::Commit(event) | Action::Compensate(event) => all(&[
+        Action::Commit(event) | Action::Conclude(event) | Action::Compensate(event) => all(&[
             ("resultId", &event.result),
             ("source", &event.source),
             ("by", &event.by),

@@ -7,7 +7,7 @@ use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::Step;
 use crate::broker::protocol::evidence::{OwnerProof, StepRequest, StepVerdict};
 use crate::format::ledger::Evidence;
-use crate::format::note::Event;
+use crate::format::note::{self, Event};
 use crate::types::OperationId;
 
 /// What a step does. Empty texts were not given. The broker sets the time and the subject of an event.
@@ -30,6 +30,8 @@ pub(crate) enum Action {
         by: String,
     },
     Commit(Box<Event>),
+    /// Records the failure step.
+    Conclude(Box<Event>),
     Heartbeat {
         attempt: SmolStr,
         progress: SmolStr,
@@ -48,6 +50,7 @@ pub(crate) struct AnyStep {
     /// The lookup on which a `did_not_happen` rests; none for an operator's decision.
     pub(crate) lookup: Option<SmolStr>,
     pub(crate) requires_local_commit: bool,
+    pub(crate) requires_failure_step: bool,
 }
 
 impl AnyStep {
@@ -59,6 +62,7 @@ impl AnyStep {
             attempt_seconds: None,
             lookup: None,
             requires_local_commit: false,
+            requires_failure_step: false,
         }
     }
 
@@ -67,15 +71,21 @@ impl AnyStep {
         match &self.action {
             Action::Transition(step) => is_decision(step.kind()),
             Action::Lookup { .. } | Action::Found { .. } | Action::Compensate(_) => true,
-            Action::NoEffect { .. } | Action::Commit(_) | Action::Heartbeat { .. } => false,
+            Action::NoEffect { .. } | Action::Commit(_) | Action::Conclude(_) | Action::Heartbeat { .. } => {
+                false
+            }
         }
     }
 
-    /// Whether it can only be recorded with the notes of format version 4.
-    pub(super) fn needs_new_notes(&self) -> bool {
-        self.requires_local_commit
+    /// The format version of the notes that record it, if a member of a cluster may lack them.
+    pub(super) fn format_version(&self) -> Option<u16> {
+        if self.requires_failure_step || matches!(self.action, Action::Conclude(_)) {
+            return Some(note::FAILURE_STEP_FORMAT);
+        }
+        let is_workflow = self.requires_local_commit
             || self.lookup.is_some()
-            || matches!(self.action, Action::NoEffect { .. } | Action::Lookup { .. } | Action::Commit(_))
+            || matches!(self.action, Action::NoEffect { .. } | Action::Lookup { .. } | Action::Commit(_));
+        is_workflow.then_some(note::WORKFLOW_FORMAT)
     }
 }
 

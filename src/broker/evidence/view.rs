@@ -46,7 +46,7 @@ pub struct LedgerCounts {
     pub operations: [u64; Standing::ALL.len()],
     /// Since when the effect has been unknown of which that is true for longest.
     pub oldest_unknown: Option<WallTime>,
-    /// Operations that have been unknown, or have awaited their local commit, for longer than their contract allows.
+    /// Operations that have been unknown, or have awaited their local commit or failure step, for longer than their contract allows.
     /// At most 10,000 of each are looked at.
     pub overdue: u64,
 }
@@ -59,6 +59,8 @@ pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerC
         cx.view().age_us(*since) > limit_us
     };
     let uncommitted = ledger.uncommitted_after(Default::default()).take(OVERDUE_MAX);
+    // A terminated operation outlives its group.
+    let uncommitted = uncommitted.filter(|(_, known)| ledger.contract(known.group).is_some());
     LedgerCounts {
         contracts: ledger.contracts.len() as u64,
         operations: Standing::ALL.map(|standing| ledger.count(standing)),

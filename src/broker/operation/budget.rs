@@ -4,7 +4,7 @@
 //! An expired lease counts against the first unfinished message of its partition only, because the worker may never have
 //! reached the others. When the budget is used up the broker itself sends the message along the terminal route.
 
-use super::{history, steps, unresolved};
+use super::{failure_step, history, steps, unresolved};
 use crate::format::contract::Contract;
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
 use crate::format::note::{self, Event, EventKind};
@@ -42,7 +42,8 @@ pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) 
 /// Whether the broker has to send this message along the terminal route. A replayed dead letter is delivered once first.
 pub(in crate::broker) fn awaits_routing(operation: &Operation, delivery: &Delivery) -> bool {
     operation.settlement == Settlement::Terminal
-        && note::EXHAUSTED.is_on(operation)
+        && (note::EXHAUSTED.is_on(operation) || note::FAILURE_STEP.is_on(operation))
+        && !failure_step::is_missing(operation)
         && delivery.place == Place::Waiting
         && (delivery.count > 0 || Some(delivery.partition) == operation.lane)
 }

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use super::history;
 use super::rejection::Rejection;
 use super::steps::Standing;
+use super::{failure_step, history};
 use crate::format::contract::{Contract, Order};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note::{self, Event, Events};
@@ -63,9 +63,10 @@ pub(in crate::broker) fn count_failure(operation: &mut Operation, event: Event) 
     note::COMMIT_REQUIRED.set(operation, &[failures(operation).saturating_add(1)], WallTime(0));
 }
 
-/// Whether the commit has failed so often that its message should stop blocking its partition.
+/// Whether the commit, or the failure step, has failed so often that its message should stop blocking its partition.
 pub(in crate::broker) fn should_park(operation: &Operation, contract: &Contract) -> bool {
+    let is_spent = |failures: u64| (1..=failures).contains(&contract.terminal_after.into());
     contract.unknown_order == Order::Park
-        && is_awaited(operation)
-        && (1..=failures(operation)).contains(&contract.terminal_after.into())
+        && ((is_awaited(operation) && is_spent(failures(operation)))
+            || (failure_step::is_missing(operation) && is_spent(failure_step::failures(operation))))
 }

@@ -1,6 +1,7 @@
 //! The state machine of an operation. It is pure: it reads no broker state and stages nothing.
 
 pub(super) mod budget;
+pub(crate) mod failure_step;
 pub(crate) mod history;
 pub(crate) mod local_commit;
 pub(crate) mod lookup;

@@ -30,6 +30,10 @@ pub(crate) enum Rejection {
     #[error("resultId is not the confirmed result; commit the one in the operation's evidence")]
     ResultDiffers,
     #[error(
+        "the operation awaits no failure step: it is not terminated, or none was required; read it to see its current state"
+    )]
+    NoFailureStep,
+    #[error(
         "this lookupId does not hold the claim on the operation; take the step lookup when lookupUntil has passed"
     )]
     LookupClaimed,
@@ -39,7 +43,7 @@ pub(crate) enum Rejection {
     )]
     ProviderWindowExpired,
     #[error(
-        "this step or field needs format version 4, and the cluster stays at version 3 until every member has been \
+        "this step or field needs a newer format version, and the cluster keeps its own until every member has been \
          upgraded; upgrade or remove the older members that `combctl cluster status` lists"
     )]
     UpgradePending,
@@ -66,6 +70,7 @@ impl Rejection {
             Rejection::TooManyCompensations => "too_many_compensations",
             Rejection::NotConfirmed => "not_confirmed",
             Rejection::ResultDiffers => "result_differs",
+            Rejection::NoFailureStep => "no_failure_step",
             Rejection::LookupClaimed => "lookup_claimed",
             Rejection::ProviderWindowExpired => "provider_window_expired",
             Rejection::UpgradePending => "upgrade_pending",
@@ -81,7 +86,9 @@ impl Rejection {
             Rejection::StaleAttempt => Refusal::AttemptOver,
             Rejection::StaleDecision => Refusal::StaleFence,
             Rejection::RepeatedDecision => Refusal::AttemptRequired,
-            Rejection::NothingToCompensate | Rejection::TooManyCompensations => Refusal::NotTerminal,
+            Rejection::NothingToCompensate | Rejection::TooManyCompensations | Rejection::NoFailureStep => {
+                Refusal::NotTerminal
+            }
             Rejection::ResultDiffers => Refusal::EffectExists,
             Rejection::LookupClaimed | Rejection::GroupPaused | Rejection::RateLimited { .. } => {
                 Refusal::Reserved

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use super::refusal::Refusal;
-use super::{budget, history, unproven, unresolved};
+use super::{budget, failure_step, history, unproven, unresolved};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Attempt, Effect, Evidence, Operation, Owner, Settlement};
 use crate::format::note::{self, Event, EventKind};
@@ -409,6 +409,7 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
             next.failures = 0;
             note::EXHAUSTED.remove(next);
             note::POSTPONED.remove(next);
+            failure_step::reset(next);
             settle(next, Settlement::Open, context);
             if next.effect != Effect::Unknown {
                 rest(next, given_up, context);

@@ -38,17 +38,19 @@ impl Verdict {
             Standing::Terminal if note::COMPENSATIONS.time(operation) >= settled.max(newest_result) => {
                 Verdict::Compensated
             }
-            Standing::Terminal
-                if operation.effect == Effect::Unknown
-                    || newest_result >= settled
-                    || unresolved::since(operation).is_some() =>
-            {
-                Verdict::Indeterminate
-            }
+            Standing::Terminal if may_have_happened(operation) => Verdict::Indeterminate,
             Standing::Terminal => Verdict::Failed,
             _ => Verdict::InProgress,
         }
     }
+}
+
+/// Whether a terminated operation may have had its effect.
+pub(in crate::broker) fn may_have_happened(operation: &Operation) -> bool {
+    operation.effect == Effect::Unknown
+        || note::contrary_results(operation).any(|result| result.recorded >= operation.times.settled)
+        || unresolved::since(operation).is_some()
+        || result_ids(operation).len() > 1
 }
 
 /// The distinct result ids on record, the accepted one first.

@@ -4,6 +4,7 @@
 
 use super::decide::{Decision, Fate, Found, Item};
 use crate::broker::protocol::AckStatus;
+use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
@@ -157,6 +158,19 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: Cur
     if let Some(lease) = nack.postponed.filter(|_| attempts(&cursor) > 0) {
         stage_excuse(cx, key, &cursor, lease, false);
     }
+}
+
+/// Returns whether there was a delay. The failure counts stay.
+pub(in crate::broker) fn end_backoff(
+    cx: &mut Staging<'_, impl Journal>,
+    key: CursorKey,
+) -> Result<bool, Interrupt> {
+    let retries =
+        cx.state.attributes.get::<Retries>(cursor_owner(key)).filter(|retries| retries.delay_us > 0);
+    let Some(retries) = retries.cloned() else { return Ok(false) };
+    cx.room(DELTA_BYTES)?;
+    cx.set_attribute(cursor_owner(key), Retries { delay_us: 0, ..retries });
+    Ok(true)
 }
 
 /// Keeps the cursor's latest delivery, which had this lease, from counting towards `maxDeliveries`. Returns the number

@@ -25,6 +25,8 @@ pub(crate) struct ContractOptions {
     pub(crate) retry_within_provider_window: bool,
     /// Strings and numbers as JSON text. Empty if every version is supported.
     pub(crate) supported_schema_versions: Vec<String>,
+    /// A message takes the terminal route only after the failure step. Since format version 5.
+    pub(crate) failure_step: bool,
 }
 
 const END: u8 = 0;
@@ -32,6 +34,7 @@ const LOCAL_COMMIT: u8 = 1;
 const POSTPONEMENT_MAX_SECONDS: u8 = 2;
 const RETRY_WITHIN_PROVIDER_WINDOW: u8 = 3;
 const SUPPORTED_SCHEMA_VERSION: u8 = 4;
+const FAILURE_STEP: u8 = 5;
 
 impl Attribute for ContractOptions {
     const KIND: u8 = 75;
@@ -48,6 +51,7 @@ impl Attribute for ContractOptions {
             out.push(SUPPORTED_SCHEMA_VERSION);
             put_varint_text(out, version);
         }
+        out.extend(self.failure_step.then_some(FAILURE_STEP));
         out.push(END);
     }
 
@@ -64,6 +68,7 @@ impl Attribute for ContractOptions {
                 SUPPORTED_SCHEMA_VERSION => {
                     options.supported_schema_versions.push(reader.varint_text("schema version")?.to_owned());
                 }
+                FAILURE_STEP => options.failure_step = true,
                 other => return Err(reader.field("tag", other.into())),
             }
         }
@@ -95,9 +100,11 @@ mod tests {
             postponement_max_seconds: Some(9),
             retry_within_provider_window: true,
             supported_schema_versions: vec!["1".to_owned(), "\"b\"".to_owned()],
+            failure_step: false,
         };
         check(options, b"\x01\x02\x09\x03\x04\x011\x04\x03\"b\"\x00");
-        assert!(ContractOptions::decode(&[5, 0]).is_err(), "an unknown tag");
+        check(ContractOptions { failure_step: true, ..ContractOptions::default() }, b"\x05\x00");
+        assert!(ContractOptions::decode(&[99, 0]).is_err(), "an unknown tag");
         check(IdOrigin { queue: Some(QueueId(7)), group: "g".into() }, b"\x07\x01g");
         check(IdOrigin { queue: None, group: "g".into() }, b"\x00\x01g");
     }

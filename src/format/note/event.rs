@@ -39,6 +39,7 @@ enum_table! {
         Redelivered => "redelivered",
         Postponed => "postponed",
         LocalCommitted => "local_committed",
+        Concluded => "concluded",
     }
 
     #[cfg(test)]

@@ -66,6 +66,13 @@ pub(crate) const HANDOFF_ACK: Note<[u64; 1]> = Note::new("\0handoff_ack");
 /// A lookup found nothing after this many attempts.
 pub(crate) const RECHECK: Note<[u64; 1]> = Note::new("\0recheck");
 
+/// The format version that introduced the notes below, the event `concluded` and the contract field `failureStep`.
+pub(crate) const FAILURE_STEP_FORMAT: u16 = 5;
+/// A failure step is required: the number of its failures, and 1 if a message was delivered for it.
+pub(crate) const FAILURE_STEP_REQUIRED: Note<[u64; 2]> = Note::new("\0failure_step_required");
+/// The failure step of the latest termination is done.
+pub(crate) const FAILURE_STEP: Note<()> = Note::new("\0failure_step");
+
 /// The value of a note.
 pub(crate) trait NoteValue: Sized {
     fn encode(&self) -> SmolStr;

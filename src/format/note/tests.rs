@@ -44,6 +44,8 @@ fn stored_notes_do_not_change() {
     golden(&UNRESOLVED_CALL, "unresolved_call", [20, 1], "20 1");
     golden(&LOOKUP, "lookup", [u64::MAX, 1, 2, 3], "18446744073709551615 1 2 3");
     golden(&RECHECK, "recheck", [1], "1");
+    golden(&FAILURE_STEP_REQUIRED, "failure_step_required", [3, 1], "3 1");
+    golden(&FAILURE_STEP, "failure_step", (), "");
     let event = Event {
         fence: 5,
         observed: WallTime(6),

@@ -64,7 +64,9 @@ envelope!(
         /// The state that allows a `completed` ack.
         "commitBoundary" boundary: Option<Text<'a>> => {"enum": BOUNDARIES.map(|(word, _)| word)},
         /// Whether a `completed` ack also needs a `commit` step after the effect is confirmed.
-        "localCommit" local_commit: Option<Text<'a>> => {"enum": LOCAL_COMMITS.map(|(word, _)| word)},
+        "localCommit" local_commit: Option<Text<'a>> => {"enum": REQUIREMENTS.map(|(word, _)| word)},
+        /// Whether the message of a failed operation is delivered again until a `conclude` step.
+        "failureStep" failure_step: Option<Text<'a>> => {"enum": REQUIREMENTS.map(|(word, _)| word)},
         /// The limit on postponements.
         "postponement" postponement: Option<ContractPostponement<'a>>,
         /// Limits on lease extensions.
@@ -217,7 +219,8 @@ pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Additions, Star
     check_privacy(&contract, schema_pointer.as_ref())?;
     let postponement = body.postponement.flatten().unwrap_or_default();
     let options = ContractOptions {
-        local_commit: word("localCommit", &body.local_commit, &LOCAL_COMMITS)?,
+        local_commit: word("localCommit", &body.local_commit, &REQUIREMENTS)?,
+        failure_step: word("failureStep", &body.failure_step, &REQUIREMENTS)?,
         postponement_max_seconds: number("postponement.maxSeconds", postponement.seconds, 1..=SECONDS_MAX)?,
         retry_within_provider_window: flag("retryWithinProviderWindow", body.retry_within_window)?,
         supported_schema_versions: schema_versions(body.schema_versions.flatten())?,
@@ -235,6 +238,10 @@ fn check_options(
     if options.local_commit && contract.boundary == Boundary::Handoff {
         let fault = "follows a confirmed effect, so it cannot be required with commitBoundary pending_effect";
         return Err(invalid("localCommit", fault));
+    }
+    if options.failure_step && contract.boundary == Boundary::Handoff {
+        let fault = "needs the message, so it cannot be required with commitBoundary pending_effect";
+        return Err(invalid("failureStep", fault));
     }
     if options.retry_within_provider_window && contract.provider_dedup_seconds == 0 {
         return Err(invalid("retryWithinProviderWindow", "needs providerDedupSeconds above 0"));
@@ -285,6 +292,8 @@ pub(crate) struct ContractTerms {
     commit_boundary: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     local_commit: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure_step: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     postponement: Option<PostponementTerms>,
     lease: LeaseTerms,
@@ -369,7 +378,8 @@ pub(crate) fn show_with(
     let versions = options.supported_schema_versions.iter();
     ContractTerms {
         supported_schema_versions: versions.filter_map(|text| serde_json::from_str(text).ok()).collect(),
-        local_commit: options.local_commit.then(|| word_of(&LOCAL_COMMITS, true)),
+        local_commit: options.local_commit.then(|| word_of(&REQUIREMENTS, true)),
+        failure_step: options.failure_step.then(|| word_of(&REQUIREMENTS, true)),
         postponement: options.postponement_max_seconds.map(|max_seconds| PostponementTerms { max_seconds }),
         retry_within_provider_window: options.retry_within_provider_window,
         schema_version: schema_pointer.as_deref().map(str::to_owned),
@@ -430,7 +440,7 @@ type Words<T> = [(&'static str, T); 2];
 const ATTEMPTS: Words<Attempts> = [("required", Attempts::Required), ("optional", Attempts::Optional)];
 const BOUNDARIES: Words<Boundary> =
     [("effect_confirmed", Boundary::Confirmed), ("pending_effect", Boundary::Handoff)];
-const LOCAL_COMMITS: Words<bool> = [("none", false), ("required", true)];
+const REQUIREMENTS: Words<bool> = [("none", false), ("required", true)];
 const STARTS: Words<Start> = [("all", Start::All), ("new", Start::New)];
 const ROUTES: Words<Route> = [("dlq", Route::DeadLetter), ("park", Route::Park)];
 const ORDERS: Words<Order> = [("block", Order::Block), ("park", Order::Park)];
@@ -616,6 +626,7 @@ mod tests {
             (r#"{"negativeAck":{"retryableReasons":[""]}}"#, "empty"),
             (r#"{"localCommit":"yes"}"#, "none or required"),
             (r#"{"localCommit":"required","commitBoundary":"pending_effect"}"#, "localCommit follows"),
+            (r#"{"failureStep":"required","commitBoundary":"pending_effect"}"#, "failureStep needs"),
             (r#"{"postponement":{"maxSeconds":0}}"#, "postponement.maxSeconds is 0"),
             (r#"{"retryWithinProviderWindow":true}"#, "needs providerDedupSeconds"),
             (r#"{"supportedSchemaVersions":[1]}"#, "needs schemaVersion"),

@@ -216,6 +216,15 @@ pub(crate) struct Progress {
     /// Failure acks and expired leases while the local commit was awaited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_commit_failures: Option<u64>,
+    /// The operation has failed without an effect, and its failure step is not recorded yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failure_step_due: Option<bool>,
+    /// When a worker or operator reported that the failure step is done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failure_step_at: Option<Timestamp>,
+    /// Failure acks and expired leases while the failure step was due.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failure_step_failures: Option<u64>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -389,6 +398,9 @@ pub(crate) struct StatementFields {
     /// When the application reported that it has stored the result.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_committed_at: Option<Timestamp>,
+    /// When the application reported that it has acted on the failure.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failure_step_at: Option<Timestamp>,
     pub(crate) acknowledged_at: Option<Timestamp>,
     pub(crate) ack_attempted_at: Option<Timestamp>,
     pub(crate) schema_version: Option<String>,

@@ -11,7 +11,7 @@ use super::model::{
 };
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{history, local_commit, lookup, no_effect, unresolved};
+use crate::broker::operation::{failure_step, history, local_commit, lookup, no_effect, unresolved};
 use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::ledger::{Delivery, Evidence, Operation, Settlement};
@@ -194,6 +194,9 @@ fn progress(view: &OperationView) -> Progress {
         local_commit_required: note::COMMIT_REQUIRED.is_on(operation).then_some(true),
         local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
         local_commit_failures: Some(local_commit::failures(operation)).filter(|count| *count > 0),
+        failure_step_due: failure_step::is_missing(operation).then_some(true),
+        failure_step_at: note::FAILURE_STEP.time(operation).and_then(time),
+        failure_step_failures: Some(failure_step::failures(operation)).filter(|count| *count > 0),
     }
 }
 

@@ -12,7 +12,7 @@ use super::record::{
 use crate::broker::evidence::restore::RECOVERED;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::{Verdict, result_ids};
-use crate::broker::operation::{local_commit, unresolved};
+use crate::broker::operation::{failure_step, local_commit, unresolved};
 use crate::broker::protocol::evidence::OperationView;
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::contract::Boundary;
@@ -63,6 +63,7 @@ pub(crate) fn compose(view: &OperationView, report: Option<&OperationReport>) ->
             handoff: operation.handoff.as_deref().map(str::to_owned),
             evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
             local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
+            failure_step_at: note::FAILURE_STEP.time(operation).and_then(time),
             acknowledged_at: (is_acknowledged(operation) || note::HANDOFF_ACK.is_on(operation))
                 .then(|| time(note::acknowledged_at(operation)))
                 .flatten(),
@@ -87,6 +88,9 @@ fn remarks(view: &OperationView, report: Option<&OperationReport>) -> Vec<String
                 "An earlier version of Comb did not record whether the report named its source.".to_owned(),
             );
         }
+    }
+    if let Some(done) = note::FAILURE_STEP.time(&view.operation) {
+        remarks.push(format!("The application's failure step was recorded at {}.", at(done)));
     }
     for event in note::COMPENSATIONS.get(&view.operation).unwrap_or_default().list {
         let at = at(event.at);
@@ -245,6 +249,9 @@ fn missing(view: &OperationView) -> Vec<String> {
         Settlement::Open => missing.push("no acknowledgement is confirmed".to_owned()),
         Settlement::Intended => missing.push("the acknowledgement waits for a message below it".to_owned()),
         Settlement::Terminal => missing.push(with_reason("it was given up")),
+    }
+    if failure_step::is_missing(operation) {
+        missing.push("the required failure step is not recorded".to_owned());
     }
     missing
 }

@@ -80,6 +80,8 @@ envelope!(
         "finished" finished: Option<bool>,
         /// Requires a local commit for this operation, even if the contract does not.
         "requireLocalCommit" require_local_commit: Option<bool>,
+        /// Requires a failure step if this operation fails, even if the contract does not.
+        "requireFailureStep" require_failure_step: Option<bool>,
     }
 );
 
@@ -89,27 +91,32 @@ enum Kind {
     Heartbeat,
     Compensate,
     Commit,
+    Conclude,
     Postpone,
     Lookup,
     Found,
 }
 
 /// The steps that a client can request, and the fields that each takes.
-const STEPS: [(&str, Kind, &[&str]); 16] = [
+const STEPS: [(&str, Kind, &[&str]); 17] = [
     ("reserve", Kind::Transition(StepKind::Reserve), &["leaseId"]),
     ("claim", Kind::Transition(StepKind::Claim), &["seconds"]),
     ("handoff", Kind::Transition(StepKind::Handoff), &["ownerToken", "fence", "reference"]),
     (
         "attempt",
         Kind::Transition(StepKind::Attempt),
-        &["ownerToken", "fence", "attemptId", "attemptSeconds", "requireLocalCommit"],
+        &["ownerToken", "fence", "attemptId", "attemptSeconds", "requireLocalCommit", "requireFailureStep"],
     ),
     (
         "confirm",
         Kind::Transition(StepKind::Confirm),
         &["ownerToken", "fence", "resultId", "source", "observedAt", "requireLocalCommit"],
     ),
-    ("deny", Kind::Transition(StepKind::Deny), &["ownerToken", "fence", "attemptId", "reason"]),
+    (
+        "deny",
+        Kind::Transition(StepKind::Deny),
+        &["ownerToken", "fence", "attemptId", "reason", "requireFailureStep"],
+    ),
     ("unknown", Kind::Transition(StepKind::Unknown), &["ownerToken", "fence", "attemptId", "reason"]),
     (
         "reconcile",
@@ -132,8 +139,13 @@ const STEPS: [(&str, Kind, &[&str]); 16] = [
     ("heartbeat", Kind::Heartbeat, &["ownerToken", "fence", "attemptId", "progress"]),
     ("compensate", Kind::Compensate, &["resultId", "source", "observedAt", "by", "reason"]),
     ("commit", Kind::Commit, &["resultId", "by", "reason", "ownerToken", "fence"]),
-    ("postpone", Kind::Postpone, &["ownerToken", "fence", "attemptId", "reason"]),
-    ("lookup", Kind::Lookup, &["lookupId", "seconds", "attemptSeconds", "requireLocalCommit", "finished"]),
+    ("conclude", Kind::Conclude, &["resultId", "source", "observedAt", "by", "reason", "attemptId", "fence"]),
+    ("postpone", Kind::Postpone, &["ownerToken", "fence", "attemptId", "reason", "requireFailureStep"]),
+    (
+        "lookup",
+        Kind::Lookup,
+        &["lookupId", "seconds", "attemptSeconds", "requireLocalCommit", "requireFailureStep", "finished"],
+    ),
     ("found", Kind::Found, &["resultId", "source", "observedAt", "reconciler", "requireLocalCommit"]),
 ];
 
@@ -221,6 +233,7 @@ impl Reader<'_, '_> {
                 Action::Compensate(event(EventKind::Compensated, self.required("by", &asked.by)?)?)
             }
             Kind::Commit => Action::Commit(event(EventKind::LocalCommitted, self.text("by", &asked.by)?)?),
+            Kind::Conclude => Action::Conclude(event(EventKind::Concluded, self.text("by", &asked.by)?)?),
             Kind::Lookup => {
                 let seconds = self.seconds("seconds", asked.seconds, WINDOW_MAX)?.unwrap_or(LOOKUP_SECONDS);
                 Action::Lookup {
@@ -360,6 +373,7 @@ impl EvidenceStep<'_> {
             ("attemptSeconds", self.attempt_seconds.flatten().is_some()),
             ("finished", self.finished.flatten().is_some()),
             ("requireLocalCommit", self.require_local_commit.flatten().is_some()),
+            ("requireFailureStep", self.require_failure_step.flatten().is_some()),
         ];
         let texts = texts.map(|(name, field)| (name, field.as_ref().is_some_and(Option::is_some)));
         texts.into_iter().chain(others).filter_map(|(name, is_given)| is_given.then_some(name))
@@ -385,11 +399,12 @@ impl EvidenceStep<'_> {
         if let Some(field) = self.names().find(|field| !takes.contains(field) && !own.contains(field)) {
             return Err(reader.refuse(format_args!("{field} is not a field of {name}")));
         }
+        let subject =
+            || Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode();
         let owner = match kind {
             Kind::Commit => None,
-            Kind::Transition(kind) if is_decision(kind) => {
-                Subject::new(given(&self.attempt), self.fence.flatten().map(|Count(fence)| fence)).encode()
-            }
+            Kind::Conclude => subject(),
+            Kind::Transition(kind) if is_decision(kind) => subject(),
             _ if takes.contains(&"ownerToken") => reader.owner()?,
             _ => None,
         };
@@ -398,6 +413,7 @@ impl EvidenceStep<'_> {
             attempt_seconds: reader.seconds("attemptSeconds", self.attempt_seconds, WINDOW_MAX)?,
             lookup: (!lookup.is_empty()).then(|| lookup.into()),
             requires_local_commit: self.require_local_commit.flatten() == Some(true),
+            requires_failure_step: self.require_failure_step.flatten() == Some(true),
             ..AnyStep::new(operation_id(id), reader.action(kind, limits)?, owner)
         })
     }

@@ -48,6 +48,7 @@ inline 'combctl operations show ID'
 expect reopened
 inline 'combctl operations list --state indeterminate'
 inline 'combctl operations list --awaiting local-commit'
+inline 'combctl operations list --awaiting failure-step'
 
 until curl -s "$COMB_URL/health" | jq -e '.archive.state == "ok"' >/dev/null; do sleep 0.1; done
 stop

@@ -5,14 +5,13 @@ use crate::broker::delivery::audience::skip_foreign;
 use crate::broker::delivery::poison::remove_head;
 use crate::broker::evidence::follow::note_unannounced_runs;
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::rules::retry::stage_excuse;
+use crate::broker::rules::retry::{end_backoff, stage_excuse};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::policies::cursor_owner;
 use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::policy::Retries;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId};
 
@@ -112,16 +111,6 @@ impl Task for ControlPartition {
             }
         })
     }
-}
-
-/// Returns whether there was a delay. The failure counts stay.
-fn end_backoff(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<bool, Interrupt> {
-    let retries =
-        cx.state.attributes.get::<Retries>(cursor_owner(key)).filter(|retries| retries.delay_us > 0);
-    let Some(retries) = retries.cloned() else { return Ok(false) };
-    cx.room(DELTA_BYTES)?;
-    cx.set_attribute(cursor_owner(key), Retries { delay_us: 0, ..retries });
-    Ok(true)
 }
 
 /// Ends a lease in one partition without counting a failure. Its worker may be running, so under a contract its work

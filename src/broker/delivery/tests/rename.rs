@@ -65,6 +65,9 @@ fn a_contract_of_an_older_format_keeps_its_ids() {
     assert!(awaits_upgrade(&mut bench, with_option) && awaits_upgrade(&mut bench, rename()));
     let numbered = IdOrigin { queue: Some(queue), group: GROUP.into() };
     bench.core.state.set_format_version(4);
+    let mut with_step = put(GROUP, 10);
+    with_step.additions.options.failure_step = true;
+    assert!(awaits_upgrade(&mut bench, with_step));
     bench.run_task(put(GROUP, 20)).unwrap();
     assert_eq!(origin(&bench, GROUP), numbered);
 

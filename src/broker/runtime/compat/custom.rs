@@ -130,12 +130,16 @@ fn has_no_delays(groups: &[AckGroup]) -> bool {
 }
 
 fn released_steps(steps: Vec<AnyStep>) -> Result<Vec<StepRequest>, BrokerError> {
-    let released =
-        |any: AnyStep| match (any.action, any.attempt_seconds, any.lookup, any.requires_local_commit) {
-            (Action::Transition(step), None, None, false) => {
-                Ok(StepRequest { operation: any.operation, step, owner: any.owner })
-            }
-            _ => Err(no_storage()),
-        };
+    let released = |any: AnyStep| match (
+        any.action,
+        any.attempt_seconds,
+        any.lookup,
+        any.requires_local_commit || any.requires_failure_step,
+    ) {
+        (Action::Transition(step), None, None, false) => {
+            Ok(StepRequest { operation: any.operation, step, owner: any.owner })
+        }
+        _ => Err(no_storage()),
+    };
     steps.into_iter().map(released).collect()
 }

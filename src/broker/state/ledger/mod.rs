@@ -35,8 +35,8 @@ use self::rows::{Row, Rows};
 use self::tables::{Marks, Tables};
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
-use crate::broker::operation::budget;
 use crate::broker::operation::steps::{self, Standing};
+use crate::broker::operation::{budget, failure_step};
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
@@ -177,7 +177,14 @@ impl Ledger {
         self.tables.open.of(group).len() as u64
     }
 
-    /// Those operations.
+    /// Like `open`, with the terminated operations that await their failure step.
+    pub(in crate::broker) fn unfinished(&self, group: GroupId) -> u64 {
+        let is_failed = |known: &Operation| known.group == group && known.settlement == Settlement::Terminal;
+        self.open(group)
+            + self.uncommitted_after(Default::default()).filter(|(_, known)| is_failed(known)).count() as u64
+    }
+
+    /// The operations that `open` counts.
     pub fn all_open(&self, group: GroupId) -> impl Iterator<Item = &Arc<Operation>> {
         self.tables.open.of(group).iter().filter_map(|row| self.operations.at(*row))
     }
@@ -201,7 +208,7 @@ impl Ledger {
         self.listed_after(&self.tables.unknown, last)
     }
 
-    /// Like `unknown_after`, for the operations that await their local commit.
+    /// Like `unknown_after`, for the operations that await their local commit or failure step.
     pub(in crate::broker) fn uncommitted_after(
         &self,
         last: (WallTime, OperationId),
@@ -289,7 +296,9 @@ impl Ledger {
         self.at(group, partition.id, next).is_some_and(|operation| {
             let standing = Standing::of(operation);
             (matches!(standing, Standing::AttemptOpen | Standing::Indeterminate)
-                || (partition.lane_of().is_some() && standing.is_settled())
+                || (partition.lane_of().is_some()
+                    && standing.is_settled()
+                    && !failure_step::is_missing(operation))
                 || self.awaits_routing(operation, partition.id, next))
                 && self.place_of(operation, partition.id, next) == Place::Waiting
         })
@@ -306,11 +315,12 @@ impl Ledger {
             .is_some_and(|delivery| budget::awaits_routing(operation, delivery))
     }
 
-    /// The first message of a partition whose operation is not settled.
+    /// The first message of a partition whose operation is not settled, or awaits its failure step.
     #[must_use]
     pub fn first_open(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
         let mut all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
-        all.find(|(_, operation)| !Standing::of(operation).is_settled()).map(|(offset, _)| offset)
+        all.find(|(_, known)| !Standing::of(known).is_settled() || failure_step::is_awaited(known))
+            .map(|(offset, _)| offset)
     }
 
     /// The unfinished claim that ends first.
@@ -368,7 +378,8 @@ impl Ledger {
             return touch(operation.group, operation.deliveries.iter(), touched);
         }
         let state = |known: &Operation| {
-            (known.effect, known.settlement, known.handoff.is_some(), note::EXHAUSTED.is_on(known))
+            let routing = (note::EXHAUSTED.is_on(known), failure_step::is_missing(known));
+            (known.effect, known.settlement, known.handoff.is_some(), routing)
         };
         match self.operations.get(&operation.id).filter(|before| state(before) == state(operation)) {
             Some(before) => {

@@ -7,8 +7,8 @@ use super::places::Places;
 use super::rests_from;
 use super::rows::Row;
 use super::settled::Settled;
-use crate::broker::operation::local_commit;
 use crate::broker::operation::steps::Standing;
+use crate::broker::operation::{failure_step, local_commit};
 use crate::format::ledger::{Effect, Operation, Settlement};
 use crate::format::note;
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
@@ -24,7 +24,7 @@ pub(super) struct Tables {
     pub(super) settled: Settled,
     /// Operations whose effect nobody knows, the one that has been so for longest in front.
     pub(super) unknown: BTreeSet<(WallTime, OperationId)>,
-    /// Operations that await their local commit, by the time of their confirmation.
+    /// Operations that await their local commit or failure step, by the time of their confirmation or termination.
     pub(super) uncommitted: BTreeSet<(WallTime, OperationId)>,
     /// Conflicting operations, after the operation that used their key first.
     pub(super) conflicts: BTreeSet<(OperationId, OperationId)>,
@@ -56,7 +56,10 @@ impl Marks {
             claimed: claim_end(operation),
             settled: is_settled.then(|| rests_from(operation)),
             unknown: (standing == Standing::Indeterminate).then_some(operation.times.effect),
-            uncommitted: local_commit::is_awaited(operation).then_some(operation.times.effect),
+            uncommitted: match is_settled {
+                true => failure_step::is_awaited(operation).then_some(operation.times.settled),
+                false => local_commit::is_awaited(operation).then_some(operation.times.effect),
+            },
             conflict: if operation.anomalies.is_empty() { None } else { note::CONFLICTS_WITH.get(operation) },
             open: (!is_settled).then_some(operation.group),
         }

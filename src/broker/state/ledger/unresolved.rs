@@ -6,19 +6,20 @@ use std::sync::Arc;
 
 use super::places::{MessageKey, differing};
 use super::rows::Row;
+use crate::broker::operation::failure_step;
 use crate::broker::operation::steps::Standing;
 use crate::broker::state::State;
 use crate::format::ledger::{Operation, Place, Settlement};
 use crate::types::{GroupId, Offset, OperationId, PartitionId, WallTime};
 
-/// Whether an operation is in the lane and neither completed nor terminated by an operator.
+/// Whether an operation is in the lane and neither completed nor terminated by an operator, or awaits its failure step there.
 pub(in crate::broker) fn is_parked(operation: &Operation) -> bool {
     let Some(lane) = operation.lane else { return false };
     match operation.settlement {
         Settlement::Open | Settlement::Intended => true,
         Settlement::Acknowledged | Settlement::ByLane => false,
         Settlement::Terminal => {
-            operation.decided_by.is_empty()
+            (operation.decided_by.is_empty() || failure_step::is_missing(operation))
                 && operation
                     .deliveries
                     .iter()

@@ -33,6 +33,7 @@ static DEFAULT_OPTIONS: ContractOptions = ContractOptions {
     postponement_max_seconds: None,
     retry_within_provider_window: false,
     supported_schema_versions: Vec::new(),
+    failure_step: false,
 };
 
 impl State {

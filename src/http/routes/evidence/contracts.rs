@@ -68,7 +68,7 @@ const CONTRACT_EXAMPLE: &str = r#"{"operationScope":"shop/billing","operationKey
     "indeterminate":{"owner":"billing-ops","lookup":"the payment by its idempotency key","order":"block",
     "maxAgeSeconds":3600},"providerDedupSeconds":86400,"retentionHorizonSeconds":1209600,
     "retentionOverridesEvidence":false,"schemaVersion":"/v","supportedSchemaVersions":[1,"2-beta"],"start":"all",
-    "localCommit":"none","postponement":{"maxSeconds":86400},"retryWithinProviderWindow":false,
+    "localCommit":"none","failureStep":"none","postponement":{"maxSeconds":86400},"retryWithinProviderWindow":false,
     "privacy":{"forbid":["/card","email"],"maxValueBytes":128}}"#;
 
 parameters!(ListQuery {

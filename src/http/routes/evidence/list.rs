@@ -46,7 +46,7 @@ parameters!(ListQuery<'a> {
     "state" state: Option<&'a str> => {"enum": Standing::ALL.map(Standing::name)},
     /// Only this verdict.
     "verdict" verdict: Option<&'a str> => {"enum": Verdict::ALL.map(Verdict::name)},
-    /// Only operations that await their local commit, or another lookup after a repeated attempt.
+    /// Only operations that await their local commit, their failure step, or another lookup after a repeated attempt.
     "awaiting" awaiting: Option<&'a str> => {"enum": Awaiting::ALL.map(Awaiting::name)},
     /// Find by operation key, also in the cold ledger.
     "key" key: Option<&'a str> => {"minLength": 1},

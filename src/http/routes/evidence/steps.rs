@@ -70,6 +70,11 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Record the local commit of a confirmed effect")
             .partial_body::<EvidenceStep>(&[])
             .example_body(COMMIT_EXAMPLE),
+        step("/api/v1/operations/{id}/conclude", Audit::Exempt)
+            .id("concludeOperation")
+            .summary("Record the failure step of an operation that was terminated without an effect")
+            .partial_body::<EvidenceStep>(&[])
+            .example_body(COMPENSATE_EXAMPLE),
         step("/api/v1/operations/{id}/postpone", Audit::Exempt)
             .id("postponeOperation")
             .summary("Report no effect without counting a failure")
@@ -135,8 +140,8 @@ const RECONCILE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,
 
 const COMMIT_EXAMPLE: &str = r#"{"resultId":"ch_4711","by":"billing-ops","reason":"marked as paid by hand"}"#;
 
-const LOOKUP_EXAMPLE: &str =
-    r#"{"lookupId":"worker-7","seconds":30,"attemptSeconds":90,"requireLocalCommit":true,"finished":false}"#;
+const LOOKUP_EXAMPLE: &str = r#"{"lookupId":"worker-7","seconds":30,"attemptSeconds":90,"requireLocalCommit":true,
+    "requireFailureStep":true,"finished":false}"#;
 
 const FOUND_EXAMPLE: &str = r#"{"resultId":"ch_4711","source":"payments","observedAt":"2026-11-30T12:00:00Z",
     "reconciler":"billing-ops","requireLocalCommit":true}"#;

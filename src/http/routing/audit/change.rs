@@ -45,6 +45,7 @@ const PLAIN: &[&str] = &[
     "policy",
     "retentionSinkHold",
     "localCommit",
+    "failureStep",
     "route",
     "start",
     "bytes",

@@ -30,7 +30,7 @@ const TEXT_KEYS: [&str; 9] = [
 ];
 
 /// Keys that the daemon shows only while they are in use.
-const OPTIONAL_KEYS: [&str; 15] = [
+const OPTIONAL_KEYS: [&str; 16] = [
     "retryBackoff",
     "retryScope",
     "maxDeliveries",
@@ -44,6 +44,7 @@ const OPTIONAL_KEYS: [&str; 15] = [
     "schemaVersion",
     "supportedSchemaVersions",
     "localCommit",
+    "failureStep",
     "postponement",
     "retryWithinProviderWindow",
 ];

@@ -90,6 +90,14 @@ Examples:
   combctl operations list --awaiting local-commit
   combctl operations commit ID --result-id ch_4711 --reason 'marked as paid by hand'")]
     Commit(Commit),
+    /// Record the failure step of failed operations, after updating the application's own state by hand.
+    ///
+    /// Their messages then become dead letters or stay in the review queue, and workers skip the step.
+    #[command(after_help = "\
+Examples:
+  combctl operations list --awaiting failure-step
+  combctl operations conclude ID --reason 'order cancelled by hand'")]
+    Conclude(Justified),
     /// Record a refund or other remedy for a terminated operation or a double effect.
     Compensate(Compensate),
     /// Print open and settled operations as NDJSON, for an audit.
@@ -140,7 +148,7 @@ pub(crate) struct Filter {
     /// Only this verdict, such as complete, failed or double-effect.
     #[arg(long, value_parser = keyword)]
     verdict: Option<String>,
-    /// Only those that wait for this: local-commit, or recheck (a lookup after a repeated attempt).
+    /// Only those that wait for this: local-commit, failure-step, or recheck (a lookup after a repeated attempt).
     #[arg(long, value_name = "STEP", value_parser = keyword)]
     awaiting: Option<String>,
     /// Only open operations.
@@ -341,6 +349,11 @@ impl Command {
             Command::Terminate(decision) => decision.run(session, "terminate", "forbid further attempts"),
             Command::Reopen(decision) => decision.run(session, "reopen", "allow attempts again"),
             Command::Commit(commit) => commit.run(session),
+            Command::Conclude(decision) => decision.run(
+                session,
+                "conclude",
+                "record that the failure is handled, so that workers skip their failure step",
+            ),
             Command::Compensate(compensate) => compensate.run(session),
             Command::Export { filter, keys } => {
                 filter.scope.check(client);

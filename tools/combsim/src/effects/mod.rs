@@ -1,4 +1,5 @@
-//! Histories of the whole effect workflow through the HTTP routes: attempts, postponements, lookups and local commits.
+//! Histories of the whole effect workflow through the HTTP routes: attempts, postponements, lookups, local commits and
+//! failure steps.
 //!
 //! `workers` interleaves the steps of truthful workers, which die at random, while the daemon crashes at random disk operations.
 //! `oracle::effects` holds the provider's books and the application's database, and compares them with the ledger.
@@ -40,6 +41,8 @@ struct Setup {
     has_window: bool,
     /// The workers require the local commit, not the contract.
     is_required_by_workers: bool,
+    /// The contract requires the failure step.
+    has_failure_step: bool,
     /// How long a lookup can miss a result.
     lag_seconds: u64,
 }
@@ -48,7 +51,13 @@ impl Setup {
     fn new(seed: u64) -> Setup {
         let (is_repeatable, has_window) = (seed % 6 >= 4, matches!(seed % 6, 3 | 4));
         let lag_seconds = if seed.is_multiple_of(6) { ATTEMPT_SECONDS - 2 } else { 5 * ATTEMPT_SECONDS };
-        Setup { is_repeatable, has_window, is_required_by_workers: seed % 6 == 2, lag_seconds }
+        Setup {
+            is_repeatable,
+            has_window,
+            is_required_by_workers: seed % 6 == 2,
+            has_failure_step: seed % 12 < 6,
+            lag_seconds,
+        }
     }
 
     fn contract(self, random: &mut Chance) -> Value {
@@ -56,6 +65,7 @@ impl Setup {
             "attempt": if self.is_repeatable { "optional" } else { "required" },
             "attemptMaxSeconds": 2,
             "localCommit": if self.is_required_by_workers { "none" } else { "required" },
+            "failureStep": if self.has_failure_step { "required" } else { "none" },
             "indeterminate": {"order": random.pick(&["block", "park"])},
             "terminal": {"afterAttempts": random.pick(&[2, 4, 100])},
             "postponement": {"maxSeconds": random.pick(&[5, 3600])},
@@ -155,13 +165,16 @@ impl Simulation {
         self.books.observe(&record).map(|()| record)
     }
 
-    /// The operations that are not settled or await a recheck. The route that lists them runs on a thread of its own,
+    /// The operations that are not settled, or await a recheck or a failure step. The route that lists them runs on a thread of its own,
     /// which would make a history depend on timing.
     fn unfinished(&mut self) -> Result<Vec<Value>, Failure> {
         let mut records = Vec::new();
         for id in std::mem::take(&mut self.open) {
             let record = self.read(&id)?;
-            if at(&record, "/retentionExpiresAt").is_null() || at(&record, "/recheck") == true {
+            if at(&record, "/retentionExpiresAt").is_null()
+                || at(&record, "/recheck") == true
+                || at(&record, "/failureStepDue") == true
+            {
                 self.open.insert(id);
                 records.push(record);
             }
@@ -200,7 +213,7 @@ impl Simulation {
             if open.is_empty() && self.delivered.len() == ORDERS {
                 for id in std::mem::take(&mut self.delivered) {
                     let record = self.read(&id)?;
-                    self.books.audit(&record)?;
+                    self.books.audit(&record, self.setup.has_failure_step)?;
                 }
                 return Ok(());
             }

@@ -164,6 +164,13 @@ impl Simulation {
             ack: json!({"status": status}),
         };
         Ok(match text(&operation, "/state").as_str() {
+            _ if at(&operation, "/failureStepDue") == true && !self.is_fault(3) => {
+                let id = text(&operation, "/id");
+                self.books.cancel(&id, self.setup.lag_seconds > ATTEMPT_SECONDS)?;
+                let steps =
+                    vec![json!({"operationId": id, "step": "conclude", "fence": at(&operation, "/fence")})];
+                Some(Task::Report { message, steps, ack: json!({"status": "failed"}) })
+            }
             "terminal_failure" => Some(ack("failed")),
             _ if at(&operation, "/localCommittedAt").is_string() => Some(ack("completed")),
             "effect_confirmed" | "ack_pending" => {

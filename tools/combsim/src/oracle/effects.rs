@@ -3,6 +3,7 @@
 //! - An effect happens twice only if a lookup lags by more than the worker's own window, and the verdict then says so.
 //! - No operation is acknowledged, or shows a local commit, before the application has stored its result.
 //! - A confirmed effect is never terminated, and the verdict `failed` means that there was no effect.
+//! - A required failure step runs for every failed operation, and never while the outcome is unknown.
 //! - Two lookups never hold a claim on one outcome at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,8 @@ use crate::state::text;
 pub struct Coverage {
     /// Deliveries of a confirmed effect without a local commit.
     pub redelivered_for_commit: u64,
+    /// Runs of a failure step.
+    pub failure_steps: u64,
     /// Calls that the provider deduplicated.
     pub deduplicated_calls: u64,
     /// Claims that were rejected because another lookup held one.
@@ -48,6 +51,7 @@ pub(crate) struct Books {
     may_repeat: bool,
     effects: BTreeMap<String, Vec<Effect>>,
     stored: BTreeSet<String>,
+    cancelled: BTreeSet<String>,
     /// The earliest end of the latest claim, by operation and the time of its outcome.
     claims: BTreeMap<(String, String), u64>,
     pub(crate) coverage: Coverage,
@@ -85,6 +89,15 @@ impl Books {
         self.stored.insert(id.to_owned());
     }
 
+    /// The application runs its failure step. `may_lag`: a lookup can wrongly report that nothing happened.
+    pub(crate) fn cancel(&mut self, id: &str, may_lag: bool) -> Result<(), Failure> {
+        self.coverage.failure_steps += 1;
+        self.cancelled.insert(id.to_owned());
+        check(may_lag || self.results(id, u64::MAX).is_empty(), Invariant::Evidence, || {
+            format!("the failure step runs for {id}, whose effect has happened")
+        })
+    }
+
     /// A lookup got a claim by `now`, which lasts at least until `ends`. A finished recheck is not claimed again.
     pub(crate) fn claimed(&mut self, record: &Value, now: u64, ends: u64) -> Result<(), Failure> {
         let earlier = self.claims.insert((text(record, "/id"), text(record, "/effectAt")), ends);
@@ -102,20 +115,27 @@ impl Books {
         check(!is_committed || self.stored.contains(&text(record, "/id")), Invariant::Evidence, || {
             format!("the application has not stored the result of {record}")
         })?;
+        check(
+            at(record, "/failureStepDue") != true || at(record, "/verdict") == "failed",
+            Invariant::Evidence,
+            || format!("a failure step is due without a certain failure: {record}"),
+        )?;
         check(state != "terminal_failure" || at(record, "/evidence").is_null(), Invariant::Evidence, || {
             format!("a confirmed effect was terminated: {record}")
         })
     }
 
     /// Checks the final verdict, after all rechecks.
-    pub(crate) fn audit(&mut self, record: &Value) -> Result<(), Failure> {
+    pub(crate) fn audit(&mut self, record: &Value, has_failure_step: bool) -> Result<(), Failure> {
         let (results, verdict) = (self.results(&text(record, "/id"), u64::MAX), text(record, "/verdict"));
         self.coverage.double_effects += u64::from(verdict == "double_effect");
         self.coverage.terminated_unknown += u64::from(verdict == "indeterminate");
         let is_true = match verdict.as_str() {
             "complete" => results == [text(record, "/evidence/resultId")],
             "double_effect" => results.len() > 1,
-            "failed" => results.is_empty(),
+            "failed" => {
+                results.is_empty() && self.cancelled.contains(&text(record, "/id")) == has_failure_step
+            }
             "indeterminate" => results.len() <= 1,
             _ => false,
         };

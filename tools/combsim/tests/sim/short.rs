@@ -171,6 +171,7 @@ fn the_ledger_agrees_with_the_provider_and_the_application() {
     let counts = |it: &combsim::effects::Coverage| {
         [
             it.redelivered_for_commit,
+            it.failure_steps,
             it.deduplicated_calls,
             it.contended_lookups,
             it.postponements,
@@ -182,7 +183,7 @@ fn the_ledger_agrees_with_the_provider_and_the_application() {
     let totals = histories
         .iter()
         .map(counts)
-        .fold([0; 7], |sum, counts| std::array::from_fn(|at| sum[at] + counts[at]));
+        .fold([0; 8], |sum, counts| std::array::from_fn(|at| sum[at] + counts[at]));
     assert!(!totals.contains(&0), "{histories:?}");
     assert_eq!(run(0), histories[0], "a seed must repeat its history");
 }

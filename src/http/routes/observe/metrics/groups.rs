@@ -109,6 +109,11 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
             "Confirmed operations whose required local commit is not recorded.",
             rows.iter().map(|row| row.health.uncommitted).sum::<u64>() as f64,
         );
+        page.gauge(
+            "queen_operations_awaiting_failure_step",
+            "Failed operations whose required failure step is not recorded.",
+            rows.iter().map(|row| row.health.unconcluded).sum::<u64>() as f64,
+        );
         write_health(page, shown);
     }
 }
@@ -137,7 +142,7 @@ fn write_health(page: &mut Page, mut rows: Vec<&Row<'_>>) {
     );
     page.gauges(
         "queen_group_overdue_operations",
-        "Operations that have been indeterminate, or have awaited their local commit, for longer than the contract allows.",
+        "Operations that have been indeterminate, or have awaited their local commit or failure step, for longer than the contract allows.",
         samples(&rows, |row| row.health.overdue),
     );
     let events = rows.iter().flat_map(|row| {

@@ -446,7 +446,7 @@ fn ledger(page: &mut Page, survey: &Survey) {
     );
     page.gauge(
         "queen_operations_overdue",
-        "Operations that have been unknown, or have awaited their local commit, for longer than their contract allows.",
+        "Operations that have been unknown, or have awaited their local commit or failure step, for longer than their contract allows.",
         ledger.overdue as f64,
     );
 }

@@ -56,7 +56,7 @@ pub(super) struct Matching {
     /// Only this consumer group.
     #[arg(short, long, value_parser = name)]
     group: Option<String>,
-    /// Only this state [default: indeterminate; terminal-failure for reopen; any that awaits a commit]
+    /// Only this state [default: indeterminate; terminal-failure for reopen; for commit and conclude, any that awaits it]
     #[arg(long, value_parser = keyword)]
     state: Option<String>,
     /// Only operations whose recorded reason contains this text (case-sensitive).

@@ -1,4 +1,4 @@
-//! `combctl operations reconcile`, `terminate`, `reopen` and `commit`, for one operation or many.
+//! `combctl operations reconcile`, `terminate`, `reopen`, `commit` and `conclude`, for one operation or many.
 
 mod bulk;
 mod list;
@@ -153,7 +153,7 @@ impl Step {
     /// The state that a filter selects unless it names one.
     fn usual_state(&self) -> Option<&'static str> {
         match self.name {
-            "commit" => None,
+            "commit" | "conclude" => None,
             "reopen" => Some("terminal_failure"),
             _ => Some("indeterminate"),
         }
@@ -161,7 +161,11 @@ impl Step {
 
     /// What the operations that a filter selects must be waiting for.
     fn awaited(&self) -> Option<&'static str> {
-        (self.name == "commit").then_some("local_commit")
+        match self.name {
+            "commit" => Some("local_commit"),
+            "conclude" => Some("failure_step"),
+            _ => None,
+        }
     }
 
     fn takes_result(&self) -> bool {
@@ -225,6 +229,9 @@ impl Decision {
                 && response["state"] == "effect_confirmed"
             {
                 text.push_str(" A worker still has to run its local commit.");
+            }
+            if response["failureStepDue"] == true {
+                text.push_str(" A worker still has to run its failure step.");
             }
             if needs_replay {
                 text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");

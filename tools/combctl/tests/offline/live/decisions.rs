@@ -78,6 +78,25 @@ async fn a_list_is_decided_as_far_as_possible_and_rejections_fail_the_command() 
 }
 
 #[tokio::test]
+async fn an_operator_lists_and_records_failure_steps() {
+    let desk = Desk::new("failure-step", json!({"failureStep": "required"})).await;
+    let cli = Cli::of(&desk.lane);
+    cli.feed("push Q -p P", "{}\n".repeat(3), 0);
+    let jobs = desk.reserve_all(3).await;
+    let decide = |step, what: &str| format!("operations {step} {what} --by on-call --reason stop --yes");
+    for job in &jobs[..2] {
+        assert!(cli.text(&decide("terminate", job.id())).contains("still has to run its failure step"));
+    }
+    let awaiting = "operations list -q Q --awaiting failure-step";
+    assert_eq!(cli.rows(awaiting).len(), 2);
+    cli.fails(&decide("conclude", jobs[2].id()), 2, "no_failure_step");
+    cli.text(&decide("conclude", jobs[0].id()));
+    assert!(cli.text(&format!("operations show {}", jobs[0].id())).contains("failure step was recorded"));
+    assert_eq!(cli.json(&decide("conclude", "-q Q"))["applied"], 1);
+    assert!(cli.rows(awaiting).is_empty());
+}
+
+#[tokio::test]
 async fn an_operator_lists_and_records_local_commits() {
     let desk = Desk::new("local-commit", json!({"localCommit": "required"})).await;
     let cli = Cli::of(&desk.lane);
