@@ -91,11 +91,18 @@ class Provider:
         self.books: dict[str, list[str]] = {}
         self.visible_at: dict[str, float] = {}
         self.database = Database()
+        self.cancellations: list[str] = []
+        """The order and the reason of each call of a failed step."""
+        self.cancel_script: dict[str, list[tuple[int, str]]] = {}
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         key = request.url.parts[-1]
         if request.url.parts[1] == "paid":
             return await self.database.mark_paid(request.url.parts[2], key)
+        if request.url.parts[1] == "cancel":
+            self.cancellations.append(f"{request.url.parts[2]} {key}")
+            status, text = (self.cancel_script.get(request.url.parts[2]) or [(200, "")]).pop(0)
+            return web.Response(status=status, text=text)
         if request.url.parts[1] == "find":
             found = [each for each in self.books.get(key, []) if self.visible_at[each] <= time.monotonic()]
             await asyncio.sleep(self.lookup_delay)

@@ -69,10 +69,11 @@ class Settings:
         self.retry_for = take("retry_for", 30)
         self.relay, self.faults = take("relay", None), take("faults", None)
         self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
+        self._failed = take("failed", False)
         self._context, self._tracer = take("context", False), take("trace", False) and report_spans()
         self.worker = Worker(shutdown_timeout=take("shutdown_timeout"))
 
-    def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any) -> None:
+    def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any, failed: Any) -> None:
         if self._mail:
             self.worker.consume("mail", group="sender", lease=2)(consumer)
         if self._schedule:
@@ -84,6 +85,8 @@ class Settings:
         effect = self.worker.effect(decode=lambda order: order["id"], **self._options)(handler)
         if self._confirmed:
             effect.confirmed(confirmed)
+        if self._failed:
+            effect.failed(failed)
         if self._lookup:
             effect.lookup(lookup)
 

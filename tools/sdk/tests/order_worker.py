@@ -41,7 +41,8 @@ async def main(settings: Settings) -> None:
             Call.current().progress()
         return task.result()
 
-    async def find(key: str) -> list[str] | None:
+    async def find(key: str, message: Message) -> list[str] | None:
+        assert isinstance(message.data, str) and message.operation["providerKey"] == key
         settings.enter("lookup")
         return found(*await post(f"find/{key}"))
 
@@ -49,6 +50,10 @@ async def main(settings: Settings) -> None:
         settings.enter("confirmed")
         if message.data != "instant":
             checked(*await post(f"paid/{message.data}/{charge_id}"))
+
+    async def cancel(message: Message, reason: str) -> str | None:
+        settings.enter("failed")
+        return checked(*await post(f"cancel/{message.data}/{reason.split(':')[0]}")) or None
 
     async def handle(message: Message) -> None:
         await charge(message.data["id"], message.id)
@@ -63,7 +68,7 @@ async def main(settings: Settings) -> None:
         await conclude(claim, *response)
 
     handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
-    settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
+    settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid, failed=cancel)
     async with aiohttp.ClientSession() as http:
         if settings.tasks:
             client = Client(retry_for=settings.retry_for)

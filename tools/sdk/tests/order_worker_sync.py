@@ -50,6 +50,11 @@ def mark_paid(message: Message, charge_id: str) -> None:
         checked(*post(f"paid/{message.data}/{charge_id}"))
 
 
+def cancel(message: Message, reason: str) -> str | None:
+    settings.enter("failed")
+    return checked(*post(f"cancel/{message.data}/{reason.split(':')[0]}")) or None
+
+
 def handle(message: Message) -> None:
     charge(message.data["id"], message.id)
 
@@ -74,7 +79,7 @@ def relay(key: str) -> None:
 
 
 handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
-settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid)
+settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid, failed=cancel)
 if settings.tasks:
     all_started = Barrier(len(settings.tasks))
     with ThreadPoolExecutor(len(settings.tasks)) as threads:

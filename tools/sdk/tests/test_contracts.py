@@ -33,6 +33,7 @@ async def test_values_are_compared_as_the_daemon_stores_them(shop: Shop) -> None
         "indeterminate": {"maxAgeSeconds": "1h 30m"},
         "fingerprint": {"fields": ["/total", "/id", "/id"]},
         "localCommit": "none",
+        "failureStep": "none",
         "retryWithinProviderWindow": False,
     }
     await shop.client.request("PUT", CONTRACT, fields)

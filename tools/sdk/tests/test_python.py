@@ -1,6 +1,7 @@
 """What is specific to the Python library."""
 
 import asyncio
+import functools
 import sys
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
@@ -9,6 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from comb_worker import Client, ConfigurationError, Message, Push, Rejected, Unavailable, Worker
+from comb_worker._calls import takes_message
 from shop import Shop, exit_status, kill, until
 
 PROVIDER = """
@@ -142,3 +144,12 @@ async def test_a_push_reports_duplicates_and_gives_up_without_a_daemon(shop: Sho
         kill(shop.daemon)
         with pytest.raises(Unavailable, match=shop.url):
             await client.push("q", 1)
+
+
+def test_a_lookup_receives_the_message_only_if_it_needs_it() -> None:
+    def decorated(function):
+        return functools.wraps(function)(lambda *arguments: function(*arguments))
+
+    needing = [lambda key, order: None, decorated(lambda key, message: None)]
+    others = [lambda key: None, lambda key, limit=1: None, decorated(lambda key, session: None), {}.get]
+    assert all(map(takes_message, needing)) and not any(map(takes_message, others))

@@ -25,7 +25,7 @@ from recurring import TimedSteps
 from shop import CONTRACT, CONTROLS, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, supervised, until
 
 Table = dict[str, Any]
-SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal"}
+SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal", "conclude": "internal"}
 
 
 def select(actual: Any, expected: Any) -> Any:
@@ -38,7 +38,7 @@ def select(actual: Any, expected: Any) -> Any:
 def check_conventions(span: Table, operation: str) -> None:
     assert (span["name"], span["span_kind"]) == (f"{operation} {QUEUE}", SPAN_KINDS[operation])
     expected = {"system": "comb", "operation.name": operation, "destination.name": QUEUE}
-    if operation != "confirm":
+    if SPAN_KINDS[operation] != "internal":
         expected["operation.type"] = operation
     if operation == "process":
         expected |= {"consumer.group.name": GROUP, "destination.partition.id": "Default"}
@@ -89,6 +89,31 @@ class Steps(ProducerSteps, TimedSteps):
 
     def hold_again(self, _: bool) -> None:
         self._respond.clear()
+
+    def cancel_responses(self, orders: dict[str, list[tuple[int, str]]]) -> None:
+        """Sets the responses to the next calls of each order's failed step."""
+        self._provider.cancel_script |= copy.deepcopy(orders)
+
+    async def decide(self, steps: dict[str, str]) -> None:
+        """Takes an operator's step for each order."""
+        for order, step in steps.items():
+            await self._shop.client.step(self._provider.keys[order], step, by="on-call", reason="manually")
+
+    async def push_invalid(self, _: bool) -> None:
+        await self._shop.client.push(QUEUE, {})
+
+    def restart_daemon(self, flags: list[str]) -> None:
+        kill(self._shop.daemon)
+        self._shop.start_daemon(*flags)
+
+    async def originals_expired(self, _: bool) -> None:
+        """Waits until the operation of the order a has only the copy in the review queue."""
+
+        async def has_only_copy() -> bool:
+            record = await self._shop.client.operation(self._provider.keys["a"])
+            return record["inLane"] and record["messages"][0]["partitionId"] != record["deliveries"][0]["partitionId"]
+
+        await until(has_only_copy)
 
     def lookups_fail(self, fail: bool) -> None:
         self._provider.lookup_fails = lambda: fail
@@ -344,6 +369,9 @@ class Steps(ProducerSteps, TimedSteps):
     def paid(self, charges: dict[str, str]) -> None:
         assert self._provider.database.paid == charges
 
+    def cancelled(self, calls: list[str]) -> None:
+        assert self._provider.cancellations == calls
+
     def books_agree(self, _: bool) -> None:
         """Each order was charged once, and is marked as paid with that charge."""
         provider = self._provider
@@ -357,11 +385,11 @@ class Steps(ProducerSteps, TimedSteps):
         assert await self._shop.dead_letters() == reasons
 
     def contexts(self, expected: list[Table]) -> None:
-        """What each call of a handler, lookup or confirmed step saw."""
+        """What each call of a handler, lookup or step saw."""
         for report, fields in zip(self._shop.reports("context"), expected, strict=True):
             assert select(report, fields) == fields
             assert 0 < report["remaining"] <= 120
-            assert (report["data"] is None) == (report["stage"] == "lookup")
+            assert report["data"] is not None
 
 
 def scenarios() -> Iterator[Any]:

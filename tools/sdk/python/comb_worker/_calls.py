@@ -26,11 +26,11 @@ class Overdue(TimeoutError):
 
 
 class Call:
-    """The running call of a handler, a lookup or a confirmed step. It may be used from any thread."""
+    """The running call of a handler, a lookup, or a confirmed or failed step. It may be used from any thread."""
 
     def __init__(self) -> None:
         self.message: Message | None = None
-        """The message as it was delivered. A lookup has none."""
+        """The message as it was delivered. A lookup has none if the daemon no longer retains it."""
         self.attempt = 1
         """The number of the effect's attempt, or of the delivery if no attempts are recorded."""
         self._deadline: float | None = None
@@ -81,6 +81,19 @@ CURRENT: ContextVar[Call] = ContextVar("comb_worker.call")
 
 def is_async(function: Callable[..., object]) -> bool:
     return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+
+
+def takes_message(lookup: Callable[..., object]) -> bool:
+    """Whether a lookup needs a second argument. Behind a decorator, which may supply others, it must be `message`."""
+
+    def required(follow_wrapped: bool) -> list[str]:
+        parameters = inspect.signature(lookup, follow_wrapped=follow_wrapped).parameters.values()
+        return [each.name for each in parameters if each.default is each.empty and each.kind < each.VAR_POSITIONAL]
+
+    try:
+        return len(required(False)) == 2 or (not required(False) and required(True)[1:] == ["message"])
+    except (TypeError, ValueError):
+        return False
 
 
 def require_function(function: Callable[..., object], *parameters: str) -> None:

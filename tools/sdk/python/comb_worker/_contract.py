@@ -128,6 +128,8 @@ class Requirements:
             derived["evidence"] = {"source": self.source}
         if ledger.commits:
             derived["localCommit"] = "required"
+        if ledger.concludes:
+            derived["failureStep"] = "required"
         if not stored and (self.start == "new" or (self.start and ledger.is_current)):
             derived["start"] = self.start
         wanted = merged(merged(stored or defaults, derived), self._explicit())
@@ -138,6 +140,10 @@ class Requirements:
         label = f"the contract of the group {options.group!r} in {options.queue!r}"
         if self.handoff and ledger.commits:
             raise ConfigurationError(f"{name} ends with a handoff, so its confirmed step would never run; remove it")
+        if self.handoff and ledger.concludes:
+            raise ConfigurationError(f"{name} ends with a handoff, so it cannot have a failed step; remove it")
+        if ledger.concludes:
+            await ledger.check_failure_step()
         if not ledger.is_current:
             if ledger.commits:
                 raise ConfigurationError(f"the confirmed step {UPGRADE}")
@@ -186,6 +192,12 @@ class Requirements:
             )
         if stored["localCommit"] != "required" and ledger.commits:
             log.warning("%s lets other workers skip the confirmed step; pass update_contract=True", label)
+        if stored["failureStep"] == "required" and not ledger.concludes:
+            raise ConfigurationError(
+                f"{label} requires a failure step; register a failed step, or update failureStep to 'none'"
+            )
+        if stored["failureStep"] != "required" and ledger.concludes:
+            log.warning("%s lets other workers skip the failed step; pass update_contract=True", label)
         if stored["lease"]["requireProgress"] and self.timeout > options.lease:
             log.warning("%s requires progress: a slow handler keeps its lease only with Call.progress", label)
         grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar, cast
 
 from ._breaker import Breaker
-from ._calls import Call, Overdue, is_async, late_result, require_function
+from ._calls import Call, Overdue, is_async, late_result, require_function, takes_message
 from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect
 from ._ledger import Ledger, owner_step
@@ -28,6 +28,7 @@ L = TypeVar("L", bound=Lookup)
 C = TypeVar("C", bound=Confirmed)
 
 CONTENTION_SECONDS = 0.5
+INVALID_PAYLOAD = "invalid payload"
 CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 
 
@@ -39,6 +40,7 @@ class Effect(Generic[T]):
         self._handler = handler
         self._lookup: Lookup | None = None
         self._confirmed: Confirmed | None = None
+        self._failed: Confirmed | None = None
         self.__name__: str = getattr(handler, "__name__", type(handler).__name__)
 
     async def __call__(self, data: T, key: str) -> ResultId:
@@ -49,8 +51,9 @@ class Effect(Generic[T]):
 
         It receives the key and returns the result id, returns None if the effect did not happen, or raises if it
         cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
+        With a second parameter, it also receives the message.
         """
-        require_function(function, "key")
+        require_function(function, *(("key", "message") if takes_message(function) else ("key",)))
         if self._lookup:
             raise ConfigurationError(f"{self.__name__} already has a lookup; register only one")
         self._lookup = function
@@ -66,6 +69,19 @@ class Effect(Generic[T]):
         if self._confirmed:
             raise ConfigurationError(f"{self.__name__} already has a confirmed step; register only one")
         self._confirmed = function
+        return function
+
+    def failed(self, function: C) -> C:
+        """Registers the function that acts on a failed operation, for example by cancelling an order.
+
+        It receives the message and the reason, whether the handler, a budget or an operator ended the operation, but
+        never if the effect may have happened. It is retried until it succeeds, so it must be idempotent. If it returns
+        a result id, that is recorded as a compensation.
+        """
+        require_function(function, "message", "reason")
+        if self._failed:
+            raise ConfigurationError(f"{self.__name__} already has a failed step; register only one")
+        self._failed = function
         return function
 
 
@@ -121,7 +137,8 @@ class EffectRunner(Subscription):
     async def prepare(self, session: Session) -> None:
         options, effect = self.options, self._effect
         session.intake.has_effects = True
-        self._ledger, self._late = Ledger(session, options, effect._confirmed is not None), asyncio.Queue()
+        self._ledger = Ledger(session, options, effect._confirmed is not None, effect._failed is not None)
+        self._late = asyncio.Queue()
         await self._ledger.detect()
         self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
         contract = self._terms.contract
@@ -130,7 +147,7 @@ class EffectRunner(Subscription):
             self._may_extend = await self._ledger.may_reconcile(contract["indeterminate"]["owner"])
         if effect._lookup:
             self._requirements.advise_on_grace(self._terms, options)
-            self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup)
+            self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup, self._decoded)
             await self._reconciler.check_permission()
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
@@ -180,6 +197,9 @@ class EffectRunner(Subscription):
             return True
         if state in CONFIRMED_STATES:
             return await self._commit(session, batch, message, operation)
+        if operation.get("failureStepDue"):
+            batch.acks.append(await self._conclude(session, batch, message))
+            return False
         if state in ("conflicting", "terminal_failure"):
             log.warning("operation %s is not attempted, because its state is %s", operation["id"], state)
             batch.acks.append(ack_item(message, "failed", operation.get("reason", state)))
@@ -198,8 +218,8 @@ class EffectRunner(Subscription):
             data = self._decode(message.data)
         except Exception as error:
             log.exception("cannot decode the payload of %r", message.transaction_id)
-            self._deny(batch, operation, "invalid payload", attempted=False)
-            batch.acks.append(ack_item(message, "dlq", f"invalid payload ({type(error).__name__})"))
+            self._deny(batch, operation, INVALID_PAYLOAD, attempted=False)
+            batch.acks.append(ack_item(message, "dlq", f"{INVALID_PAYLOAD} ({type(error).__name__})"))
             return False
 
         # A decision allowed this attempt, and the provider may have shown the earlier one since.
@@ -209,7 +229,7 @@ class EffectRunner(Subscription):
             reconciler = None
         if reconciler:
             delay = self._remaining_grace(record)
-            found = None if delay else await reconciler.look(record)
+            found = None if delay else await reconciler.look(record, message)
             if found and (record := await reconciler.record(record, found))["state"] in CONFIRMED_STATES:
                 log.warning("operation %s: the lookup found its result only after grace; raise grace", record["id"])
                 return await self._commit(session, batch, message, record)
@@ -224,7 +244,7 @@ class EffectRunner(Subscription):
             return True
         # The result is durable before more application code runs.
         record = (await _flush(session, batch))[-1].get("operation")
-        if record and reconciler and (found := await reconciler.look(record)):
+        if record and reconciler and (found := await reconciler.look(record, message)):
             await reconciler.record(record, found)
         if not record or record["state"] not in CONFIRMED_STATES:
             return False
@@ -239,6 +259,9 @@ class EffectRunner(Subscription):
             return 0
         return max(0, self._terms.timeout + self._terms.grace - age)
 
+    def _decoded(self, message: Message) -> Message:
+        return dataclasses.replace(message, data=self._decode(message.data))
+
     async def _commit(self, session: Session, batch: Batch, message: Message, record: Json) -> bool:
         """Runs the `confirmed` step of a confirmed operation if it is due. Returns whether the message is complete."""
         function = self._effect._confirmed
@@ -252,10 +275,9 @@ class EffectRunner(Subscription):
             try:
                 if not function:
                     raise ConfigurationError("the operation requires a local commit; register a confirmed step")
-                decoded = dataclasses.replace(message, data=self._decode(message.data))
                 result_id = record.get("evidence", {}).get("resultId", "")
                 handle = Call._of(message, self._terms.timeout)
-                await session.deliver(handle, function, decoded, result_id, span="confirm")
+                await session.deliver(handle, function, self._decoded(message), result_id, span="confirm")
             except Exception as error:
                 log.exception("operation %s: the confirmed step failed and will be repeated", record["id"])
                 if record.get("localCommitRequired"):
@@ -268,6 +290,37 @@ class EffectRunner(Subscription):
             batch.steps.append({"operationId": record["id"], "step": "commit"})
         batch.confirmed.add(record["id"])
         return True
+
+    async def _conclude(self, session: Session, batch: Batch, message: Message) -> Json:
+        """Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`."""
+        operation, function = message.operation, self._effect._failed
+        reason, decoded = operation.get("reason", ""), None
+        step = {"operationId": operation["id"], "step": "conclude", "fence": operation["fence"]}
+        if batch.steps:  # a crash in this step must not count against the previous message
+            await _flush(session, batch)
+        if ack := await suspension(session, message, operation, self._terms.contract, self.options.lease):
+            return ack
+        try:
+            decoded = self._decoded(message)
+            if not function:
+                raise ConfigurationError("the operation requires a failure step; register a failed step")
+            handle = Call._of(message, self._terms.timeout)
+            result = await session.deliver(handle, function, decoded, reason, span="conclude")
+        except Exception as error:
+            if decoded or not reason.startswith(INVALID_PAYLOAD):
+                log.exception("operation %s: the failed step failed and will be repeated", operation["id"])
+                cause = f"the failed step raised {type(error).__name__}"
+                return ack_item(message, "failed", cause, self.backoff(message))
+            log.warning("operation %s: the failed step is skipped, because the payload is invalid", operation["id"])
+            result, step["reason"] = None, self._terms.reason(f"skipped: {INVALID_PAYLOAD}")
+        if result is not None:
+            try:
+                batch.steps.append(step | {"resultId": self._terms.evidence(result)["resultId"]})
+            except ValueError as error:
+                log.warning("operation %s: the failed step's result is not recorded: %s", operation["id"], error)
+        # If the contract's privacy rules reject the result, this still records the step.
+        batch.steps.append(step)
+        return ack_item(message, "failed", reason)
 
     async def _attempt(self, session: Session, batch: Batch, message: Message, data: object) -> bool:
         """Calls the handler if that is allowed. Returns whether the batch's last step confirms the effect."""
@@ -311,7 +364,8 @@ class EffectRunner(Subscription):
     def _deny(self, batch: Batch, operation: Json, reason: str, *, attempted: bool, step: str = "deny") -> None:
         if attempted or self._ledger.is_current:
             attempt = {"attemptId": attempt_id(operation)} if attempted else {}
-            batch.steps.append(owner_step(operation, step, reason=self._terms.reason(reason), **attempt))
+            denial = owner_step(operation, step, reason=self._terms.reason(reason), **attempt)
+            batch.steps.append(self._ledger.marked(denial))
 
     def _confirmation(self, operation: Json, result: object) -> Json | None:
         try:

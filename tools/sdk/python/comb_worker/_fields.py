@@ -12,6 +12,7 @@ from ._messages import Json
 OMITTED: Json = {
     "schemaVersion": None,
     "localCommit": "none",
+    "failureStep": "none",
     "postponement": {"maxSeconds": None},
     "retryWithinProviderWindow": False,
     "supportedSchemaVersions": None,

@@ -1,12 +1,14 @@
 """Builds operation steps in the form that the daemon supports."""
 
 import asyncio
+import contextlib
 import uuid
 from urllib.parse import urlencode
 
-from ._errors import Rejected
-from ._messages import Json
+from ._errors import ConfigurationError, Rejected
+from ._messages import Json, Message
 from ._subscription import Options, Session
+from ._transport import segment
 
 UPGRADE = "needs a daemon of version 0.3.0 or later, and in a cluster all members; upgrade, or do without it"
 
@@ -19,10 +21,12 @@ def owner_step(operation: Json, name: str, **fields: object) -> Json:
 class Ledger:
     """The operations of one consumer group."""
 
-    def __init__(self, session: Session, options: Options, commits: bool) -> None:
+    def __init__(self, session: Session, options: Options, commits: bool, concludes: bool) -> None:
         self._session, self._names = session, {"queue": options.queue, "group": options.group}
         self.commits = commits
         """The effect has a `confirmed` step."""
+        self.concludes = concludes
+        """The effect has a `failed` step."""
         self.is_current = False
         """The daemon has the steps that were added in 0.3.0."""
         self.lookup_id = uuid.uuid4().hex
@@ -37,6 +41,32 @@ class Ledger:
         except Rejected as error:
             if error.code != "cluster_upgrade_pending":
                 raise
+
+    async def check_failure_step(self) -> None:
+        try:
+            if self.is_current:
+                await self.page(awaiting="failure_step", limit="1")
+                return
+        except Rejected as error:
+            if error.status != 400 and error.code != "cluster_upgrade_pending":
+                raise
+        raise ConfigurationError(
+            "the failed step needs a daemon with format version 5, and in a cluster all members; upgrade it"
+        )
+
+    async def message(self, operation: Json) -> Message | None:
+        """Reads a message of the operation without a lease. None if the daemon retains none."""
+        record: Json = {}
+        with contextlib.suppress(Rejected):  # it has expired
+            record = await self._session.request("GET", f"/api/v1/operations/{operation['id']}")
+        for link in record.get("messages", []):
+            with contextlib.suppress(ConfigurationError, Rejected):
+                path = f"/api/v1/messages/{link['partitionId']}/{segment(link['transactionId'])}"
+                stored = await self._session.request("GET", path)
+                if stored["id"] == link["messageId"]:  # a later message can have the same transaction id
+                    stored |= {"consumerGroup": record["group"], "leaseId": "", "deliveryAttempt": 1}
+                    return Message.parse_all({"messages": [stored | {"operation": record}]}, record["queue"])[0]
+        return None
 
     async def follow_upgrade(self) -> None:
         while True:
@@ -56,5 +86,9 @@ class Ledger:
         return self.marked(step | {"attemptSeconds": attempt_seconds})
 
     def marked(self, step: Json) -> Json:
-        """Makes the operation wait for the `confirmed` step, whatever its contract says."""
-        return step | {"requireLocalCommit": True} if self.commits else step
+        """Makes the operation wait for the `confirmed` and `failed` steps, whatever its contract says."""
+        if self.commits and step["step"] not in ("deny", "postpone"):
+            step = step | {"requireLocalCommit": True}
+        if self.concludes and step["step"] in ("attempt", "deny", "postpone", "lookup"):
+            step = step | {"requireFailureStep": True}
+        return step

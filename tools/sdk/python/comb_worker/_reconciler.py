@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from ._calls import Call, Overdue
+from ._calls import Call, Overdue, takes_message
 from ._contract import Terms
 from ._errors import ConfigurationError
 from ._ledger import Ledger
-from ._messages import Json, ResultId, seconds_between
+from ._messages import Json, Message, ResultId, seconds_between
 from ._subscription import MAX_BACKOFF_SECONDS, Options, Session, log_rejected_steps
 from ._threads import Job
 from ._transport import log
 
 Found = ResultId | Sequence[ResultId] | None
-Lookup = Callable[[str], Awaitable[Found] | Found]
+Lookup = Callable[[str], Awaitable[Found] | Found] | Callable[[str, Message], Awaitable[Found] | Found]
 
 INVALID_RESULT = "invalid_result"
 # With these reasons the effect may exist although the provider does not know the key.
@@ -54,7 +54,16 @@ class _Schedule:
 
 
 class Reconciler:
-    def __init__(self, session: Session, options: Options, terms: Terms, ledger: Ledger, lookup: Lookup) -> None:
+    def __init__(
+        self,
+        session: Session,
+        options: Options,
+        terms: Terms,
+        ledger: Ledger,
+        lookup: Lookup,
+        decoded: Callable[[Message], Message],
+    ) -> None:
+        self._decoded, self._takes_message = decoded, takes_message(lookup)
         self._session, self._options, self._terms, self._ledger, self._lookup = session, options, terms, ledger, lookup
         self._owner: str = terms.contract["indeterminate"]["owner"]
         self._overdue: list[Job] = []
@@ -139,14 +148,20 @@ class Reconciler:
         if claims:
             await self._claim(operation, schedule.delay)  # all workers share the backoff
 
-    async def look(self, operation: Json) -> list[Json] | None:
+    async def look(self, operation: Json, delivered: Message | None = None) -> list[Json] | None:
         """The evidence that the lookup finds, or None if it fails."""
         self._overdue = [job for job in self._overdue if not job.ended.is_set()]
         try:
             if len(self._overdue) >= MAX_OVERDUE_THREADS:
                 raise TimeoutError("too many earlier lookups still occupy threads; give their requests a timeout")
-            handle = Call._of(None, self._terms.timeout)
-            found = await self._session.call(handle, self._lookup, operation["providerKey"])
+            message, arguments = delivered or await self._ledger.message(operation), [operation["providerKey"]]
+            if self._takes_message:
+                if not message:
+                    raise LookupError("the lookup takes the message, which is no longer retained; reconcile manually")
+                arguments.append(self._decoded(message))
+            handle = Call._of(message, self._terms.timeout)
+            handle.attempt = 1
+            found = await self._session.call(handle, self._lookup, *arguments)
             results = [] if found is None else found if isinstance(found, list | tuple) else [found]
             if 0 in results:
                 raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")

@@ -1,6 +1,6 @@
-"""Suspends the confirmed step of an operation if it keeps killing the process.
+"""Suspends the confirmed or failed step of an operation if it keeps killing the process.
 
-The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of deliveries
+The daemon never gives up on a message that awaits such a step. The worker therefore fails a number of deliveries
 after each crash without running the step. The operation's history holds the count, so all workers share it.
 """
 
@@ -17,12 +17,13 @@ MAX_CRASHES = 6
 SKIPPED_DELIVERIES = 15
 # The delay until the failures suffice for the review queue, which lets the partition continue.
 QUICK_SECONDS = 0.25
-REASON = "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`"
+REASON = "the {} step keeps killing its worker; fix it, or do its work and run `combctl operations {}`"
 
 
 async def suspension(session: Session, message: Message, operation: Json, contract: Json, lease: int) -> Json | None:
     """The ack that takes the place of the step, if that is suspended."""
-    if (failures := operation.get("localCommitFailures", 0)) < CRASHES:
+    has_failed = operation["state"] == "terminal_failure"
+    if (failures := operation.get("failureStepFailures" if has_failed else "localCommitFailures", 0)) < CRASHES:
         return None
     history = (await session.request("GET", f"/api/v1/operations/{operation['id']}"))["history"]
     crashed = [row.get("reason") == "the lease expired" for row in history if row["event"] == "failed"][-failures:]
@@ -32,5 +33,6 @@ async def suspension(session: Session, message: Message, operation: Json, contra
     suspended_for = delay * min(crashed[::-1].index(True), failures - budget)
     if sum(crashed) < MAX_CRASHES and time.monotonic() - session.started_at < suspended_for:
         return None
-    log.error("operation %s: %s", operation["id"], REASON)
-    return ack_item(message, "failed", REASON, QUICK_SECONDS if failures < budget else delay)
+    reason = REASON.format("failed", "conclude") if has_failed else REASON.format("confirmed", "commit")
+    log.error("operation %s: %s", operation["id"], reason)
+    return ack_item(message, "failed", reason, QUICK_SECONDS if failures < budget else delay)

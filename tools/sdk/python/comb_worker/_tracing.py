@@ -58,7 +58,7 @@ def _span(
     common = {
         "messaging.system": "comb",
         "messaging.operation.name": operation,
-        "messaging.operation.type": "process" if operation == "confirm" else operation,
+        "messaging.operation.type": "process" if operation in ("confirm", "conclude") else operation,
         "messaging.destination.name": queue,
     }
     present = {name: value for name, value in (common | attributes).items() if value}
@@ -110,7 +110,7 @@ def sending(pushes: Sequence[Push], url: str, stored: Sequence[PushResult]) -> I
 
 
 def handling(operation: str, message: Message, attempt: int) -> contextlib.AbstractContextManager[object]:
-    """Traces a handler ("process") or a confirmed step ("confirm") as a child of the message's context."""
+    """Traces a handler ("process") or a step ("confirm", "conclude") as a child of the message's context."""
     if not INSTALLED:
         return contextlib.nullcontext()
     attributes = _identity(message) | {

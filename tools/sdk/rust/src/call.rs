@@ -27,7 +27,7 @@ const TIMED_OUT: Aborted = Aborted { kind: "timeout", reason: "the handler timed
 const PANICKED: Aborted = Aborted { kind: "panic", reason: "the handler panicked" };
 const INJECTED: Aborted = Aborted { kind: "fault", reason: "the test injected a fault" };
 
-/// The running call of a handler, a lookup or a confirmed step. Clones may be moved to other tasks and threads.
+/// The running call of a handler, a lookup, or a confirmed or failed step. Clones may be moved to other tasks and threads.
 #[derive(Clone)]
 pub struct Call {
     message: Option<Arc<Message<Box<RawValue>>>>,
@@ -65,7 +65,7 @@ impl Call {
         CURRENT.try_with(Call::clone).unwrap_or_else(|_| Call::new(None, Duration::MAX))
     }
 
-    /// The delivered message, with its payload as JSON text. A lookup has none.
+    /// The delivered message, with its payload as JSON text. A lookup has none if the daemon no longer retains it.
     #[must_use]
     pub fn message(&self) -> Option<&Message<Box<RawValue>>> {
         self.message.as_deref()

@@ -90,6 +90,9 @@ impl Requirements {
         if ledger.commits {
             merge(&mut contract, json!({"localCommit": "required"}));
         }
+        if ledger.concludes {
+            merge(&mut contract, json!({"failureStep": "required"}));
+        }
         if let Some(start) = start {
             merge(&mut contract, json!({"start": start}));
         }
@@ -106,6 +109,9 @@ impl Requirements {
         }
         if self.handoff && ledger.commits {
             return Err("a handoff has no confirmed step; commit the result in the relay".to_owned());
+        }
+        if self.handoff && ledger.concludes {
+            return Err("a handoff cannot have a failed step; remove one of them".to_owned());
         }
         if self.fields.get("start").is_some() {
             return Err("start is not stored in the contract; use start_at_new or start_at_first".to_owned());
@@ -141,6 +147,10 @@ impl Requirements {
         ledger: &Ledger,
     ) -> Result<Terms, Error> {
         self.validate(ledger).map_err(Error::Configuration)?;
+        if ledger.concludes && !ledger.has_failure_step(session).await? {
+            let fault = "the failed step needs a daemon with format version 5, and in a cluster all members; upgrade it";
+            return Err(Error::Configuration(fault.to_owned()));
+        }
         let Subscription { queue, group, options, .. } = subscription;
         let path = format!("/api/v1/contracts/{}/{}", segment(queue)?, segment(group)?);
         let label = format!("the contract of the group {group:?} in {queue:?}");
@@ -213,6 +223,14 @@ impl Requirements {
                 tracing::warn!("{label} lets other workers skip the confirmed step; use update_contract");
             }
             _ => {}
+        }
+        if text("/failureStep") == "required" && !ledger.concludes {
+            return Err(Error::Configuration(format!(
+                "{label} requires a failure step; register a failed step, or update failureStep to \"none\""
+            )));
+        }
+        if text("/failureStep") != "required" && ledger.concludes {
+            tracing::warn!("{label} lets other workers skip the failed step; use update_contract");
         }
         if flag("/lease/requireProgress") && self.timeout > lease {
             tracing::warn!(

@@ -1,4 +1,4 @@
-//! Declares an effect: its handler, its lookup, its local commit and its options.
+//! Declares an effect: its handler, its lookup, its local commit, its failure step and its options.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +16,22 @@ use crate::reconciler::Lookup;
 use crate::subscription::{Options, Subscription};
 
 pub(crate) type CallResult = Result<String, EffectError>;
+type Compensation = Result<Option<String>, BoxError>;
 
 /// Decodes a message, and returns the call to its handler without starting it.
 type Prepare<R> = dyn Fn(&Delivery, String) -> Result<BoxFuture<'static, R>, Ack> + Send + Sync;
+
+fn prepared<T, F>(step: impl Fn(Message<T>, String) -> F + Send + Sync + 'static) -> Box<Prepare<F::Output>>
+where
+    T: DeserializeOwned + Send + 'static,
+    F: Future + Send + 'static,
+{
+    let step = Arc::new(step);
+    Box::new(move |delivery, text| {
+        let (step, message) = (Arc::clone(&step), delivery.decode()?);
+        Ok(Box::pin(async move { step(message, text).await }))
+    })
+}
 
 /// A handler whose attempts and results are recorded in the ledger.
 #[must_use]
@@ -28,6 +41,7 @@ pub struct Effect {
     pub(crate) prepare: Box<Prepare<CallResult>>,
     pub(crate) lookup: Option<Box<Lookup>>,
     pub(crate) confirmed: Option<Box<Prepare<Result<(), BoxError>>>>,
+    pub(crate) failed: Option<Box<Prepare<Compensation>>>,
     pub(crate) pause_after: usize,
 }
 
@@ -56,12 +70,15 @@ impl Effect {
             }),
             lookup: None,
             confirmed: None,
+            failed: None,
             pause_after: 5,
         }
     }
 
     /// Sets the function that resolves unknown outcomes. It receives the key and returns the result id, `None` if the
     /// effect did not happen, or an error if it cannot tell. `None` allows another attempt.
+    ///
+    /// [`Call::current`](crate::Call::current) has the message and its headers.
     pub fn lookup<F>(self, lookup: impl Fn(String) -> F + Send + Sync + 'static) -> Effect
     where
         F: Future<Output = Result<Option<String>, BoxError>> + Send + 'static,
@@ -89,14 +106,20 @@ impl Effect {
         T: DeserializeOwned + Send + 'static,
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        let confirmed = Arc::new(confirmed);
-        Effect {
-            confirmed: Some(Box::new(move |delivery, result_id| {
-                let (confirmed, message) = (Arc::clone(&confirmed), delivery.decode()?);
-                Ok(Box::pin(async move { confirmed(message, result_id).await }))
-            })),
-            ..self
-        }
+        Effect { confirmed: Some(prepared(confirmed)), ..self }
+    }
+
+    /// Sets the function that acts on a failed operation, for example by cancelling an order.
+    ///
+    /// It receives the message and the reason, whether the handler, a budget or an operator ended the operation, but
+    /// never if the effect may have happened. It is retried until it succeeds, so it must be idempotent. If it returns
+    /// a result id, that is recorded as a compensation.
+    pub fn failed<T, F>(self, failed: impl Fn(Message<T>, String) -> F + Send + Sync + 'static) -> Effect
+    where
+        T: DeserializeOwned + Send + 'static,
+        F: Future<Output = Result<Option<String>, BoxError>> + Send + 'static,
+    {
+        Effect { failed: Some(prepared(failed)), ..self }
     }
 
     /// Makes a new group skip the messages that already exist.

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 const SETS: [&str; 3] = ["fingerprint.fields", "negativeAck.retryableReasons", "privacy.forbid"];
 
 /// Responses omit these fields while they have their default.
-pub(crate) fn omitted() -> [(&'static str, Value); 5] {
+pub(crate) fn omitted() -> [(&'static str, Value); 6] {
     [
         ("schemaVersion", Value::Null),
         ("localCommit", json!("none")),
+        ("failureStep", json!("none")),
         ("postponement", json!({"maxSeconds": null})),
         ("retryWithinProviderWindow", json!(false)),
         ("supportedSchemaVersions", Value::Null),

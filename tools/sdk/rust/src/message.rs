@@ -197,7 +197,10 @@ pub(crate) struct Delivery {
     pub(crate) partition: String,
     pub(crate) partition_id: String,
     offset: u64,
+    /// A message that is read without a lease lacks these two.
+    #[serde(default)]
     pub(crate) lease_id: String,
+    #[serde(default)]
     pub(crate) delivery_attempt: u32,
     pub(crate) operation: Option<Operation>,
 }
@@ -315,6 +318,8 @@ pub(crate) struct Operation {
     pub(crate) local_commit_required: bool,
     pub(crate) local_commit_failures: usize,
     pub(crate) local_committed_at: Option<String>,
+    pub(crate) failure_step_due: bool,
+    pub(crate) failure_step_failures: usize,
     pub(crate) reserved_at: String,
     pub(crate) effect_at: String,
     pub(crate) lookup_until: String,
@@ -334,7 +339,14 @@ impl Operation {
 
     pub(crate) fn unowned_step(&self, action: Action) -> Step {
         let operation_id = self.id.clone();
-        Step { operation_id, owner_token: None, fence: None, require_local_commit: false, action }
+        Step {
+            operation_id,
+            owner_token: None,
+            fence: None,
+            require_local_commit: false,
+            require_failure_step: false,
+            action,
+        }
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
@@ -375,6 +387,8 @@ pub(crate) struct Step {
     pub(crate) fence: Option<u64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) require_local_commit: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) require_failure_step: bool,
     #[serde(flatten)]
     pub(crate) action: Action,
 }
@@ -393,6 +407,10 @@ pub(crate) enum Action {
     },
     Confirm(Evidence),
     Commit,
+    Conclude {
+        result_id: Option<String>,
+        reason: Option<String>,
+    },
     Deny {
         attempt_id: Option<String>,
         reason: String,

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::call::Call;
 use crate::contract::Terms;
 use crate::error::{BoxError, Error};
-use crate::ledger::Ledger;
-use crate::message::{Action, Evidence, Operation, Outcome, time_between};
+use crate::ledger::{Ledger, message_of};
+use crate::message::{Action, Delivery, Evidence, Operation, Outcome, time_between};
 use crate::subscription::{MAX_BACKOFF, Session, log_rejected};
 use crate::transport::escape;
 
@@ -158,7 +158,7 @@ impl Reconciler<'_> {
             // An older daemon cannot extend the window, and that of another contract version may be too short.
             is_early |= schedule.first_seen.elapsed() < self.terms.grace;
         }
-        if let Some(found) = self.look(&operation).await {
+        if let Some(found) = self.look(&operation, None).await {
             let exists = !found.is_empty();
             self.record(&operation, found).await?;
             if operation.state != "effect_indeterminate" {
@@ -177,10 +177,17 @@ impl Reconciler<'_> {
     }
 
     /// The evidence that the lookup finds, or `None` if it fails.
-    pub(crate) async fn look(&self, operation: &Operation) -> Option<Vec<Evidence>> {
+    pub(crate) async fn look(
+        &self,
+        operation: &Operation,
+        delivered: Option<&Delivery>,
+    ) -> Option<Vec<Evidence>> {
         let found = async {
             let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
-            let results = Call::new(None, self.terms.timeout).run(lookup).await;
+            let stored = if delivered.is_none() { message_of(self.session, operation).await? } else { None };
+            let mut call = Call::new(delivered.or(stored.as_ref()), self.terms.timeout);
+            call.attempt = 1;
+            let results = call.run(lookup).await;
             let results = results.map_err(|aborted| aborted.reason)??.into_iter().take(MAX_RESULTS);
             results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
         };

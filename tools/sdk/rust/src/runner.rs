@@ -15,7 +15,7 @@ use crate::dispatcher;
 use crate::effect::{CallResult, Effect};
 use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
 use crate::ledger::Ledger;
-use crate::message::{Action, Delivery, Operation, Status, time_between};
+use crate::message::{Ack, Action, Delivery, Operation, Status, time_between};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
 use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
 use crate::suspension::suspension;
@@ -68,7 +68,7 @@ impl Prepared {
 impl EffectRunner {
     pub(crate) async fn prepare(effect: Effect, session: &Session) -> Result<Prepared, Error> {
         let Effect { subscription, requirements, .. } = &effect;
-        let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some()));
+        let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
         ledger.detect(session).await?;
         let terms = Arc::new(requirements.establish(session, subscription, &ledger).await?);
         if effect.lookup.is_some() {
@@ -125,7 +125,7 @@ impl EffectRunner {
     ) -> Result<Option<Flow>, Error> {
         let remaining = self.remaining_grace(record);
         if remaining.is_none()
-            && let Some(found) = reconciler.look(record).await
+            && let Some(found) = reconciler.look(record, Some(message)).await
         {
             if found.is_empty() {
                 return Ok(None);
@@ -147,7 +147,7 @@ impl EffectRunner {
         let confirmed = self.effect.confirmed.as_ref().ok_or(missing)?;
         let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
         let work = confirmed(message, result_id).map_err(|_| "cannot decode the payload")?;
-        let span = Span::confirm(message, &self.subscription().group);
+        let span = Span::step("confirm", message, &self.subscription().group);
         let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
         result.map_err(|aborted| aborted.reason)?
     }
@@ -180,6 +180,67 @@ impl EffectRunner {
         }
         batch.confirmed.insert(record.id.clone());
         Flow::Completed
+    }
+
+    /// The ack that takes the place of a `confirmed` or `failed` step, if that is suspended.
+    async fn before_step(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+    ) -> Result<Option<Ack>, Error> {
+        // A crash in this step must not count against the previous message.
+        if !batch.steps.is_empty() {
+            batch.flush(session).await?;
+        }
+        suspension(session, message, operation, &self.terms, self.subscription().options.lease).await
+    }
+
+    /// Returns the steps that record the `failed` step.
+    async fn run_failed(&self, message: &Delivery, operation: &Operation) -> Result<Vec<Action>, BoxError> {
+        let missing = "the operation requires a failure step; register a failed step";
+        let failed = self.effect.failed.as_ref().ok_or(missing)?;
+        let Ok(work) = failed(message, operation.reason.clone()) else {
+            if !operation.reason.starts_with("invalid payload") {
+                return Err("cannot decode the payload".into());
+            }
+            tracing::warn!(
+                operation = operation.id,
+                "the failed step is skipped, because the payload is invalid"
+            );
+            let reason = Some(self.terms.reason("skipped: invalid payload"));
+            return Ok(vec![Action::Conclude { result_id: None, reason }]);
+        };
+        let span = Span::step("conclude", message, &self.subscription().group);
+        let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
+        let result_id = result.map_err(|aborted| aborted.reason)??.and_then(|result_id| {
+            let warn = |error: &String| {
+                tracing::warn!(operation = operation.id, error, "the failed step's result is not recorded")
+            };
+            Some(self.terms.evidence(result_id).inspect_err(warn).ok()?.result_id)
+        });
+        // If the contract's privacy rules reject the result, the second step still records the run.
+        let results = result_id.map(Some).into_iter().chain([None]);
+        Ok(results.map(|result_id| Action::Conclude { result_id, reason: None }).collect())
+    }
+
+    /// Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`.
+    async fn conclude(&self, batch: &mut Batch, message: &Delivery, operation: &Operation) -> Ack {
+        match self.run_failed(message, operation).await {
+            Ok(actions) => {
+                batch.steps.extend(actions.into_iter().map(|action| operation.step(action)));
+                message.ack(Status::Failed).reason(&operation.reason)
+            }
+            Err(error) => {
+                tracing::error!(
+                    operation = operation.id,
+                    ?error,
+                    "the failed step failed and will be repeated"
+                );
+                message.ack(Status::Failed).reason("the failed step failed").delay(self.backoff(message))
+            }
+        }
     }
 
     /// Calls the handler if that is allowed. After `Completed`, the batch's last step has its result.
@@ -272,7 +333,7 @@ impl EffectRunner {
         if attempted || self.ledger.is_current() {
             let (attempt_id, reason) =
                 (attempted.then(|| operation.own_attempt_id()), self.terms.reason(reason));
-            batch.steps.push(operation.step(Action::Deny { attempt_id, reason }));
+            batch.steps.push(self.ledger.marked(operation.step(Action::Deny { attempt_id, reason })));
         }
     }
 
@@ -306,7 +367,9 @@ impl EffectRunner {
                 {
                     let attempt_id = attempted.then(|| operation.own_attempt_id());
                     let reason = self.terms.reason("postponed");
-                    batch.steps.push(operation.step(Action::Postpone { attempt_id, reason }));
+                    batch
+                        .steps
+                        .push(self.ledger.marked(operation.step(Action::Postpone { attempt_id, reason })));
                     return batch.end_with(message.ack(Status::Retry).delay(failure.retry_after));
                 }
                 self.deny(batch, operation, "no effect", attempted);
@@ -352,17 +415,20 @@ impl Handler for EffectRunner {
         match operation.state.as_str() {
             _ if batch.confirmed.contains(&operation.id) => return Ok(Flow::Completed),
             _ if operation.is_confirmed() => {
-                if operation.local_commit_required && operation.local_committed_at.is_none() {
-                    // A crash in this step must not count against the previous message.
-                    if !batch.steps.is_empty() {
-                        batch.flush(session).await?;
-                    }
-                    let lease = self.subscription().options.lease;
-                    if let Some(ack) = suspension(session, message, operation, &self.terms, lease).await? {
-                        return Ok(batch.end_with(ack));
-                    }
+                if operation.local_commit_required
+                    && operation.local_committed_at.is_none()
+                    && let Some(ack) = self.before_step(session, batch, message, operation).await?
+                {
+                    return Ok(batch.end_with(ack));
                 }
                 return Ok(self.commit(session, batch, message, operation).await);
+            }
+            _ if operation.failure_step_due => {
+                let ack = match self.before_step(session, batch, message, operation).await? {
+                    Some(ack) => ack,
+                    None => self.conclude(batch, message, operation).await,
+                };
+                return Ok(batch.end_with(ack));
             }
             state @ ("conflicting" | "terminal_failure") => {
                 tracing::warn!(operation = operation.id, state, "not attempted, because of its state");
@@ -412,7 +478,7 @@ impl Handler for EffectRunner {
             return Ok(Flow::EndBatch);
         };
         if let Some(reconciler) = repeats
-            && let Some(found) = reconciler.look(&record).await
+            && let Some(found) = reconciler.look(&record, Some(message)).await
         {
             reconciler.record(&record, found).await?;
         }

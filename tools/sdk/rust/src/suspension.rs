@@ -1,6 +1,6 @@
-//! Suspends the confirmed step of an operation if it keeps killing the process.
+//! Suspends the confirmed or failed step of an operation if it keeps killing the process.
 //!
-//! The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of
+//! The daemon never gives up on a message that awaits such a step. The worker therefore fails a number of
 //! deliveries after each crash without running the step. The operation's history holds the count, for all workers.
 
 use std::time::Duration;
@@ -19,8 +19,6 @@ const MAX_CRASHES: usize = 6;
 const SKIPPED_DELIVERIES: usize = 15;
 /// The delay until the failures suffice for the review queue, which lets the partition continue.
 const QUICK: Duration = Duration::from_millis(250);
-const REASON: &str =
-    "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`";
 
 /// The ack that takes the place of the step, if that is suspended.
 pub(crate) async fn suspension(
@@ -30,7 +28,10 @@ pub(crate) async fn suspension(
     terms: &Terms,
     lease: Duration,
 ) -> Result<Option<Ack>, Error> {
-    let failures = operation.local_commit_failures;
+    let (failures, step, command) = match operation.failure_step_due {
+        true => (operation.failure_step_failures, "failed", "conclude"),
+        false => (operation.local_commit_failures, "confirmed", "commit"),
+    };
     if failures < CRASHES {
         return Ok(None);
     }
@@ -48,7 +49,10 @@ pub(crate) async fn suspension(
     if crashes < MAX_CRASHES && session.started_at.elapsed() < suspended_for {
         return Ok(None);
     }
-    tracing::error!(operation = operation.id, "{REASON}");
+    let reason = format!(
+        "the {step} step keeps killing its worker; fix it, or do its work and run `combctl operations {command}`"
+    );
+    tracing::error!(operation = operation.id, "{reason}");
     let delay = if failures < terms.failure_budget { QUICK } else { delay };
-    Ok(Some(message.ack(Status::Failed).reason(REASON).delay(Some(delay))))
+    Ok(Some(message.ack(Status::Failed).reason(&reason).delay(Some(delay))))
 }

@@ -113,7 +113,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   /** Runs `work` in a span. By default, an overdue function keeps its partition until it ends. */
   deliver(
     this: RunningCall,
-    span: "process" | "confirm",
+    span: "process" | "confirm" | "conclude",
     work: () => unknown,
     whenOverdue = (overdue: Overdue) => this.outlast(overdue.job),
   ): Promise<unknown> {

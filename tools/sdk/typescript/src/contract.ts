@@ -43,6 +43,9 @@ export function checkRequirements(options: EffectOptions): void {
   if (options.handoff && options.confirmed) {
     throw new ConfigurationError("with handoff, no confirmed step would run; remove one of them");
   }
+  if (options.handoff && options.failed) {
+    throw new ConfigurationError("an effect with handoff cannot have a failed step; remove one of them");
+  }
   if (options.contract?.start !== undefined) {
     throw new ConfigurationError("start is not stored in the contract; pass it as the effect's start option");
   }
@@ -70,6 +73,7 @@ function wantedContract(options: EffectOptions, ledger: Ledger, stored?: Contrac
     attemptMaxSeconds: Math.max(windowSeconds(timeoutSeconds, graceSeconds), stored?.attemptMaxSeconds ?? 0),
     evidence: { source },
     localCommit: ledger.commits ? "required" : undefined,
+    failureStep: ledger.concludes ? "required" : undefined,
     start: !stored && (start === "new" || ledger.isCurrent) ? start : undefined,
   };
   const fields = Object.entries(merged(stored ?? defaults, derived, explicit(options)));
@@ -113,6 +117,14 @@ function agree(options: EffectOptions, { contract, version }: Stored, label: str
   if (contract.localCommit !== "required" && confirmed) {
     log.warn(`${label} lets other workers skip the confirmed step; set updateContract`);
   }
+  if (contract.failureStep === "required" && !options.failed) {
+    throw new ConfigurationError(
+      `${label} requires a failure step; add a failed step, or update failureStep to 'none'`,
+    );
+  }
+  if (contract.failureStep !== "required" && options.failed) {
+    log.warn(`${label} lets other workers skip the failed step; set updateContract`);
+  }
   if (contract.lease.requireProgress && timeout > (options.leaseSeconds ?? DEFAULT_LEASE_SECONDS)) {
     log.warn(`${label} requires progress: a slow handler keeps its lease only with call.progress`);
   }
@@ -132,6 +144,11 @@ function agree(options: EffectOptions, { contract, version }: Stored, label: str
 export async function establish(session: Session, ledger: Ledger, options: EffectOptions): Promise<Terms> {
   const path = `/api/v1/contracts/${segment(ledger.queue)}/${segment(ledger.group)}`;
   const label = `the contract of the group ${show(ledger.group)} in ${show(ledger.queue)}`;
+  if (options.failed && !(await ledger.hasFailureStep())) {
+    throw new ConfigurationError(
+      "the failed step needs a daemon with format version 5, and in a cluster all members; upgrade it",
+    );
+  }
   if (!ledger.isCurrent) checkOlderDaemon(options, session.log);
   let stored = await session.request<Stored>("GET", path).catch((error: unknown) => {
     if (error instanceof Rejected && error.status === 404) return undefined;

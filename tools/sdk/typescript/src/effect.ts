@@ -6,6 +6,7 @@ import { segment } from "./checks.js";
 import { establish } from "./contract.js";
 import { Dispatcher } from "./dispatcher.js";
 import { ConfigurationError, Failure, NoEffect } from "./errors.js";
+import { type Json } from "./json.js";
 import { Ledger } from "./ledger.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
 import { ackItem, attemptId, type Message, type Operation, ownerStep, type Step } from "./messages.js";
@@ -37,7 +38,7 @@ export class Effect extends Subscription<EffectOptions> {
   readonly #startedAt = now();
 
   static async prepare(run: Run, queue: string, options: EffectOptions): Promise<Effect> {
-    const ledger = new Ledger(run.background, queue, options.group, options.confirmed !== undefined);
+    const ledger = new Ledger(run.background, queue, options.group, !!options.confirmed, !!options.failed);
     await ledger.detect();
     const terms = await establish(run.background, ledger, options);
     const { owner } = terms.contract.indeterminate;
@@ -100,6 +101,11 @@ export class Effect extends Subscription<EffectOptions> {
     const { id, state } = operation;
     if (batch.confirmed.has(id)) return true;
     if (isConfirmed(operation)) return this.#commit(batch, message, operation);
+    if (operation.failureStepDue) {
+      const ack = await this.#conclude(batch, message);
+      batch.acks.push(ack);
+      return false;
+    }
     if (state === "conflicting" || state === "terminal_failure") {
       this.session.log.warn(`operation ${id} is not attempted, because its state is ${state}`);
       batch.acks.push(ackItem(message, "failed", operation.reason ?? state));
@@ -127,7 +133,7 @@ export class Effect extends Subscription<EffectOptions> {
     const reconciler = record?.decidedBy === undefined ? undefined : this.reconciler;
     if (record && reconciler) {
       const delay = this.terms.remainingGrace(record);
-      const found = delay ? undefined : await reconciler.look(session, record);
+      const found = delay ? undefined : await reconciler.look(session, record, message);
       if (found?.length) record = await reconciler.record(session, record, found);
       if (found?.length && isConfirmed(record)) {
         session.log.warn(`operation ${id}: the lookup found its result only after grace; raise graceSeconds`);
@@ -146,7 +152,7 @@ export class Effect extends Subscription<EffectOptions> {
     // The result is durable before more application code runs.
     record = (await batch.flush(session)).at(-1)?.operation;
     if (!record) return false;
-    if (reconciler) await reconciler.record(session, record, (await reconciler.look(session, record)) ?? []);
+    if (reconciler) await reconciler.record(session, record, (await reconciler.look(session, record, message)) ?? []);
     return isConfirmed(record) && this.#commit(batch, message, record);
   }
 
@@ -186,6 +192,42 @@ export class Effect extends Subscription<EffectOptions> {
     }
     batch.confirmed.add(record.id);
     return true;
+  }
+
+  /** Runs the failed step, and returns the ack. The daemon dead-letters the message only after `conclude`. */
+  async #conclude(batch: Batch, message: Delivery): Promise<Json> {
+    const { session, options, terms } = this;
+    const { id, fence, reason = "" } = message.operation;
+    const step: Step = { operationId: id, step: "conclude", fence };
+    // A crash in this step must not count against the previous message.
+    if (batch.steps.length) await batch.flush(session);
+    const ack = await suspension(session, message, message.operation, terms, this.#startedAt, options.leaseSeconds);
+    if (ack) return ack;
+    let decoded: Message | undefined;
+    let result;
+    try {
+      decoded = this.decode(message);
+      if (!options.failed) throw new ConfigurationError("the operation requires a failure step; add a failed step");
+      const call = new RunningCall<Message>(session, message, terms.timeout);
+      result = await call.deliver("conclude", () => options.failed?.(decoded!, reason, call));
+    } catch (error) {
+      rethrowInterruption(error, session);
+      if (decoded || !reason.startsWith("invalid payload")) {
+        session.log.error(`operation ${id}: the failed step failed and will be repeated: ${stackOf(error)}`);
+        return ackItem(message, "failed", `the failed step raised ${typeOf(error)}`, this.backoff(message));
+      }
+      session.log.warn(`operation ${id}: the failed step is skipped, because the payload is invalid`);
+      step.reason = terms.fit("skipped: invalid payload");
+    }
+    try {
+      if (result !== undefined && result !== null)
+        batch.steps.push({ ...step, resultId: terms.evidence(result).resultId });
+    } catch (error) {
+      session.log.warn(`operation ${id}: the failed step's result is not recorded: ${textOf(error)}`);
+    }
+    // If the contract's privacy rules reject the result, this still records the step.
+    batch.steps.push(step);
+    return ackItem(message, "failed", reason);
   }
 
   /** Records the attempt with the previous result, and calls. Returns whether the last step confirms the effect. */
@@ -300,7 +342,7 @@ export class Effect extends Subscription<EffectOptions> {
 
   #deny(batch: Batch, operation: Operation, reason: string, attempted: boolean, step = "deny"): void {
     const fields = { reason: this.terms.fit(reason), attemptId: attempted ? attemptId(operation) : undefined };
-    if (attempted || this.ledger.isCurrent) batch.steps.push(ownerStep(operation, step, fields));
+    if (attempted || this.ledger.isCurrent) batch.steps.push(this.ledger.marked(ownerStep(operation, step, fields)));
   }
 
   #recordNoEffect(batch: Batch, message: Delivery, failure: NoEffect): false {

@@ -8,6 +8,7 @@ import { show } from "./log.js";
 export const OMITTED: Json = {
   schemaVersion: null,
   localCommit: "none",
+  failureStep: "none",
   postponement: { maxSeconds: null },
   retryWithinProviderWindow: false,
   supportedSchemaVersions: null,

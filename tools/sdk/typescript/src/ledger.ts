@@ -1,19 +1,21 @@
 /** The operations of one consumer group, and the steps that the daemon supports. */
 
-import { Rejected } from "./errors.js";
-import { type Page, query, type Step } from "./messages.js";
+import { segment } from "./checks.js";
+import { ConfigurationError, Rejected } from "./errors.js";
+import { type Message, type Operation, type Page, parseMessages, type Pop, query, type Step } from "./messages.js";
 import { type Session } from "./session.js";
 
 export class Ledger {
   /** The daemon has the steps that were added in 0.3.0. */
   isCurrent = false;
 
-  /** `commits` is true if the effect has a confirmed step. */
+  /** `commits` and `concludes` are true if the effect has a confirmed and a failed step. */
   constructor(
     private readonly session: Session,
     readonly queue: string,
     readonly group: string,
     readonly commits: boolean,
+    readonly concludes: boolean,
   ) {}
 
   page(filter: Record<string, string | undefined>): Promise<Page> {
@@ -32,6 +34,37 @@ export class Ledger {
     }
   }
 
+  async hasFailureStep(): Promise<boolean> {
+    try {
+      if (this.isCurrent) await this.page({ awaiting: "failure_step", limit: "1" });
+      return this.isCurrent;
+    } catch (error) {
+      if (error instanceof Rejected && (error.status === 400 || error.code === "cluster_upgrade_pending")) return false;
+      throw error;
+    }
+  }
+
+  /** Reads a message of the operation without a lease, unless the daemon retains none. */
+  async message({ id }: Operation): Promise<Message | undefined> {
+    type Link = { partitionId: string; transactionId: string; messageId: string };
+    const read = <T>(path: () => string) =>
+      (async () => this.session.request<T>("GET", `/api/v1/${path()}`))().catch((error: unknown) => {
+        if (error instanceof Rejected || error instanceof ConfigurationError) return undefined;
+        throw error;
+      });
+    const operation = await read<Operation & { messages?: Link[] }>(() => `operations/${id}`);
+    for (const link of operation?.messages ?? []) {
+      const stored = await read<NonNullable<Pop>["messages"][0]>(
+        () => `messages/${link.partitionId}/${segment(link.transactionId)}`,
+      );
+      // A later message can have the same transaction id.
+      if (stored?.id !== link.messageId) continue;
+      const message = { ...stored, consumerGroup: this.group, leaseId: "", deliveryAttempt: 1, operation };
+      return parseMessages({ messages: [message] }, this.queue)[0];
+    }
+    return undefined;
+  }
+
   async waitForUpgrade(): Promise<void> {
     while (!this.isCurrent) {
       await this.session.sleep(10);
@@ -46,8 +79,10 @@ export class Ledger {
     return me.reconcile && (me.standalone || ["", me.subject, ...me.owners].includes(owner));
   }
 
-  /** Makes the operation wait for the confirmed step, whatever its contract says. */
+  /** Makes the operation wait for the confirmed and failed steps, whatever its contract says. */
   marked(step: Step): Step {
-    return this.commits ? { ...step, requireLocalCommit: true } : step;
+    if (this.commits && !["deny", "postpone"].includes(step.step)) step = { ...step, requireLocalCommit: true };
+    const mayFail = ["attempt", "deny", "postpone", "lookup"].includes(step.step);
+    return this.concludes && mayFail ? { ...step, requireFailureStep: true } : step;
   }
 }

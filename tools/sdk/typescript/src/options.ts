@@ -7,11 +7,11 @@ import type { Message, MessageHeaders, ResultId } from "./messages.js";
 
 type Awaitable<T> = T | PromiseLike<T>;
 
-/** The last argument of a handler, a lookup and a confirmed step. */
+/** The last argument of a handler, a lookup, and a confirmed or failed step. */
 export interface Call<M extends Message | undefined = Message> {
   /** Aborted at the timeout, and when a shutdown runs out of time. Pass it to everything that waits. */
   readonly signal: AbortSignal;
-  /** The message as it was delivered. A lookup has none. */
+  /** The message as it was delivered. A lookup has none if the daemon no longer retains it. */
   readonly message: M;
   readonly headers: MessageHeaders;
   /** The number of the effect's attempt, or of the delivery if no attempts are recorded. The first is 1. */
@@ -61,10 +61,17 @@ export interface EffectOptions<T = unknown> extends SubscriptionOptions<T> {
   /**
    * Resolves unknown outcomes. Return the result id, or all ids with this key to reveal a double effect.
    * `null` or `[]` means that the effect did not happen, and allows another attempt. Throw if you cannot tell.
+   * `call` is a `Call<Message | undefined>`.
    */
-  lookup?: (key: string, call: Call<undefined>) => Awaitable<ResultId | readonly ResultId[] | null>;
+  // eslint-disable-next-line @typescript-eslint/no-explicit-any -- a lookup may also declare `Call<undefined>`
+  lookup?: (key: string, call: Call<any>) => Awaitable<ResultId | readonly ResultId[] | null>;
   /** Commits a confirmed effect locally. It is retried until it succeeds, so it must be idempotent. */
   confirmed?: (message: Message<T>, resultId: string, call: Call) => unknown;
+  /**
+   * Acts on an operation that failed without an effect, whoever ended it. It is retried until it succeeds, so it must
+   * be idempotent. If it returns a result id, that is recorded as a compensation.
+   */
+  failed?: (message: Message<T>, reason: string, call: Call) => unknown;
   /** The time after the timeout in which the provider may still act, or its search may lag. Default: 30. */
   graceSeconds?: number;
   /** The system that issues the result ids. */
@@ -100,6 +107,7 @@ export const EFFECT_CHECKS: Record<keyof EffectOptions, is.Check> = {
   group: is.required(is.name),
   lookup: is.callback,
   confirmed: is.callback,
+  failed: is.callback,
   graceSeconds: is.seconds(0),
   source: is.name,
   ordered: is.flag,

@@ -3,7 +3,7 @@
 import { Overdue, RunningCall } from "./calls.js";
 import { type Ledger } from "./ledger.js";
 import { show, stackOf } from "./log.js";
-import { type Operation } from "./messages.js";
+import { type Message, type Operation } from "./messages.js";
 import { type EffectOptions } from "./options.js";
 import { type Session } from "./session.js";
 import type { Evidence, Terms } from "./terms.js";
@@ -139,12 +139,13 @@ export class Reconciler {
   }
 
   /** The evidence that the lookup finds, or undefined if it fails. */
-  async look(session: Session, operation: Operation): Promise<Evidence[] | undefined> {
+  async look(session: Session, operation: Operation, delivered?: Message): Promise<Evidence[] | undefined> {
     this.#overdue = this.#overdue.filter((job) => !job.ended.isSet);
     try {
       if (this.#overdue.length >= MAX_OVERDUE)
         throw new Error("too many earlier lookups are still running; pass call.signal to their requests");
-      const call = new RunningCall(session, undefined, this.terms.timeout);
+      const call = new RunningCall(session, delivered ?? (await this.ledger.message(operation)), this.terms.timeout);
+      call.attempt = 1;
       const found = await call.run(() => this.lookup(operation.providerKey, call));
       const results: unknown[] = found === null ? [] : Array.isArray(found) ? found : [found];
       // A missing `return` or a misspelt property must not allow another attempt.

@@ -1,7 +1,7 @@
 /**
- * Suspends the confirmed step of an operation if it keeps killing the process.
+ * Suspends the confirmed or failed step of an operation if it keeps killing the process.
  *
- * The effect has happened, so the daemon never gives up on the message. The worker therefore fails a number of
+ * The daemon never gives up on a message that awaits such a step. The worker therefore fails a number of
  * deliveries after each crash without running the step. The operation's history holds the count, for all workers.
  */
 
@@ -19,8 +19,6 @@ const MAX_CRASHES = 6;
 const SKIPPED_DELIVERIES = 15;
 // The delay until the failures suffice for the review queue, which lets the partition continue.
 const QUICK_SECONDS = 0.25;
-const REASON =
-  "the confirmed step keeps killing its worker; fix it, or do its work and run `combctl operations commit`";
 
 /** The ack that takes the place of the step, if that is suspended. */
 export async function suspension(
@@ -31,7 +29,8 @@ export async function suspension(
   startedAt: number,
   lease = DEFAULT_LEASE_SECONDS,
 ): Promise<Json | undefined> {
-  const failures = Number(operation.localCommitFailures ?? 0);
+  const hasFailed = operation.state === "terminal_failure";
+  const failures = Number((hasFailed ? operation.failureStepFailures : operation.localCommitFailures) ?? 0);
   if (failures < CRASHES) return undefined;
   const { history = [] } = await session.request<Operation>("GET", `/api/v1/operations/${operation.id}`);
   const failed = history.filter(({ event }) => event === "failed").slice(-failures);
@@ -43,6 +42,9 @@ export async function suspension(
   const delay = Math.min(2 * lease, MAX_BACKOFF_SECONDS);
   const suspendedFor = delay * Math.min(skipped, failures - budget);
   if (crashes < MAX_CRASHES && now() - startedAt < suspendedFor) return undefined;
-  session.log.error(`operation ${operation.id}: ${REASON}`);
-  return ackItem(message, "failed", REASON, failures < budget ? QUICK_SECONDS : delay);
+  const [step, command] = hasFailed ? ["failed", "conclude"] : ["confirmed", "commit"];
+  const reason =
+    `the ${step} step keeps killing its worker; ` + `fix it, or do its work and run \`combctl operations ${command}\``;
+  session.log.error(`operation ${operation.id}: ${reason}`);
+  return ackItem(message, "failed", reason, failures < budget ? QUICK_SECONDS : delay);
 }

@@ -11,6 +11,7 @@ export type Contract = {
   providerDedupSeconds: number;
   retryWithinProviderWindow?: boolean;
   localCommit?: string;
+  failureStep?: string;
   evidence: { source: string };
   indeterminate: { owner: string };
   lease: { requireProgress: boolean };

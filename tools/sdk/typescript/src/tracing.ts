@@ -46,7 +46,7 @@ function inSpan<T>(
   const attributes = {
     "messaging.system": "comb",
     "messaging.operation.name": operation,
-    "messaging.operation.type": operation === "confirm" ? "process" : operation,
+    "messaging.operation.type": operation === "confirm" || operation === "conclude" ? "process" : operation,
     "messaging.destination.name": queue,
     ...options.attributes,
   };
@@ -117,9 +117,9 @@ export async function sending(
   });
 }
 
-/** Traces a handler or a confirmed step as a child of the message's context. */
+/** Traces a handler or a confirmed or failed step as a child of the message's context. */
 export async function handling<T>(
-  operation: "process" | "confirm",
+  operation: "process" | "confirm" | "conclude",
   message: Message,
   attempt: number,
   run: () => Promise<T>,

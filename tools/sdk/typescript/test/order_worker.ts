@@ -23,6 +23,7 @@ interface Settings extends Pick<
   delays?: Record<string, number>;
   lookup: boolean;
   confirmed: boolean;
+  failed?: boolean;
   style: keyof typeof handlers;
   push: { id: string }[];
   lease: number;
@@ -113,6 +114,14 @@ async function markPaid(message: Message<string>, chargeId: string, call: Call):
   if (status !== 200) throw new Error(text);
 }
 
+async function cancel(message: Message<string>, reason: string, call: Call): Promise<string | undefined> {
+  enter("failed", call);
+  const { status, text } = await post(`cancel/${message.data}/${reason.split(":")[0]}`, call.signal);
+  if (status === 410) process.exit(70);
+  if (status !== 200) throw new Error(text);
+  return text || undefined;
+}
+
 function decode(order: unknown): string {
   const { id } = order as { id?: string };
   if (id === undefined) throw new TypeError("the order has no id");
@@ -151,6 +160,7 @@ function register(): Worker {
     handler: handlers[settings.style],
     lookup: settings.lookup ? find : undefined,
     confirmed: settings.confirmed ? markPaid : undefined,
+    failed: settings.failed ? cancel : undefined,
   });
 }
 

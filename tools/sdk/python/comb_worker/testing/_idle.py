@@ -68,6 +68,8 @@ async def _work_left(client: Client, subscription: Subscription, call_timeout: f
         if resolvable := [each["id"] for each in unknown if subscription.can_resolve(each)]:
             return f"the lookup of {label} has not resolved {', '.join(resolvable[:5])}"
         terminated = await list_operations(client, queue=queue, group=group, state="terminal_failure")
+        if due := [each["id"] for each in terminated if each.get("failureStepDue") and each["inLane"]]:
+            return f"the failed step of {label} has not finished for {due[0]}"
         # These wait for an operator: a parked message alone, and any other with the rest of its partition.
         blocked = {name for each in unknown if not each["inLane"] for name in await _partitions(client, each)}
         pending -= sum(each["pending"] for each in depth["partitions"] if each["partition"] in blocked)

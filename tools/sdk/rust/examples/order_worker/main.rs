@@ -48,6 +48,7 @@ struct Settings {
     contract: Option<Value>,
     update_contract: bool,
     confirmed: bool,
+    failed: bool,
     start: Option<String>,
     pause_after: Option<usize>,
     /// How the handler calls the provider: `plain`, `background` or `progress`.
@@ -162,6 +163,15 @@ impl Provider {
         }
     }
 
+    async fn cancel(&self, message: Message<Order>, reason: String) -> Result<Option<String>, BoxError> {
+        self.enter("failed");
+        let reason = reason.split(':').next().unwrap_or_default();
+        match self.post(&format!("cancel/{}/{reason}", message.data.id)).await? {
+            (200, refund) => Ok(Some(refund).filter(|refund| !refund.is_empty())),
+            (_, text) => Err(text.into()),
+        }
+    }
+
     async fn consume(&self, message: Message<Order>) -> Result<(), Failure> {
         self.enter("handler");
         if message.data.id == "instant" {
@@ -190,6 +200,9 @@ fn effect(settings: Settings, provider: &'static Provider) -> Effect {
     }
     if settings.confirmed {
         effect = effect.confirmed(|message, charge_id| provider.mark_paid(message, charge_id));
+    }
+    if settings.failed {
+        effect = effect.failed(|message, reason| provider.cancel(message, reason));
     }
     effect = match settings.start.as_deref() {
         Some("new") => effect.start_at_new(),

@@ -14,7 +14,7 @@ impl Span {
         Span
     }
 
-    pub(crate) fn confirm(_: &Delivery, _group: &str) -> Span {
+    pub(crate) fn step(_name: &'static str, _: &Delivery, _group: &str) -> Span {
         Span
     }
 

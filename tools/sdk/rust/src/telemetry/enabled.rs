@@ -102,9 +102,9 @@ impl Span {
         Span::start_remote(builder.with_kind(SpanKind::Consumer).with_links(links), parent)
     }
 
-    pub(crate) fn confirm(message: &Delivery, group: &str) -> Span {
+    pub(crate) fn step(name: &'static str, message: &Delivery, group: &str) -> Span {
         let attributes = delivery_attributes(message, group, message.delivery_attempt);
-        Span::start_remote(builder("confirm", Some(&message.queue), attributes), extract(&message.headers))
+        Span::start_remote(builder(name, Some(&message.queue), attributes), extract(&message.headers))
     }
 
     /// Adds this span's context to the messages that have none. Returns `None` if that changes nothing.

@@ -183,6 +183,8 @@ impl Group {
                     && (operation.may_be_running() || !may_exist_unseen(&operation))
                 {
                     left.push(format!("the lookup has not resolved {}", operation.id));
+                } else if operation.failure_step_due && operation.in_lane {
+                    left.push(format!("the failed step has not finished for {}", operation.id));
                 } else if operation.in_lane || (is_unknown && operation.handoff.is_none()) {
                     let path = format!("/api/v1/operations/{}", operation.id);
                     let Record { messages } = client.request(Method::GET, &path, ()).await?;

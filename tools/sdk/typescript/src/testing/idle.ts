@@ -78,6 +78,8 @@ async function workLeft(session: Session, subscription: Subscription, callTimeou
     const unresolved = unknown.find((each) => subscription.reconciler?.mayResolve(each));
     if (unresolved) return [`the lookup of ${label} has not resolved ${unresolved.id}`];
     const terminated = await listOperations(session, { queue, group, state: "terminal_failure" });
+    const due = terminated.find((each) => each.failureStepDue && each.inLane);
+    if (due) return [`the failed step of ${label} has not finished for ${due.id}`];
     // These wait for an operator: a parked message alone, and any other with the rest of its partition.
     for (const { id, inLane } of [...unknown, ...terminated.filter((each) => each.inLane)]) {
       const { messages = [] } = await session.request<{ messages?: { partition: string }[] }>(
