@@ -79,6 +79,7 @@ pub(crate) const WORKER_STEPS: &[&str] = &[
     "unknown",
     "postpone",
     "commit",
+    "conclude",
     "lookup",
 ];
 
