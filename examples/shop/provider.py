@@ -1,7 +1,8 @@
 """A stand-in for a payment and mail provider. It acts on every call, whatever its key, and loses some on purpose.
 
 POST /charges/KEY makes a charge and returns its id, GET /charges/KEY lists the ids of that key, and GET /charges lists
-all charges. /mails works the same way. It listens on PROVIDER_URL and keeps its books in provider.db.
+all charges. /mails works the same way. It declines more than 90,000 cents with status 402.
+It listens on PROVIDER_URL and keeps its books in provider.db.
 """
 
 import argparse
@@ -34,6 +35,8 @@ async def act(request: web.Request) -> web.Response:
     entry = {**request.match_info, "body": json.dumps(await request.json())}
     if rng.random() < options.lose_requests:
         raise web.HTTPGatewayTimeout
+    if (await request.json())["cents"] > 90_000:
+        raise web.HTTPPaymentRequired
     number = books.execute("INSERT INTO entries VALUES (NULL, :kind, :key, :body)", entry).lastrowid
     if rng.random() < options.lose_responses:
         raise web.HTTPGatewayTimeout

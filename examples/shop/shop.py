@@ -6,6 +6,7 @@ from aiohttp import ClientConnectorError, request, web
 from comb_worker import Message, NoEffect, Worker, outbox
 
 DATABASE, PROVIDER = os.environ["DATABASE_URL"], os.environ["PROVIDER_URL"]
+REMINDER_SECONDS = float(os.environ.get("REMINDER_SECONDS", 7 * 86400))
 routes, relay, worker = web.RouteTableDef(), outbox.Relay(DATABASE), Worker()
 
 @routes.put("/orders/{id}")
@@ -20,7 +21,10 @@ async def place_order(incoming: web.Request) -> web.Response:
 
 async def provider(method: str, path: str, body: object = None) -> Any:
     try:
-        async with request(method, PROVIDER + path, json=body, raise_for_status=True) as response:
+        async with request(method, PROVIDER + path, json=body) as response:
+            if response.status == 402:
+                raise NoEffect("the card was declined", permanent=True)
+            response.raise_for_status()
             return await response.json()
     except ClientConnectorError as error:  # nothing was sent; after any other error the outcome is unknown
         raise NoEffect("the provider is down", retry_after=1) from error
@@ -40,6 +44,7 @@ async def mark_paid(message: Message, charge_id: str) -> None:
         new = await db.execute("UPDATE orders SET paid = true, charge = %(charge)s WHERE id=%(id)s AND NOT paid", order)
         if new.rowcount:
             await outbox.add(db, "receipts", order, partition=order["email"], transaction_id=order["id"])
+            await outbox.add(db, "receipts", order | {"reminder": True}, delay=REMINDER_SECONDS)
 
 @worker.effect("receipts", group="mail", start="all", timeout=2, grace=4, lease=3)
 async def send_mail(order: dict[str, Any], key: str) -> str:
@@ -49,10 +54,20 @@ async def send_mail(order: dict[str, Any], key: str) -> str:
 async def find_mails(key: str) -> list[str]:
     return list(await provider("GET", f"/mails/{key}"))
 
+@charge.failed
+async def cancel_order(message: Message, reason: str) -> None:
+    async with await psycopg.AsyncConnection.connect(DATABASE) as db:
+        await db.execute("UPDATE orders SET cancelled = %s WHERE id = %s", [reason, message.data["id"]])
+
+@worker.schedule("reports", cron="0 2 * * *", timezone="Europe/Rome")
+async def report(message: Message) -> None:
+    async with await psycopg.AsyncConnection.connect(DATABASE) as db:
+        print("sales:", await (await db.execute("SELECT sum(cents) FROM orders WHERE paid")).fetchone(), flush=True)
+
 if __name__ == "__main__":
     with psycopg.connect(DATABASE) as db:
-        db.execute("""CREATE TABLE IF NOT EXISTS orders
-            (id text PRIMARY KEY, email text NOT NULL, cents int NOT NULL, paid bool DEFAULT false, charge text)""")
+        db.execute("""CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY,
+            email text NOT NULL, cents int NOT NULL, paid bool DEFAULT false, charge text, cancelled text)""")
         outbox.create_table(db)
     app = web.Application()
     app.add_routes(routes)

@@ -109,10 +109,10 @@ def site(tmp_path: Path, postgres: Postgres) -> Iterator[Site]:
         print(f"--- {log.name}\n{log.read_text()[-2000:]}", file=sys.stderr)
 
 
-def test_the_page_shows_the_whole_application_in_60_lines() -> None:
+def test_the_page_shows_the_whole_application_in_74_lines() -> None:
     code = (EXAMPLE / "shop.py").read_text()
     assert "\n".join(blocks("python")) == code
-    assert len(code.splitlines()) <= 60 and max(map(len, code.splitlines())) <= 120
+    assert len(code.splitlines()) <= 74 and max(map(len, code.splitlines())) <= 120
 
 
 def test_the_commands_print_what_the_page_shows(site: Site) -> None:
@@ -174,7 +174,11 @@ async def test_the_shop_survives_random_kills(
     site: Site, postgres: Postgres, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
 ) -> None:
     count, rng = max(16, pytestconfig.getoption("orders") // 4), random.Random(pytestconfig.getoption("seed"))
-    orders = [{"id": str(n), "email": f"{n % 24}@example.com", "cents": rng.randrange(1, 10**5)} for n in range(count)]
+    orders = [{"id": str(n), "email": f"{n % 24}@example.com", "cents": rng.randrange(1, 90000)} for n in range(count)]
+    declined = orders[3::5]
+    for order in declined:
+        order["cents"] += 90000
+    site.env["REMINDER_SECONDS"] = "2"
     everything, kills, started = [*COMMANDS, "combd", "postgres"], Counter[str](), time.monotonic()
     stride, victims = min(25, count // len(everything)), list[str]()
 
@@ -193,8 +197,10 @@ async def test_the_shop_survives_random_kills(
                 await asyncio.sleep(0.02)
 
     def is_settled() -> bool:
+        timers = site.comb.client.request("GET", "/api/v1/resources/timers")["queues"]
         queues = site.comb.client.request("GET", "/api/v1/resources/queues")["queues"]
         busy = any(queue["messages"]["pending"] or queue["messages"]["processing"] for queue in queues)
+        busy = busy or bool(timers)
         return not busy and not site.comb.client.request("GET", "/api/v1/operations?settled=false")["operations"]
 
     start("web")
@@ -204,7 +210,7 @@ async def test_the_shop_survives_random_kills(
             start(name)
     # Kills follow progress instead of time, so that they hit running work on a machine of any speed.
     for first in range(0, count, stride):
-        await reaches(f"count(charge) > {first - stride} AND count(charge) > 0")
+        await reaches(f"count(charge) + count(cancelled) > {first - stride} AND count(charge) > 0")
         placing = asyncio.create_task(place(orders[first : first + stride]))
         await reaches(f"count(*) >= {min(count, first + rng.randint(stride // 3, stride))}")
         victims = victims or rng.sample(everything, len(everything))
@@ -219,22 +225,24 @@ async def test_the_shop_survives_random_kills(
             start(victim)
         await placing
         await site.place(orders[0])  # a restarted web server needs the database until it is ready
-    await reaches("bool_and(paid) AND NOT EXISTS (SELECT FROM comb_outbox)")
+    await reaches("bool_and(paid <> (cancelled IS NOT NULL)) AND NOT EXISTS (SELECT FROM comb_outbox)")
     await until(is_settled, 240)
 
     assert set(kills) == set(everything)
     charges, mails = await site.books("charges"), await site.books("mails")
-    assert [charge["order"] for charge in charges] == orders
+    assert [charge["order"] for charge in charges] == [order for order in orders if order not in declined]
     paid = [charge["order"] | {"charge": charge["id"]} for charge in charges]
-    assert [mail["order"] for mail in mails] == paid
+    assert [mail["order"] for mail in mails if "reminder" not in mail["order"]] == paid
+    assert [mail["order"] for mail in mails if "reminder" in mail["order"]] == [it | {"reminder": True} for it in paid]
     with psycopg.connect(site.database, row_factory=psycopg.rows.dict_row) as db:
         assert db.execute("SELECT id, email, cents, charge FROM orders WHERE paid ORDER BY id::int").fetchall() == paid
+        assert db.execute("SELECT id, email, cents FROM orders WHERE NOT paid ORDER BY id::int").fetchall() == declined
     totals = Counter(orders=count, seconds=round(time.monotonic() - started))
-    for queue, entries in (("orders", charges), ("receipts", mails)):
-        ledger = site.comb.operations(queue)
+    for queue, entries, failed in (("orders", charges, len(declined)), ("receipts", mails, 0)):
+        ledger = [each for each in site.comb.operations(queue) if each["verdict"] != "failed"]
         results = {each["providerKey"]: (each["verdict"], each["evidence"]["resultId"]) for each in ledger}
         assert results == {entry["key"]: ("complete", entry["id"]) for entry in entries}
-        assert site.comb.dead_letters(queue) == []
+        assert len(site.comb.dead_letters(queue)) == len(site.comb.operations(queue)) - len(ledger) == failed
         totals["reconciled"] += sum("decidedBy" in each for each in ledger)
     with capsys.disabled():
         print(f"\nshop: {json.dumps({**totals, 'kills': kills}, sort_keys=True)}")
