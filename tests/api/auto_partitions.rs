@@ -58,7 +58,13 @@ async fn each_job_has_a_partition_that_goes_when_the_job_is_finished() {
     };
     let first = [push(0..1).await, push(1..20).await].concat();
     let names = BTreeSet::from_iter(first.iter().map(|(_, name)| name.as_str()));
-    let query = [("consumerGroup", "g"), ("subscriptionMode", "all"), ("batch", "20"), ("autoAck", "true")];
+    let query = [
+        ("consumerGroup", "g"),
+        ("subscriptionMode", "all"),
+        ("batch", "20"),
+        ("partitions", "20"),
+        ("autoAck", "true"),
+    ];
     let popped = api.pop("/queue/jobs", &query).await;
     assert_eq!(
         (names.len(), BTreeSet::from_iter(popped.messages.iter().map(|it| &*it.partition))),

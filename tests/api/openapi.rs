@@ -145,7 +145,11 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     let Lane { api, queue, partition, .. } = &desk.lane;
     desk.push("a", json!(1)).await;
     let item = |id| json!({"queue": queue, "partition": partition, "transactionId": id, "payload": 2, "headers": {"a": "b"}});
-    assert_covers("PushResult", [&api.post("/api/v1/push", &json!({"items": [item("a")]})).await.json()[0]]);
+    let spread = format!("{queue}-spread");
+    api.configure(&spread, json!({"autoPartitions": 2})).await;
+    let pushed =
+        api.post("/api/v1/push", &json!({"items": [item("a"), {"queue": spread, "payload": 1}]})).await;
+    assert_covers("PushResult", pushed.json().as_array().unwrap());
 
     let job = desk.reserve().await;
     let step = job.shown_with(json!({"operationId": job.id(), "step": "handoff", "reference": "outbox/1"}));

@@ -20,7 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("List recurring schedules")
             .query::<ScheduleListQuery>()
             .returns::<ScheduleList>()
-            .example_query("queue=reports&after=reports/daily&limit=100"),
+            .example_query("queue=orders&after=billing/daily&limit=100"),
         Route::put("/api/v1/schedules/{queue}/{name}", declare)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.set"), Limit::Normal)
             .id("setSchedule")

@@ -47,6 +47,7 @@ const TAGS: &[(&str, &str)] = &[
     ("evidence", "Contracts, operations and their steps."),
     ("kv", "Key-value state."),
     ("timers", "Messages that are appended after a delay."),
+    ("schedules", "Messages that are appended at recurring times."),
     ("ephemeral", "Queues that keep their messages only in memory."),
     ("locks", "Locks and semaphores."),
     ("streams", "Stream queries, their state and cycles."),

@@ -167,6 +167,23 @@ async fn a_blocked_schedule_says_why_and_goes_with_its_queue_or_partition() {
 }
 
 #[tokio::test]
+async fn skipped_occurrences_are_shown_counted_and_logged() {
+    let lane = own_daemon(&[]);
+    declare(&lane, "s", json!({"everySeconds": 1, "skipIfUnfinished": true})).await;
+    wait::until(async || schedule(&lane, "s").await["skipped"].as_u64() > Some(0)).await;
+    let skipped = lane.api.post(&path(&lane, "s/pause"), &json!({})).await.json()["skipped"].take();
+    assert!(
+        lane.api
+            .get("/metrics/prometheus")
+            .await
+            .text
+            .contains(&format!("queen_timers_skipped_total {skipped}"))
+    );
+    lane.api.daemon.expect_log("the previous one is unfinished");
+    assert_eq!(lane.ids().await.len(), 1);
+}
+
+#[tokio::test]
 async fn a_schedule_of_an_encrypted_queue_moves_to_the_newest_key() {
     let keys = KeyFile::new(&[1]);
     let lane = own_daemon(&[&keys.flag()]);
