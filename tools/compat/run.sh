@@ -26,6 +26,8 @@ while read -r -u 3 version commit; do
     echo "== the combctl of $version compiles against the current library"
     mapfile -t dependencies < <(sed -n '/^\[dependencies\]/,/^$/s/^\([a-z][a-z0-9_-]*\).*/\1/p' "$released/tools/combctl/Cargo.toml")
     with_crates "${dependencies[@]//-/_}"
+    # It gets the current versions of third-party crates too, and jiff 1 has renamed this method of jiff 0.2.
+    find "$released/tools/combctl" -name certificates.rs -exec sed -i 's/\.to_zoned(/.to_zoned_datetime(/' {} +
     CARGO_PKG_NAME=combctl CARGO_PKG_VERSION="$version" CARGO_PKG_DESCRIPTION=released \
         rustc --edition 2024 --emit metadata "${crates[@]}" --out-dir "$scratch" "$released/tools/combctl/src/main.rs"
 

@@ -63,6 +63,7 @@ fn in_path<'a>(parent: &str, name: &'a str) -> Parameter<'a> {
         ("streams", "name") => ("The query's name.", text, Some("totals")),
         ("policies", "name") => ("The policy's name.", text, Some("billing")),
         ("by-name", "name") => ("The trace name.", text, Some("customer-42")),
+        ("{queue}", "name") => ("The schedule's name.", text, Some("nightly")),
         ("lease", "id") => ("The `leaseId` of a pop.", uuid, None),
         ("polls", "id") => ("The `pollId` of a pop.", uuid, None),
         ("dlq", "id") => ("The dead letter's id.", uuid, None),
