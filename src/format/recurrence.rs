@@ -37,6 +37,7 @@ pub(crate) struct Rule<'a> {
 pub(crate) struct LastRun<'a> {
     pub(crate) at: WallTime,
     pub(crate) transaction_id: &'a str,
+    /// The message that `skips_unfinished` waits for. It is an earlier one if that was unfinished at a manual run.
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
 }

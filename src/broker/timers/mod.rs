@@ -19,8 +19,8 @@ use std::sync::{Arc, Weak};
 
 use self::agenda::{Agenda, QueueTimers};
 use self::fire::Fire;
-use self::query::Pending;
-use self::recurring::ClockFollower;
+use self::query::{Failure, Pending};
+use self::recurring::{ClockFollower, Recurring};
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::rows::TableFull;
@@ -70,11 +70,15 @@ impl Timers {
         checked.map_err(|full| TableFull { used: full.used + index_bytes, ..full })
     }
 
-    /// A row, and why it has not fired although it is due.
+    /// A row, and why it has not fired although it is due, or why it skips occurrences.
     fn pending(&self, cx: &Staging<'_, impl Journal>, row: &Row) -> Pending {
         let due = timer_of(row).filter(|timer| timer.due_us <= cx.stamps.steady.timer_us());
         let failure = due.and_then(|timer| self.agenda.queue(timer.queue)).and_then(QueueTimers::failure);
-        Pending { row: row.clone(), failure: failure.cloned() }
+        let skipping = Recurring::of(row).filter(|schedule| schedule.recurrence.skipped > 0);
+        // The cause is left out if finding it would need a read.
+        let cause = skipping.and_then(|schedule| schedule.unfinished(cx).ok()?);
+        let skips = cause.map(|cause| Failure { attempts: 0, error: format!("skipped: {cause}").into() });
+        Pending { row: row.clone(), failure: failure.cloned().or(skips) }
     }
 
     fn next_ready_us(&self) -> Option<u64> {

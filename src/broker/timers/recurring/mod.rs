@@ -94,31 +94,39 @@ impl<'a> Recurring<'a> {
         keys.decryptor().payload(entry.id, entry.payload).map(<[u8]>::to_vec)
     }
 
-    /// The time up to which no occurrence may run again. A mark that is far ahead was made by a wrong clock, and
-    /// waiting for it would silence the schedule.
+    /// The time up to which no occurrence may run after a step of the clock. A mark that is far ahead was made by a wrong
+    /// clock, and waiting for it would silence the schedule.
     fn floor(&self, now: Now) -> WallTime {
-        let marks = [self.recurrence.handled, self.recurrence.highest];
-        marks.into_iter().filter(|mark| mark.0 <= now.wall.0 + WAIT_US).max().unwrap_or_default()
+        let Recurrence { handled, highest, .. } = self.recurrence;
+        let marks = [(handled, WAIT_US), (highest, 0)].into_iter();
+        marks
+            .filter_map(|(mark, wait_us)| (mark.0 <= now.wall.0 + wait_us).then_some(mark))
+            .max()
+            .unwrap_or_default()
     }
 
     fn mark_handled(&mut self, time: WallTime) {
         (self.recurrence.handled, self.recurrence.highest) = (time, self.recurrence.highest.max(time));
     }
 
+    /// The first occurrence after a time, except for the marked ones, which a clock that was ahead has already run.
+    fn first_after(&self, calendar: &Calendar, time: WallTime) -> Option<WallTime> {
+        calendar.after(time).find(|next| ![self.recurrence.handled, self.recurrence.highest].contains(next))
+    }
+
     /// Its next occurrence by the wall clock as it is set now.
     fn next_time(&self, calendar: &Calendar, now: Now) -> Option<WallTime> {
-        let (mut time, floor) = (self.next()?, self.floor(now));
-        if now.has_stepped_since(time, self.timer.due_us) {
-            time = match time > now.wall {
-                true => calendar.after(now.wall).next()?,
-                // No time has passed during a step, so the occurrences that it skipped count as one.
-                false => {
-                    let late_us = now.timer_us.saturating_sub(self.timer.due_us);
-                    calendar.missed(time, WallTime(now.wall.0.saturating_sub(late_us)), 1)
-                }
-            };
+        let (time, floor) = (self.next()?, self.floor(now));
+        if !now.has_stepped_since(time, self.timer.due_us) {
+            return Some(time);
         }
-        if time > floor { Some(time) } else { calendar.after(floor).next() }
+        if time > now.wall {
+            return self.first_after(calendar, now.wall.max(floor));
+        }
+        // No time has passed during a step, so the occurrences that it skipped count as one.
+        let late_us = now.timer_us.saturating_sub(self.timer.due_us);
+        let missed = calendar.missed(time, WallTime(now.wall.0.saturating_sub(late_us)), 1);
+        if missed > floor { Some(missed) } else { self.first_after(calendar, floor) }
     }
 
     /// Its row with this next occurrence.
@@ -131,12 +139,27 @@ impl<'a> Recurring<'a> {
         Row::new(&schedule_key(timer.queue, timer.key), &timer.encode_value(), cx.stamp().0, None)
     }
 
-    /// Whether a consumer group has yet to finish its last message.
-    fn is_unfinished(&self, cx: &Staging<'_, impl Journal>) -> Result<bool, Wait> {
-        let Some(run) = self.recurrence.last_run else { return Ok(false) };
-        let Some(partition) = cx.state.partition(run.partition)? else { return Ok(false) };
-        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(false) };
-        Ok(cx.state.first_needed(queue, partition).map_err(|lookup| Wait::Index(vec![lookup]))? <= run.offset)
+    /// If its last message is unfinished, says which consumer group has yet to finish it.
+    pub(super) fn unfinished(&self, cx: &Staging<'_, impl Journal>) -> Result<Option<String>, Wait> {
+        let Some(run) = self.recurrence.last_run.filter(|_| self.recurrence.rule.skips_unfinished) else {
+            return Ok(None);
+        };
+        let Some(partition) = cx.state.partition(run.partition)?.filter(|it| it.start <= run.offset) else {
+            return Ok(None);
+        };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(None) };
+        for consumer in cx.state.consumers(queue) {
+            if cx.state.position(partition, consumer).map_err(|lookup| Wait::Index(vec![lookup]))?.next
+                <= run.offset
+                && let Some((group, _)) = cx.state.describe(consumer)
+            {
+                return Ok(Some(format!("the previous run is unfinished in consumer group {group:?}")));
+            }
+        }
+        Ok(queue
+            .groups
+            .is_empty()
+            .then(|| "the previous run is unfinished, and the queue has no consumer".to_owned()))
     }
 
     /// Stages one message, and returns the row that records it, or why the queue does not take it. The message replaces
@@ -150,6 +173,9 @@ impl<'a> Recurring<'a> {
         next: Option<WallTime>,
         now: Now,
     ) -> Result<Result<Row, String>, Wait> {
+        // A manual run must not hide an occurrence that is still running.
+        let running =
+            self.unfinished(cx)?.and(self.recurrence.last_run).map(|run| (run.partition, run.offset));
         let (queue, id, mut entry) = (self.timer.queue, MessageId(cx.mint_lease().0), Vec::new());
         let encoded = self.content(cx.encryption.keys()).and_then(|payload| {
             let (hash, transaction_id) = (id_hash(cx.state.log(), transaction_id), transaction_id.into());
@@ -175,7 +201,7 @@ impl<'a> Recurring<'a> {
             .zip(name)
             .and_then(|(queue, name)| cx.state.loaded_named(queue, name));
         if let Some(partition) = id.and_then(|id| cx.state.loaded(id)) {
-            let (partition, offset) = (partition.id, Offset(partition.next.0 - 1));
+            let (partition, offset) = running.unwrap_or((partition.id, Offset(partition.next.0 - 1)));
             stored.recurrence.last_run = Some(LastRun { at: now.wall, transaction_id, partition, offset });
             stored.recurrence.skipped = 0;
         }
@@ -206,13 +232,14 @@ pub(super) fn take_turn(
     };
     let time = calendar.missed(first, now.wall, if rule.catch_up == CatchUp::All { CATCH_UP_MAX } else { 1 });
     let is_missed = now.wall.0 - time.0 > LATE_US.min(now.timer_us.saturating_sub(opened_us));
-    let next = calendar.after(time).next();
-    schedule.mark_handled(time);
+    let next = schedule.first_after(&calendar, time);
+    // A skipped occurrence is not marked, so it runs if the clock was wrong and comes to its time again.
     let reason = if is_missed && rule.catch_up == CatchUp::None {
-        "it was missed, and catchUp is none"
-    } else if rule.skips_unfinished && schedule.is_unfinished(cx)? {
-        "the previous one is unfinished"
+        "it was missed, and catchUp is none".to_owned()
+    } else if let Some(reason) = schedule.unfinished(cx)? {
+        reason
     } else {
+        schedule.mark_handled(time);
         // A missed occurrence may have run in an interval that a restore has lost.
         let since = WallTime(if is_missed { 0 } else { time.0 });
         return Ok(schedule.store(cx, uses, (&occurrence_id(schedule.timer.key, time), since), next, now)?);

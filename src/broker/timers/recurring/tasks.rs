@@ -19,6 +19,7 @@ use crate::broker::timers::Timers;
 use crate::broker::timers::agenda::{QUEUE_BYTES, memory_bytes};
 use crate::broker::timers::fire::Batch;
 use crate::broker::timers::query::Pending;
+use crate::encryption::KeyId;
 use crate::format::attribute::team::Quota;
 use crate::format::recurrence::{CatchUp, Recurrence, Rule, SINCE_FORMAT};
 use crate::format::row::Space;
@@ -78,7 +79,8 @@ impl Task for DeclareSchedule {
             },
             recurrence: Recurrence { rule, ..old.map(|old| old.recurrence).unwrap_or_default() },
         };
-        let content = |schedule: &Recurring<'_>| schedule.content(cx.encryption.keys()).ok();
+        let content =
+            |it: &Recurring<'_>| (KeyId::of_entries(it.timer.entry), it.content(cx.encryption.keys()).ok());
         if let Some((row, old)) = current.as_ref().zip(old)
             && (old.recurrence.rule, old.timer.partition, content(&old))
                 == (rule, new.timer.partition, content(&new))
@@ -119,7 +121,7 @@ impl Recurring<'_> {
     /// Gives up the occurrences until now, and returns the next one.
     fn start(&mut self, now: Now) -> Option<WallTime> {
         self.mark_handled(now.wall.max(self.floor(now)));
-        Calendar::of(&self.recurrence.rule).ok()?.after(self.recurrence.handled).next()
+        self.first_after(&Calendar::of(&self.recurrence.rule).ok()?, self.recurrence.handled)
     }
 }
 

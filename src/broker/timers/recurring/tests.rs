@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::occurrence_id;
 use super::tasks::{Action, ControlSchedule, DeclareSchedule};
+use super::{Recurring, occurrence_id};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::state::journal::memory::Staged;
@@ -162,6 +162,17 @@ fn an_occurrence_is_skipped_until_the_previous_one_is_acknowledged() {
     assert_eq!(bench.spans(Pop { auto_ack: true, ..pop("q") }), span("s", 0, 0));
     run_for(&mut bench, 2, MINUTE);
     assert_ran(&bench, MINUTE, [1, 4]);
+    // The occurrence is still unfinished after a manual run.
+    let before = Recurring::of(bench.core.state.rows(Space::Timers).scan(&[], None).next().unwrap())
+        .unwrap()
+        .recurrence
+        .last_run
+        .unwrap()
+        .offset;
+    control(&mut bench, Action::Run);
+    let row = bench.core.state.rows(Space::Timers).scan(&[], None).next().unwrap();
+    let run = Recurring::of(row).unwrap().recurrence.last_run.unwrap();
+    assert!(run.offset == before && run.transaction_id.ends_with("-manual"));
 }
 
 #[test]
@@ -184,6 +195,26 @@ fn a_clock_that_jumps_and_is_corrected_causes_no_flood_and_no_silence() {
         set_wall(&mut bench, START + 4 * MINUTE);
         run_for(&mut bench, 2, MINUTE);
         assert_ran(&bench, MINUTE, [1, 2].into_iter().chain(wrong).chain([5, 6]));
+    }
+}
+
+#[test]
+fn no_occurrence_is_lost_after_a_clock_that_was_briefly_ahead() {
+    // The last occurrence of the wrong clock has run early, unless it counted as missed.
+    for (catch_up, jump_us, early) in
+        [(CatchUp::All, 120 * SECOND, Some(12)), (CatchUp::None, 200 * SECOND, None)]
+    {
+        let (mut bench, every) = (bench(), if early.is_some() { 10 } else { 130 });
+        declare(&mut bench, "s", "", |task| (task.every_seconds, task.catch_up) = (every, catch_up));
+        set_wall(&mut bench, START + jump_us);
+        set_wall(&mut bench, START);
+        run_for(&mut bench, 30, 10 * SECOND);
+        let is_due = |tens: &i64| (START / SECOND + 10 * tens.cast_unsigned()).is_multiple_of(every.into());
+        assert_ran(
+            &bench,
+            10 * SECOND,
+            early.into_iter().chain((1..=30).filter(is_due).filter(|it| Some(*it) != early)),
+        );
     }
 }
 
@@ -220,8 +251,10 @@ fn deleting_the_queue_removes_its_schedules() {
     assert!(bench.core.state.rows(Space::Timers).is_empty() && bench.core.state.queue_named("q").is_none());
 }
 
-/// The offsets from UTC in 2027, in half hours, each with the day of the year and the half hour in UTC at which it begins.
-const ZONES: [(&str, [(i64, i64, i64); 3]); 5] = [
+/// The offsets from UTC in 2027, in half hours, each after the day of the year and the half hour in UTC at which it begins.
+type Offsets = [(i64, i64, i64); 3];
+
+const ZONES: [(&str, Offsets); 5] = [
     ("Europe/Rome", [(0, 0, 2), (86, 2, 4), (303, 2, 2)]),
     ("America/New_York", [(0, 0, -10), (72, 14, -8), (310, 12, -10)]),
     ("America/Santiago", [(0, 0, -6), (93, 6, -8), (247, 8, -6)]),
@@ -287,7 +320,7 @@ impl Plan {
 }
 
 /// For each half hour of the test, the local time and the latest local time that the zone had reached before.
-fn local_times(changes: [(i64, i64, i64); 3]) -> Vec<(i64, i64)> {
+fn local_times(changes: Offsets) -> Vec<(i64, i64)> {
     let local = |utc| utc + changes.iter().rfind(|(day, time, _)| day * 48 + time <= utc).unwrap().2;
     let mut reached = local(FIRST);
     let times = (FIRST + 1..=FIRST + SLOTS).map(local).map(|now| {
