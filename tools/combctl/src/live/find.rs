@@ -75,6 +75,21 @@ struct Page {
     search: Option<Value>,
 }
 
+/// A cursor also passes a message whose operation was terminated in the review queue, which is not a completion.
+fn mark_terminated(message: &mut Value) {
+    let links = rows(&message["operations"]).iter().filter(|link| link["state"] == "terminal_failure");
+    let terminated: Vec<Value> = links.map(|link| link["group"].clone()).collect();
+    let mark = |state: Option<&mut Value>| {
+        state
+            .into_iter()
+            .filter(|state| **state == "completed")
+            .for_each(|state| *state = "terminated".into());
+    };
+    mark(message.get_mut("status").filter(|_| !terminated.is_empty()));
+    let groups = message.get_mut("consumerGroups").and_then(Value::as_array_mut).into_iter().flatten();
+    groups.filter(|group| terminated.contains(&group["name"])).for_each(|group| mark(group.get_mut("state")));
+}
+
 /// A message, each group's state, and the commands that show more.
 fn describe(json: &RawValue) -> String {
     // Fields are parsed one by one, so that the payload's numbers and nesting stay as they are.
@@ -85,6 +100,7 @@ fn describe(json: &RawValue) -> String {
         _ => (name, serde_json::from_str(json.get()).unwrap_or_default()),
     };
     let mut message: Value = fields.into_iter().map(parse).collect();
+    mark_terminated(&mut message);
     let caveats: Vec<String> = rows(&message["caveats"]).iter().map(plain).collect();
     if !caveats.is_empty()
         && let Some(Value::String(status)) = message.get_mut("status")
@@ -161,6 +177,11 @@ impl Find {
             queues::require(client, queue)?;
         }
         listing.finish()?;
+        if found == 0 && !output.is_json {
+            warn(
+                "delayed messages are listed by `combctl timers list`, and expired ones in a review queue by `combctl operations find`",
+            );
+        }
         if unreadable > 0 {
             warn(&format!(
                 "{} could not be read or decrypted; see `combctl status`",

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use hyper::Method;
 use jiff::Timestamp;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use self::bulk::{Matching, Selected};
 use super::confirm::{Confirm, Plan};
@@ -109,12 +109,20 @@ pub(crate) struct Reconcile {
     /// Reason to record in the ledger.
     #[arg(long, value_parser = name)]
     reason: Option<String>,
+    /// With did-not-happen: end the operation in the same commit, so that no worker attempts it again.
+    #[arg(long, requires = "reason")]
+    terminate: bool,
     #[command(flatten)]
     decision: Decision,
 }
 
 impl Reconcile {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        if self.terminate && (matches!(self.outcome, Outcome::Happened) || self.decision.ids.len() != 1) {
+            return Err(Failure::Plain(
+                "--terminate needs --outcome did-not-happen and exactly one operation id".into(),
+            ));
+        }
         let mut fields: Vec<(_, Value)> = vec![
             ("resultId", self.result_id.clone().into()),
             ("source", self.source.clone().into()),
@@ -127,12 +135,19 @@ impl Reconcile {
                     "--result-id, --source and --observed-at need --outcome happened".into(),
                 ));
             }
+            Outcome::DidNotHappen if self.terminate => {
+                ("did_not_happen", "record that the effect did not happen, and terminate it")
+            }
             Outcome::DidNotHappen => {
                 ("did_not_happen", "record that the effect did not happen, which allows another attempt")
             }
         };
         fields.extend([("outcome", outcome.into()), ("reason", self.reason.clone().into())]);
-        self.decision.submit(session, &Step { name: "reconcile", effect, fields })
+        let step = Step { name: "reconcile", effect, fields };
+        match self.decision.ids.first().filter(|_| self.terminate) {
+            Some(id) => self.decision.submit_one(session, &step, &id.to_string(), true),
+            None => self.decision.submit(session, &step),
+        }
     }
 }
 
@@ -192,7 +207,7 @@ impl Step {
 impl Decision {
     fn submit(&self, session: &Session, step: &Step) -> Result<bool, Failure> {
         if let [id] = self.ids.as_slice() {
-            return self.submit_one(session, step, &id.to_string());
+            return self.submit_one(session, step, &id.to_string(), false);
         }
         if self.attempt.is_some() || step.field("resultId").is_some() {
             return Err(Failure::Plain(
@@ -206,7 +221,13 @@ impl Decision {
     }
 
     /// The request names the attempt and fence that the user saw, so that it cannot apply to a later attempt.
-    fn submit_one(&self, session: &Session, step: &Step, id: &str) -> Result<bool, Failure> {
+    fn submit_one(
+        &self,
+        session: &Session,
+        step: &Step,
+        id: &str,
+        terminates: bool,
+    ) -> Result<bool, Failure> {
         let client = &session.client;
         let operation = get(client, id)?;
         let by = self.operator.name(client)?;
@@ -219,9 +240,11 @@ impl Decision {
             affected: operation,
         };
         self.confirm.run(session, plan, || {
-            let response = client
-                .change(Method::POST, &Route::api(&["operations", id, step.name]), body)
-                .inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
+            let response = match terminates {
+                true => reconcile_and_terminate(client, id, body),
+                false => client.change(Method::POST, &Route::api(&["operations", id, step.name]), body),
+            };
+            let response = response.inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
             let contradiction = step.contradiction(&response).inspect(|text| warn(text));
             let mut text = format!("Operation {id} is now {}.", plain(&response["state"]));
             if response["localCommitRequired"] == true
@@ -238,6 +261,21 @@ impl Decision {
             }
             print::result(session.output, &response, &[text]).map(|_| contradiction.is_none())
         })
+    }
+}
+
+/// Takes both steps or neither, and returns the operation.
+fn reconcile_and_terminate(client: &Client, id: &str, mut reconcile: Value) -> Result<Value, Failure> {
+    let terminate = json!({"operationId": id, "step": "terminate", "by": reconcile["reconciler"], "reason": reconcile["reason"]});
+    (reconcile["operationId"], reconcile["step"]) = (id.into(), "reconcile".into());
+    let response = client.change(
+        Method::POST,
+        &Route::api(&["transaction"]),
+        json!({"steps": [reconcile, terminate]}),
+    )?;
+    match response["success"] == true {
+        true => get(client, id),
+        false => Err(Failure::Plain(format!("nothing was recorded: {}", plain(&response["error"])))),
     }
 }
 

@@ -7,7 +7,11 @@ use super::Cli;
 
 /// Makes this many operations indeterminate. The first has the reason `timeout`, and the others `KeyError`.
 async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
-    let desk = Desk::new(name, json!({})).await;
+    indeterminate_under(name, count, json!({})).await
+}
+
+async fn indeterminate_under(name: &str, count: usize, contract: serde_json::Value) -> (Desk, Cli, Vec<Job>) {
+    let desk = Desk::new(name, contract).await;
     let cli = Cli::of(&desk.lane);
     cli.feed("push Q -p P", "{}\n".repeat(count), 0);
     let jobs = desk.reserve_all(count).await;
@@ -21,6 +25,23 @@ async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
     desk.lane.api.post("/api/v1/operations/batch", &json!({"steps": steps.collect::<Vec<_>>()})).await;
     assert_eq!(cli.rows("operations list -q Q --state indeterminate --all").len(), count);
     (desk, cli, jobs)
+}
+
+#[tokio::test]
+async fn an_unknown_outcome_is_cancelled_in_one_commit() {
+    let (desk, cli, jobs) =
+        indeterminate_under("cancelled", 1, json!({"indeterminate": {"order": "park"}})).await;
+    let cancel =
+        "operations reconcile --by on-call --outcome did-not-happen --terminate --reason withdrawn --yes";
+    cli.fails(&format!("{cancel} -q Q"), 2, "exactly one operation id");
+    desk.ack(&jobs[0], "retry").await;
+    testkit::wait::until(async || desk.operation(jobs[0].id()).await["inLane"] == true).await;
+    desk.wait_for_attempt_end(jobs[0].id()).await;
+    cli.fails(&format!("{cancel} {} --attempt older", jobs[0].id()), 2, "nothing was recorded");
+    assert_eq!(desk.state(jobs[0].id()).await, "effect_indeterminate");
+    assert_eq!(cli.json(&format!("{cancel} {}", jobs[0].id()))["verdict"], "failed");
+    let found = cli.text(&format!("find {} -q Q", jobs[0].message.transaction_id));
+    assert!(found.contains("terminated") && !found.contains("completed"), "{found}");
 }
 
 #[tokio::test]
