@@ -211,6 +211,7 @@ impl From<RequestError> for Error {
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
             RequestError::Ambiguous(_) => (ErrorKind::InvalidInput, "ambiguous", None),
+            RequestError::PayloadDiffers(_) => (ErrorKind::Conflict, "payload_differs", None),
             RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),
         };
         Error::new(kind, code, error.to_string()).retry_in(retry_seconds)

@@ -13,15 +13,20 @@ use serde_json::value::RawValue;
 
 use super::batch::{Item, PushBatch};
 use super::error::clip;
+use super::evidence::differing::{Repeated, differing};
 use super::headers::{self, Headers};
 use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
 use super::time::{bad_time, instant};
 use super::{Error, ErrorKind, Service};
+use crate::broker::protocol::{PushGroup, RequestError};
+use crate::broker::queue::push::check::CheckPush;
 pub(crate) use crate::broker::timers::query::ListTimers;
 use crate::broker::timers::query::{CountTimers, ListTimerQueues, Pending};
 use crate::broker::timers::schedule::{ChangeTimers, Schedule};
 pub(crate) use crate::broker::timers::schedule::{TimerOp, TimerOutcome};
+use crate::format::entry::Entry;
+use crate::format::headers::split_headers;
 use crate::format::timer::delayed_key;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::from_text;
@@ -359,8 +364,41 @@ impl Service {
         Ok(Schedule { message, delay_us: (delay_ms * 1000.0).ceil() as i64, at, client_encrypted })
     }
 
+    /// Under a contract, rejects a delayed push that repeats the id of a stored message with other data.
+    pub(super) async fn compare_delayed(&self, ops: &[TimerOp]) -> Result<(), Error> {
+        let delayed = ops.iter().filter(|op| op.by_id).filter_map(|op| Some(&op.schedule.as_ref()?.message));
+        if !self.status.has_contracts() || delayed.clone().next().is_none() {
+            return Ok(());
+        }
+        charge(delayed.clone().map(|message| 2 * message.entries.len()).sum())?;
+        let copies = delayed.clone().map(|PushGroup { queue, partition, entries, items, .. }| PushGroup {
+            queue: queue.clone(),
+            partition: partition.clone(),
+            entries: entries.clone(),
+            items: items.clone(),
+            packed: None,
+        });
+        let (_, verdicts) = self.run(CheckPush::new(copies.collect())).await?;
+        for (message, verdict) in delayed.zip(verdicts.concat()) {
+            let Some((partition, (entry, _))) = verdict.contracted.zip(Entry::decode(&message.entries).ok())
+            else {
+                continue;
+            };
+            let plain = self.status.encryption.keys().decryptor().payload(entry.id, entry.payload)?.to_vec();
+            let (payload, transaction_id) =
+                (str::from_utf8(split_headers(&plain).1).unwrap_or_default(), &*entry.transaction_id);
+            let repeated =
+                Repeated { index: 0, queue: &message.queue, transaction_id, payload, partition, verdict };
+            if !Box::pin(differing(self, &[repeated])).await?.is_empty() {
+                return Err(RequestError::PayloadDiffers(transaction_id.to_owned()).into());
+            }
+        }
+        Ok(())
+    }
+
     /// Applies the operations atomically.
     pub(crate) async fn change_timers(&self, ops: Vec<TimerOp>) -> Result<Vec<TimerOutcome>, Error> {
+        self.compare_delayed(&ops).await?;
         Ok(self.within(Duration::ZERO, self.handle()?.run(ChangeTimers(ops))).await??)
     }
 

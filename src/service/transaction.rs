@@ -74,6 +74,9 @@ impl<'a> TransactionBatch<'a> {
     ) -> Result<(RiderReply, Vec<Place<'a>>), Error> {
         let TransactionBatch { service, pushes, mut steps, required, acks, delays } = self;
         service.check_decisions(&mut steps).await?;
+        if !riders.timers.is_empty() {
+            Box::pin(service.compare_delayed(&riders.timers)).await?;
+        }
         // The result of a timed-out attempt goes only to a caller with the same scope.
         let scope = service.scope();
         let (pushes, mut places) = pushes.finish();

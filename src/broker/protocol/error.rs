@@ -33,6 +33,12 @@ pub(crate) enum RequestError {
     /// The request must name one thing, and matches several.
     #[error("{0}")]
     Ambiguous(&'static str),
+    /// Under a contract, a delayed push repeats this transaction id with other data.
+    #[error(
+        "the queue has a contract, and already has the transaction id {0:?} with different data; nothing was stored: use \
+         another id, or cancel the pending message first"
+    )]
+    PayloadDiffers(String),
     /// The request needs offloaded messages, and the archive does not deliver them.
     #[error(
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"
@@ -82,7 +88,7 @@ impl RequestError {
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
-            RequestError::Ambiguous(_) => "a request that is not ambiguous",
+            RequestError::Ambiguous(_) | RequestError::PayloadDiffers(_) => "a request that is not ambiguous",
             RequestError::GroupRenamed(_) => "the old name of a renamed group to be freed",
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))

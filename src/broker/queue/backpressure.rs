@@ -57,6 +57,21 @@ fn raised(limit: BacklogLimit, allowed: Size) -> BacklogLimit {
     }
 }
 
+fn limit_of(cx: &Staging<'_, impl Journal>, name: &str) -> BacklogLimit {
+    let stored = cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id));
+    stored.unwrap_or_else(|| options_on_use(cx, name).extensions).max_backlog
+}
+
+/// Rejects a message that exceeds its queue's limit by itself. As a timer, it would hold back all later ones.
+pub(in crate::broker) fn check_size(
+    cx: &Staging<'_, impl Journal>,
+    message: &PushGroup,
+) -> Result<(), RequestError> {
+    let size = Size { messages: 1, bytes: message.entries.len() as u64 };
+    let full = exceeded(&message.queue, limit_of(cx, &message.queue), Size::default(), size);
+    full.map_or(Ok(()), |full| Err(RequestError::BacklogFull(Box::new(full))))
+}
+
 /// Checks all pushes of a request against `maxBacklog`. `moved` are the cursors that the same commit advances.
 pub(super) fn admit_pushes(
     cx: &mut Staging<'_, impl Journal>,
@@ -95,9 +110,7 @@ fn admit(
     let mut admitted = BTreeMap::new();
     for (name, pushes) in by_queue {
         let queue = cx.state.queue_named(name).map(|queue| queue.id);
-        let limit = queue
-            .map_or_else(|| options_on_use(cx, name).extensions, |queue| cx.state.policy(queue))
-            .max_backlog;
+        let limit = limit_of(cx, name);
         if limit == BacklogLimit::default() {
             continue;
         }

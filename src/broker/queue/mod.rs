@@ -1,7 +1,7 @@
 //! Writes to queues: configuration, pushes, transactions, and the removal and replay of dead letters.
 
 pub(super) mod append;
-mod backpressure;
+pub(super) mod backpressure;
 pub(crate) mod dead_letters;
 pub(crate) mod ephemeral;
 mod growth;

@@ -1,18 +1,22 @@
 //! Finds out, when a timer is scheduled, whether deduplication would drop its message.
 
+use hashbrown::{HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::agenda::Agenda;
+use super::schedule::{Schedule, TimerOp};
 use super::timer_of;
-use crate::broker::protocol::PushGroup;
+use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
-use crate::format::entry;
-use crate::format::timer::Timer;
+use crate::format::entry::{self, Entry};
+use crate::format::headers::split_headers;
+use crate::format::row::Space;
+use crate::format::timer::{Timer, row_key};
 use crate::index::{IdHit, Lookup};
 use crate::types::{IdHash, Offset, PartitionId};
 
@@ -76,6 +80,40 @@ pub(super) fn repeats_id(
             && message.items.iter().any(|item| item.hash == id_of(&old))
     });
     (is_acked || is_inherited) && cx.allows_format(Timer::REPEATS_SINCE_FORMAT)
+}
+
+/// Under a contract, rejects a delayed push whose id is pending with other data, in the table or earlier in `ops`.
+pub(super) fn check_payloads(cx: &Staging<'_, impl Journal>, ops: &[TimerOp]) -> Result<(), RequestError> {
+    let has_contract = |op: &&TimerOp| {
+        let mut groups = cx.state.queue_named(&op.queue).into_iter().flat_map(|queue| queue.groups.values());
+        op.by_id && groups.any(|group| cx.state.ledger.contract(*group).is_some())
+    };
+    let data = |entry: &[u8]| {
+        let (entry, _) = Entry::decode(entry).ok()?;
+        Some(
+            split_headers(cx.encryption.keys().decryptor().payload(entry.id, entry.payload).ok()?).1.to_vec(),
+        )
+    };
+    // By queue and the key's prefix, which has only the transaction id.
+    let (mut earlier, mut withdrawn) = (HashMap::new(), HashSet::new());
+    for op in ops.iter().filter(has_contract) {
+        let id = (&op.queue, op.key.rsplit_once(':').unwrap_or_default().0);
+        let Some(Schedule { message, .. }) = &op.schedule else {
+            withdrawn.insert(id);
+            continue;
+        };
+        let pending = cx.state.rows(Space::Timers).get(&row_key(&op.queue, &op.key)).and_then(timer_of);
+        let first =
+            *earlier.entry((&op.queue, &op.key)).or_insert(pending.map_or(&*message.entries, |it| it.entry));
+        if first != message.entries
+            && !withdrawn.contains(&id)
+            && data(first).is_some_and(|it| Some(it) != data(&message.entries))
+        {
+            let id = Entry::decode(first).map(|(entry, _)| entry.transaction_id.to_string());
+            return Err(RequestError::PayloadDiffers(id.unwrap_or_default()));
+        }
+    }
+    Ok(())
 }
 
 /// The collision of a timer that was just staged. `repeats_id` has made the lookups in this step.

@@ -3,10 +3,11 @@
 use hashbrown::HashSet;
 
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
-use super::duplicates::{Collision, collision, repeats_id, stored_copy};
+use super::duplicates::{Collision, check_payloads, collision, repeats_id, stored_copy};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
+use crate::broker::queue::backpressure::check_size;
 use crate::broker::queue::push::need_partitions;
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
@@ -95,6 +96,7 @@ impl Rider for TimerRider<'_> {
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
         need_partitions(cx, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
+        check_payloads(cx, self.ops)?;
         let agenda = &self.timers.agenda;
         let (mut added, mut freed, mut new_queues) = (0, 0, HashSet::new());
         let (mut plan, mut asked) = (Vec::with_capacity(self.ops.len()), Vec::new());
@@ -114,6 +116,9 @@ impl Rider for TimerRider<'_> {
                     stored = stored_copy(cx, message, 0, &mut asked).map(|(_, hit)| hit.id);
                 }
                 if stored.is_none() {
+                    if op.by_id {
+                        check_size(cx, message)?;
+                    }
                     value_bytes = timer.value_bytes();
                     added += rows::memory_bytes(key.len(), value_bytes) + TIMER_BYTES;
                     if agenda.queue(&op.queue).is_none() && new_queues.insert(&op.queue) {

@@ -42,6 +42,35 @@ async fn a_resent_delayed_push_delivers_once_before_and_after_its_firing() {
 }
 
 #[tokio::test]
+async fn a_delayed_push_that_would_be_dropped_or_block_its_queue_is_rejected() {
+    let desk = testkit::desk::Desk::new("delays", json!({})).await;
+    let lane = &desk.lane;
+    lane.configure(json!({"maxBacklog": {"bytes": 2000}})).await;
+    desk.push("stored", json!("stored")).await;
+    let same =
+        send(lane, &[delayed(lane, "stored", HOUR), delayed(lane, "a", HOUR), delayed(lane, "a", 0)]).await;
+    assert_eq!(column(&same, "status"), json!(["duplicate", "scheduled", "duplicate"]));
+    let other = |id| with(delayed(lane, id, HOUR), json!({"data": 2}));
+    let large = with(delayed(lane, "c", HOUR), json!({"data": "x".repeat(2000)}));
+    for (timers, status) in [
+        (json!([other("stored")]), 409),
+        (json!([other("a")]), 409),
+        (json!([delayed(lane, "b", HOUR), other("b")]), 409),
+        (json!([large]), 429),
+    ] {
+        assert_eq!(lane.api.post("/api/v1/timers", &timers).await.status, status, "{timers}");
+        assert_eq!(
+            lane.api.post("/api/v1/transaction", &json!({"timers": timers})).await.status,
+            status,
+            "{timers}"
+        );
+    }
+    let moved = send(lane, &[withdraw(lane, "a"), other("a")]).await;
+    assert_eq!(column(&moved, "status"), json!(["cancelled", "scheduled"]));
+    assert_eq!(read(lane, "?mode=count").await["count"], 1);
+}
+
+#[tokio::test]
 async fn a_withdrawal_cancels_exactly_the_message_with_its_id() {
     let lane = Lane::new("delays");
     let (other, at) = (lane.partition("a:b"), "2031-01-01T01:00:00+01:00");
@@ -179,7 +208,8 @@ async fn skipped_occurrences_are_shown_counted_and_logged() {
             .text
             .contains(&format!("queen_timers_skipped_total {skipped}"))
     );
-    lane.api.daemon.expect_log("the previous one is unfinished");
+    lane.api.daemon.expect_log("the previous run is unfinished");
+    assert!(schedule(&lane, "s").await["lastError"].as_str().unwrap().contains("no consumer"));
     assert_eq!(lane.ids().await.len(), 1);
 }
 

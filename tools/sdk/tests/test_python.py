@@ -150,6 +150,6 @@ def test_a_lookup_receives_the_message_only_if_it_needs_it() -> None:
     def decorated(function):
         return functools.wraps(function)(lambda *arguments: function(*arguments))
 
-    needing = [lambda key, order: None, decorated(lambda key, message: None)]
+    needing = [lambda key, order: None, lambda key, message=None: None, decorated(lambda key, message: None)]
     others = [lambda key: None, lambda key, limit=1: None, decorated(lambda key, session: None), {}.get]
     assert all(map(takes_message, needing)) and not any(map(takes_message, others))

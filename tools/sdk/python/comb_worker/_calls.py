@@ -84,11 +84,13 @@ def is_async(function: Callable[..., object]) -> bool:
 
 
 def takes_message(lookup: Callable[..., object]) -> bool:
-    """Whether a lookup needs a second argument. Behind a decorator, which may supply others, it must be `message`."""
+    """Whether a lookup takes a second argument. If that is optional, or behind a decorator, it must be `message`."""
 
     def required(follow_wrapped: bool) -> list[str]:
         parameters = inspect.signature(lookup, follow_wrapped=follow_wrapped).parameters.values()
-        return [each.name for each in parameters if each.default is each.empty and each.kind < each.VAR_POSITIONAL]
+        positional = [each for each in parameters if each.kind < each.VAR_POSITIONAL]
+        named = positional[1:2] if [each.name for each in positional[1:2]] == ["message"] else []
+        return [each.name for each in positional if each.default is each.empty or each in named]
 
     try:
         return len(required(False)) == 2 or (not required(False) and required(True)[1:] == ["message"])

@@ -281,6 +281,7 @@ class Publisher:
         stored, *results = response["results"][-1 - len(timers) :]
         self._version = stored["version"]
         outcomes = zip(timers, results, strict=True)
-        if names := [(timer["queue"], timer["txn"]) for timer, result in outcomes if result["status"] == "duplicate"]:
+        repeats = [timer for timer, result in outcomes if result["status"] == "duplicate" or result.get("duplicate")]
+        if names := [(timer["queue"], timer["txn"]) for timer in repeats]:
             message = "deleted delayed rows of %s whose transaction ids are already pending or stored: %r"
             log.warning(message, self._table.name, names)

@@ -25,7 +25,8 @@ const NEVER_SECONDS = 50 * 365 * 24 * 3600;
 
 type Version = number | bigint;
 type Verdict = { duplicate?: boolean; payloadDiffers?: boolean; deduplicates?: boolean; keepsOrder?: boolean };
-type Committed = { success: boolean; reason: string; error: string; results: { version: Version; status?: string }[] };
+type Result = { version: Version; status?: string; duplicate?: boolean };
+type Committed = { success: boolean; reason: string; error: string; results: Result[] };
 
 /** The receipt has changed since the batch was read. */
 class Overtaken extends Error {}
@@ -282,7 +283,8 @@ export class Publisher {
     await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);
     this.#version = stored?.version;
-    const duplicates = timers.filter((_, index) => results[index]?.status === "duplicate");
+    const isRepeat = results.map((result) => result.status === "duplicate" || result.duplicate);
+    const duplicates = timers.filter((_, index) => isRepeat[index]);
     if (duplicates.length) {
       this.transport.log.warn(
         `deleted delayed rows of ${this.table.sql.name} whose transaction ids are already pending or stored: ` +
