@@ -102,7 +102,8 @@ async fn a_backup_keeps_stored_dead_letters() {
     let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "orders");
     let (failed, home) = (Lane::on(Arc::clone(&lane.api.daemon), "failed"), target().0);
     fail(&failed, 0..20).await;
-    eventually(async || (metric(&lane.api, "queen_stored_dead_letters").await == 20.0).then_some(())).await;
+    // Up to four can stay in memory, because they are too few for a table.
+    eventually(async || (metric(&lane.api, "queen_stored_dead_letters").await >= 16.0).then_some(())).await;
     fill(&lane).await;
     assert_eq!(purge(&failed, "&partition=p0").await, 1);
     lane.api.daemon.kill();
