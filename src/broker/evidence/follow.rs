@@ -293,7 +293,8 @@ fn charged_for_expiry(
     if delivery.lease != lease.id || note::UNPROVEN_ACK.is_on(known) || owner_lives(cx, known) {
         return None;
     }
-    if was_freed_during(known, lease) {
+    // A lease's time has only milliseconds, so a termination just before it would seem to be during it.
+    if was_freed_during(known, lease) && !failure_step::is_missing(known) {
         return None;
     }
     // Duplicates that expire together are one failure.
