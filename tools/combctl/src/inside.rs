@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use comb::io::{Usage, keep_large_blocks_apart, memory_limit};
+use comb::engine::{Layout, superblock};
+use comb::io::{OsFs, Usage, keep_large_blocks_apart, memory_limit};
+use comb::types::LogId;
 use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::identify;
@@ -35,6 +37,11 @@ pub(crate) fn explain(error: &comb::Error) -> String {
     error.to_string().replace("aise memory.limit", "aise the memory that this command may use")
 }
 
+/// The id of the log in a directory that this command has opened.
+pub(crate) fn log_of(path: &Path) -> Option<LogId> {
+    superblock::read(&OsFs::buffered(), &Layout::new(path)).ok().flatten().map(|(block, _)| block.log)
+}
+
 /// A data directory that is locked until this is dropped.
 pub(crate) struct Inside {
     comb: RefCell<Comb>,
@@ -56,7 +63,11 @@ impl Inside {
             )));
         }
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-            identify(path)?;
+            match identify(path) {
+                // A kill interrupted its creation.
+                Err(Failure::NoDirectory(_)) if path.join("LOCK").exists() => {}
+                found => drop(found?),
+            }
         }
         let builder =
             SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));

@@ -24,7 +24,7 @@ use crate::export::{Order, ProgressFile, Selection, each_message};
 use crate::failure::Failure;
 use crate::headers::Headers;
 use crate::import_line::Line;
-use crate::inside::Inside;
+use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
@@ -339,7 +339,8 @@ pub(crate) fn replay(
             target.into.as_ref().unwrap_or(queue),
             pusher.name
         );
-        pusher.progress_file = Some(ProgressFile::open(path, replay, &mut selection)?);
+        let target_log = target.to_data.as_deref().and_then(log_of).map(|log| log.to_string());
+        pusher.progress_file = Some(ProgressFile::open(path, replay, target_log, &mut selection)?);
     }
     let progress = Progress::new("replaying");
     let pushed = each_message(directory, &selection, Order::Partition, None, &progress, |message| {

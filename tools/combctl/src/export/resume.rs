@@ -89,6 +89,8 @@ pub(crate) struct ProgressFile {
     path: PathBuf,
     /// Describes the source and the target.
     replay: String,
+    /// The log id of an offline target.
+    target_log: Option<String>,
     after: Option<String>,
 }
 
@@ -97,12 +99,13 @@ impl ProgressFile {
     pub(crate) fn open(
         path: &Path,
         replay: String,
+        target_log: Option<String>,
         selection: &mut Selection,
     ) -> Result<ProgressFile, Failure> {
         let rejected = |problem: &str| {
             Failure::Plain(format!("{} {problem}; name another --progress-file", path.display()))
         };
-        let mut file = ProgressFile { path: path.to_owned(), replay, after: None };
+        let mut file = ProgressFile { path: path.to_owned(), replay, target_log, after: None };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes.map_err(|error| with_path(&error, "reading", path))?,
@@ -113,10 +116,17 @@ impl ProgressFile {
             if saved.replay != file.replay {
                 return Err(rejected(&format!("belongs to the replay of {}", saved.replay)));
             }
+            if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
+                return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
+            }
             file.after = saved.after;
         }
         if let Some(after) = &file.after {
             selection.after = Some(after.parse().map_err(Failure::Plain)?);
+            crate::output::warn(&format!(
+                "resuming after {after:?}; if the target has lost the earlier messages, delete {} and repeat",
+                path.display()
+            ));
         }
         file.save(file.after.clone())?;
         Ok(file)

@@ -139,6 +139,23 @@ async fn a_replay_into_a_directory_is_stored_as_a_daemon_stores_it_and_once() {
 }
 
 #[tokio::test]
+async fn a_replay_notices_a_replaced_target_and_completes_a_half_created_one() {
+    let (old, from) = stopped("replaced").await;
+    let (home, path) = target();
+    let progress = home.path().join("progress");
+    let (to, file) = (path.to_str().unwrap(), progress.to_str().unwrap());
+    let replay = ["--json", "replay", &from.queue, "--to-data", to, "--progress-file", file];
+    fs::create_dir_all(path.join("segments")).unwrap();
+    fs::write(path.join("LOCK"), "").unwrap();
+    assert_eq!(ctl_still(&old.data(), &replay).json()["stored"], 8);
+    let resumed = ctl_still(&old.data(), &replay);
+    assert!(resumed.json()["stored"] == 0 && resumed.error.contains("resuming after"), "{resumed:?}");
+    fs::remove_dir_all(&path).unwrap();
+    let rejected = ctl_still(&old.data(), &replay);
+    assert!(rejected.status == 2 && rejected.error.contains("was replaced"), "{rejected:?}");
+}
+
+#[tokio::test]
 async fn a_replay_that_stops_says_behind_which_message_it_goes_on() {
     let (old, from) = stopped("stopping").await;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
