@@ -90,6 +90,7 @@ mod problems;
 pub mod replication;
 mod scrub;
 mod service;
+mod shards;
 mod sync;
 #[doc(hidden)]
 pub mod telemetry;

@@ -23,6 +23,11 @@ pub mod tables {
     pub use crate::format::table::manifest::reencode_manifest;
 }
 
+/// The map of a sharded deployment.
+pub mod shards {
+    pub use crate::shards::{Rule, SHARDS_MAX, Shard, ShardMap, is_keyless, routing_key, shard_of_id, tag};
+}
+
 /// A file system that reads a data directory and keeps every write in memory.
 pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};

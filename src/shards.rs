@@ -1,0 +1,213 @@
+//! The map of a sharded deployment, and which shard owns a name (`docs/adr/0102`).
+//!
+//! Stored data and the worker libraries depend on these functions, so their results never change.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{DEFAULT_PARTITION, PartitionId};
+
+/// Maximum number of shards in a deployment.
+pub const SHARDS_MAX: usize = 64;
+
+const SLOTS: usize = 1024;
+const RULES_MAX: usize = 256;
+const URLS_MAX: usize = 16;
+const TEXT_BYTES_MAX: usize = 255;
+
+/// The bits of a partition id above these hold the number of its shard.
+const PARTITION_BITS: u32 = 48;
+
+/// The shards of a deployment and its rules.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ShardMap {
+    /// The id of the deployment.
+    pub deployment: String,
+    /// Starts at 1, and grows with every change.
+    pub version: u64,
+    /// The position of a shard in this list is its number.
+    pub shards: Vec<Shard>,
+    /// A name without a rule belongs to shard 0.
+    pub rules: Vec<Rule>,
+}
+
+/// A daemon or a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "ShardEntry")]
+pub struct Shard {
+    /// Identifies its log. A restore changes it.
+    pub id: String,
+    /// The base URLs of its nodes.
+    pub urls: Vec<String>,
+}
+
+/// Assigns the queues, key namespaces and locks whose names have a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ShardRule")]
+pub struct Rule {
+    /// The start of the names.
+    pub prefix: String,
+    /// One shard pins the names, and several spread them.
+    pub shards: Vec<u8>,
+    /// Whether the transaction id selects the shard of a message that names no partition.
+    #[serde(default)]
+    pub auto_partitions: bool,
+}
+
+/// The text between the first `{` of a name and the next `}`, unless it is empty.
+#[must_use]
+pub fn tag(name: &str) -> Option<&str> {
+    Some(name.split_once('{')?.1.split_once('}')?.0).filter(|tag| !tag.is_empty())
+}
+
+/// The tag of a name, or else the whole name.
+#[must_use]
+pub fn routing_key(name: &str) -> &str {
+    tag(name).unwrap_or(name)
+}
+
+/// Whether a partition is `Default` or one of its automatic partitions.
+#[must_use]
+pub fn is_keyless(partition: &str) -> bool {
+    let rest = partition.strip_prefix(DEFAULT_PARTITION);
+    partition.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+}
+
+/// The shard that issued a partition id.
+#[must_use]
+pub fn shard_of_id(id: PartitionId) -> u64 {
+    id.0 >> PARTITION_BITS
+}
+
+/// The lowest partition id of a shard.
+pub(crate) fn first_id(shard: u8) -> PartitionId {
+    PartitionId(u64::from(shard) << PARTITION_BITS | 1)
+}
+
+impl Rule {
+    /// Whether it has several shards.
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
+        self.shards.len() > 1
+    }
+
+    /// The shard of a routing key. Each shard has a contiguous range of slots, and the first one also has what has no key.
+    #[must_use]
+    pub fn shard(&self, key: Option<&str>) -> u8 {
+        let slot = key.map_or(0, |key| crc32fast::hash(key.as_bytes()) as usize % SLOTS);
+        self.shards.get(slot * self.shards.len() / SLOTS).copied().unwrap_or(0)
+    }
+
+    /// The routing key of a message.
+    #[must_use]
+    pub fn message_key<'a>(&self, partition: &'a str, transaction_id: &'a str) -> &'a str {
+        match is_keyless(partition) {
+            true if self.auto_partitions => routing_key(transaction_id),
+            true => DEFAULT_PARTITION,
+            false => routing_key(partition),
+        }
+    }
+}
+
+impl ShardMap {
+    /// The rule for a queue, a key namespace or a lock.
+    #[must_use]
+    pub fn rule(&self, name: &str) -> Option<&Rule> {
+        self.rules.iter().find(|rule| name.starts_with(&rule.prefix))
+    }
+
+    /// The shards that hold a part of a queue or a key namespace.
+    #[must_use]
+    pub fn shards_of(&self, name: &str) -> &[u8] {
+        self.rule(name).map_or(&[0], |rule| &rule.shards)
+    }
+
+    /// The shard of a message.
+    #[must_use]
+    pub fn owner_of_message(&self, queue: &str, partition: &str, transaction_id: &str) -> u8 {
+        self.rule(queue).map_or(0, |rule| rule.shard(Some(rule.message_key(partition, transaction_id))))
+    }
+
+    /// The shard of a key in a namespace. For a lock, pass its name twice.
+    #[must_use]
+    pub fn owner_of_key(&self, namespace: &str, key: &str) -> u8 {
+        self.rule(namespace).map_or(0, |rule| rule.shard(tag(key)))
+    }
+
+    /// The shard of a schedule.
+    #[must_use]
+    pub fn owner_of_schedule(&self, queue: &str, name: &str) -> u8 {
+        self.rule(queue).map_or(0, |rule| rule.shard(Some(tag(name).unwrap_or(DEFAULT_PARTITION))))
+    }
+
+    /// Checks everything that does not depend on an earlier map.
+    ///
+    /// # Errors
+    /// The cause and the remedy.
+    pub fn validate(&self) -> Result<(), String> {
+        let is_token = |text: &str| {
+            (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
+        if !is_token(&self.deployment) || !self.shards.iter().all(|shard| is_token(&shard.id)) {
+            return Err("an id must have 1 to 64 letters, digits or hyphens".to_owned());
+        }
+        if !(1..1 << 53).contains(&self.version) {
+            return Err("the version must be at least 1 and below 2^53".to_owned());
+        }
+        if !(1..=SHARDS_MAX).contains(&self.shards.len()) || self.rules.len() > RULES_MAX {
+            return Err(format!("a deployment has 1 to {SHARDS_MAX} shards and up to {RULES_MAX} rules"));
+        }
+        let mut seen = BTreeSet::new();
+        for (number, Shard { id, urls }) in self.shards.iter().enumerate() {
+            if !(1..=URLS_MAX).contains(&urls.len()) {
+                return Err(format!("shard {number} needs 1 to {URLS_MAX} URLs"));
+            }
+            if let Some(url) = urls.iter().find(|url| !is_base_url(url)) {
+                return Err(format!(
+                    "the URL {url:?} is invalid; use http://HOST:PORT or https://HOST:PORT, without credentials, a query \
+                     or a final slash"
+                ));
+            }
+            if let Some(repeated) = urls.iter().chain([id]).find(|text| !seen.insert(*text)) {
+                return Err(format!("{repeated:?} occurs twice; each shard needs its own daemon or cluster"));
+            }
+        }
+        for (index, rule) in self.rules.iter().enumerate() {
+            let Rule { prefix, shards, auto_partitions } = rule;
+            if !(1..=TEXT_BYTES_MAX).contains(&prefix.len()) {
+                return Err(format!("a prefix must have 1 to {TEXT_BYTES_MAX} bytes"));
+            }
+            let overlaps = |other: &&Rule| prefix.starts_with(&other.prefix) || other.prefix.starts_with(prefix);
+            if let Some(other) = self.rules.iter().take(index).find(overlaps) {
+                return Err(format!(
+                    "the prefix {prefix:?} overlaps the rule for {:?}, and rules never change; choose another prefix",
+                    other.prefix
+                ));
+            }
+            let known = shards.iter().filter(|shard| usize::from(**shard) < self.shards.len());
+            if shards.is_empty() || known.collect::<BTreeSet<_>>().len() < shards.len() {
+                let last = self.shards.len() - 1;
+                return Err(format!("the rule for {prefix:?} must name different shards from 0 to {last}"));
+            }
+            if *auto_partitions && !rule.is_spread() {
+                return Err(format!(
+                    "the rule for {prefix:?} has one shard, so its queues choose automatic partitions with their own option"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_base_url(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"@?#,\"<>\\".contains(&byte);
+    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    rest.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', ':']) && !rest.ends_with('/'))
+        && text.len() <= TEXT_BYTES_MAX
+        && text.bytes().all(is_plain)
+}
