@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{DEFAULT_PARTITION, PartitionId};
+use crate::types::{DEFAULT_PARTITION, LeaseId, LogId, PartitionId};
 
 /// Maximum number of shards in a deployment.
 pub const SHARDS_MAX: usize = 64;
@@ -19,6 +19,56 @@ const TEXT_BYTES_MAX: usize = 255;
 
 /// The bits of a partition id above these hold the number of its shard.
 const PARTITION_BITS: u32 = 48;
+
+/// The position of the shard's number in a lease id. These are the highest bits of its epoch, which no log reaches.
+const LEASE_SHIFT: u32 = 70;
+
+/// A key that starts with this, a shard's number and a colon lives on that shard. Outbox relays keep their receipts so.
+const LOCAL_KEY: &str = "comb-shard-";
+
+/// The `autoPartitions` of a new queue under a rule with automatic partitions.
+pub(crate) const DEFAULT_AUTO_PARTITIONS: u32 = 16;
+
+/// What a shard stores: its number and its copy of the map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "ShardAssignment")]
+pub(crate) struct Assignment {
+    /// The number of the shard.
+    pub(crate) shard: u8,
+    pub(crate) map: ShardMap,
+}
+
+impl Assignment {
+    /// Whether the map names this log. A restored copy has another log id.
+    pub(crate) fn is_active(&self, log: LogId) -> bool {
+        self.id() == id_of_log(log)
+    }
+
+    /// The id that the map has for this shard.
+    pub(crate) fn id(&self) -> &str {
+        self.map.shards.get(usize::from(self.shard)).map_or("", |shard| &shard.id)
+    }
+}
+
+/// The id of a shard. It is a hash, because the log id seeds other hashes and stays secret.
+pub(crate) fn id_of_log(log: LogId) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&log.0.to_le_bytes()))
+}
+
+/// Marks a lease id with its shard. Those of shard 0 do not change.
+pub(crate) fn mark_lease(lease: LeaseId, shard: u8) -> LeaseId {
+    LeaseId(lease.0 | u128::from(shard) << LEASE_SHIFT)
+}
+
+pub(crate) fn shard_of_lease(lease: LeaseId) -> u64 {
+    (lease.0 >> LEASE_SHIFT) as u64 % SHARDS_MAX as u64
+}
+
+/// The shard that a key names directly.
+pub(crate) fn shard_in_key(key: &str) -> Option<u8> {
+    key.strip_prefix(LOCAL_KEY)?.split_once(':')?.0.parse().ok()
+}
 
 /// The shards of a deployment and its rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -136,7 +186,8 @@ impl ShardMap {
     /// The shard of a key in a namespace. For a lock, pass its name twice.
     #[must_use]
     pub fn owner_of_key(&self, namespace: &str, key: &str) -> u8 {
-        self.rule(namespace).map_or(0, |rule| rule.shard(tag(key)))
+        let named = shard_in_key(key).filter(|shard| usize::from(*shard) < self.shards.len());
+        named.unwrap_or_else(|| self.rule(namespace).map_or(0, |rule| rule.shard(tag(key))))
     }
 
     /// The shard of a schedule.
@@ -151,7 +202,8 @@ impl ShardMap {
     /// The cause and the remedy.
     pub fn validate(&self) -> Result<(), String> {
         let is_token = |text: &str| {
-            (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            (1..=64).contains(&text.len())
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
         if !is_token(&self.deployment) || !self.shards.iter().all(|shard| is_token(&shard.id)) {
             return Err("an id must have 1 to 64 letters, digits or hyphens".to_owned());
@@ -182,7 +234,8 @@ impl ShardMap {
             if !(1..=TEXT_BYTES_MAX).contains(&prefix.len()) {
                 return Err(format!("a prefix must have 1 to {TEXT_BYTES_MAX} bytes"));
             }
-            let overlaps = |other: &&Rule| prefix.starts_with(&other.prefix) || other.prefix.starts_with(prefix);
+            let overlaps =
+                |other: &&Rule| prefix.starts_with(&other.prefix) || other.prefix.starts_with(prefix);
             if let Some(other) = self.rules.iter().take(index).find(overlaps) {
                 return Err(format!(
                     "the prefix {prefix:?} overlaps the rule for {:?}, and rules never change; choose another prefix",

@@ -24,6 +24,7 @@ mod released;
 pub(crate) mod riders;
 pub(crate) mod rules;
 pub(crate) mod runtime;
+pub(crate) mod shards;
 pub(crate) mod staging;
 pub mod state;
 pub(crate) mod streams;

@@ -411,6 +411,15 @@ pub(crate) fn peek_transaction_id(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     }
 }
 
+/// The text of the transaction id of the entry that `bytes` begins with.
+pub(crate) fn peek_transaction_text(bytes: &[u8]) -> Option<TransactionId<'_>> {
+    let stored = peek_transaction_id(bytes).ok()?;
+    match bytes.get(PREFIX_BYTES)? & ID_FORM {
+        ID_IS_TEXT => str::from_utf8(stored).ok().map(Into::into),
+        _ => Some(TransactionId::of_uuid(u128::from_le_bytes(stored.try_into().ok()?))),
+    }
+}
+
 /// The payload of the entry that `bytes` begins with, without verifying it.
 pub(super) fn peek_payload(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let mut reader = Reader::new(WHAT, bytes.get(PREFIX_BYTES..skip(bytes)?).unwrap_or_default());

@@ -65,6 +65,13 @@ pub(crate) fn delayed_key(transaction_id: &str, partition: Option<&str>) -> Stri
     format!("push:{}:{}", escaped(transaction_id), escaped(partition.unwrap_or_default()))
 }
 
+/// The transaction id and the partition in a `delayed_key`. The partition is empty if the key names none.
+pub(crate) fn split_delayed_key(key: &str) -> Option<(String, String)> {
+    let unescaped = |text: &str| text.replace("%3A", ":").replace("%25", "%");
+    let (transaction_id, partition) = key.strip_prefix("push:")?.split_once(':')?;
+    Some((unescaped(transaction_id), unescaped(partition)))
+}
+
 impl<'a> Timer<'a> {
     /// Size of a value without its partition name and entry.
     pub(crate) const FIXED_BYTES: usize = 29;

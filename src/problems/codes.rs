@@ -45,6 +45,9 @@ codes! {
     StorageStalled "storage_stalled" Critical "the-daemon-is-down-or-restarts"
         "a write has been outstanding for more than five seconds"
         "check the disk and the kernel log";
+    ShardInactive "shard_inactive" Critical "a-restored-shard-is-inactive"
+        "this shard was restored, so it takes no writes and delivers no messages"
+        "run `combctl shards rejoin`";
     DiskFull "disk_full" Critical "full-disk"
         "the disk is full, so pushes are rejected"
         "enlarge it, or delete messages";

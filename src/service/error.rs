@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::EncryptionError;
+
+pub(crate) const WRONG_SHARD: &str = "wrong_shard";
+pub(crate) const CROSS_SHARD: &str = "cross_shard";
 
 /// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -80,6 +83,11 @@ impl Error {
     /// Adds a detail.
     pub(crate) fn with(mut self, key: &'static str, value: impl Into<Value>) -> Error {
         self.0.details.push((key, value.into()));
+        self
+    }
+
+    pub(crate) fn without(mut self, key: &str) -> Error {
+        self.0.details.retain(|(name, _)| *name != key);
         self
     }
 
@@ -207,6 +215,20 @@ impl From<RequestError> for Error {
                 let error = Error::new(ErrorKind::Overloaded, "memory_full", text);
                 return error.with("oversized", is_oversized).retry_in(Some(1));
             }
+            RequestError::WrongShard(wrong) => {
+                let error = Error::conflict(WRONG_SHARD, wrong.text);
+                let Some(own) = wrong.own else { return error };
+                let owner = wrong.owner.and_then(|shard| {
+                    Some(json!({"shard": shard, "urls": own.map.shards.get(usize::from(shard))?.urls}))
+                });
+                let error = error.with("shard", own.shard).with("map", json!(own.map));
+                return owner.into_iter().fold(error, |error, owner| error.with("owner", owner));
+            }
+            RequestError::NotConfigured(ref queue) => {
+                return Error::conflict("queue_not_configured", error.to_string()).with("queue", &**queue);
+            }
+            RequestError::CrossShard(_) => (ErrorKind::Unprocessable, CROSS_SHARD, None),
+            RequestError::MapRejected(_) => (ErrorKind::Conflict, "shard_map_rejected", None),
             RequestError::RemoteUnavailable(_) => (ErrorKind::Unavailable, "remote_unavailable", Some(1)),
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),

@@ -43,6 +43,7 @@ pub(crate) mod replay_trail;
 mod resend;
 pub(crate) mod schedules;
 pub(crate) mod scrapes;
+pub(crate) mod shards;
 mod starts;
 pub(crate) mod streams;
 pub(crate) mod surveys;

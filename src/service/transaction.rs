@@ -89,7 +89,7 @@ impl<'a> TransactionBatch<'a> {
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
-        let mut outcome: Outcome = if riders.count() == 0 {
+        let mut outcome: Outcome = if riders.count() == 0 && !riders.is_split {
             Box::pin(async move { Ok(Ok((handle.transact(transaction, steps, &delays).await?, None))) })
         } else {
             handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));

@@ -11,6 +11,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cache", &[]),
     ("sync", &[]),
     ("problems", &[]),
+    ("shards", &["types"]),
     ("format", &["types"]),
     ("io", &["types"]),
     ("index", &["types", "format"]),
@@ -109,8 +110,8 @@ fn layers_use_only_what_is_below_them() {
         for (number, line) in source.code() {
             for used in used_layers(line) {
                 let is_module = known.contains(used.as_str());
-                // Every layer can report a problem and use a mutex.
-                let is_common = used == "problems" || used == "sync";
+                // Every layer can report a problem, read the shard map and use a mutex.
+                let is_common = ["problems", "shards", "sync"].contains(&used.as_str());
                 if is_module && used != layer && !is_common && !below.contains(&used.as_str()) {
                     faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
                 }

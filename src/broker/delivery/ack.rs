@@ -273,6 +273,7 @@ impl Dispatcher {
         work: &mut AckWork,
     ) -> Result<Vec<AckVerdict>, Interrupt> {
         let AckWork { call, groups, done, verdicts } = work;
+        cx.check_owner(|parts| groups.iter().for_each(|group| parts.partition_id(group.partition)))?;
         cx.state.need(groups.iter().map(|group| group.partition))?;
         if *done == 0 {
             join_unnamed(cx, groups, |_| &call.group);

@@ -105,6 +105,9 @@ impl Dispatcher {
         {
             return Ok(Err(error));
         }
+        if let Err(error) = cx.check_owner(|parts| parts.contract(queue, contract.key.as_deref())) {
+            return Ok(Err(error));
+        }
         let has_options = *more != ContractOptions::default();
         let what =
             "a contract with localCommit, postponement, retryWithinProviderWindow or supportedSchemaVersions";

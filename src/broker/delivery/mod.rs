@@ -19,6 +19,7 @@ mod pop;
 pub(crate) mod positions;
 mod read_ahead;
 pub(super) mod ready;
+pub(crate) mod registration;
 mod remote;
 mod removed;
 pub(crate) mod rename;

@@ -90,6 +90,11 @@ impl Dispatcher {
         if bytes > limit {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
+        cx.check_owner(|parts| match &pop.target {
+            PopTarget::Queue(queue) => parts.queue(queue),
+            PopTarget::Partition { queue, partition } => parts.partition(queue, partition),
+            PopTarget::Discovery { .. } => {}
+        })?;
         cx.admit_pop()?;
         if let PopTarget::Partition { queue, partition } = &pop.target {
             cx.state.need_named([(&**queue, &**partition)])?;
@@ -320,6 +325,8 @@ impl Dispatcher {
             PopTarget::Queue(name) => match cx.state.queue_named(name) {
                 Some(queue) => smallvec![queue.id],
                 None => {
+                    // The queue of a waiting pop may have been deleted since the pop was checked.
+                    cx.check_owner(|parts| parts.queue(name)).map_err(Stop::Refused)?;
                     // Both records at once, so that no queue is created for a pop that then waits.
                     cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
                     cx.admit_queue_for(name, &pop.group).map_err(Stop::Refused)?;

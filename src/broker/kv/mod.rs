@@ -15,6 +15,7 @@ mod tests;
 use self::decimal::Decimal;
 pub(crate) use self::planner::*;
 use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
@@ -22,6 +23,7 @@ use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, namespace_of};
 use crate::format::row::Space;
+use crate::shards::tag;
 use crate::types::{WallTime, enum_table};
 
 /// The namespace of lock permits. No scoped token may use it.
@@ -82,6 +84,23 @@ pub(crate) struct Op {
     pub(crate) action: Action,
     /// If the operation is not applied, the whole call is rejected.
     pub(crate) required: bool,
+}
+
+/// Lists the keys that a shard must own. A lock's key belongs with its lock.
+pub(in crate::broker) fn list(ops: &[Op], parts: &mut Parts<'_>) {
+    for op in ops {
+        let keys = if let Action::GetMany(keys) = &op.action { keys } else { std::slice::from_ref(&op.key) };
+        for key in keys {
+            match (key.0.split_once('\0').unwrap_or_default(), &op.action) {
+                ((LOCK_NAMESPACE, _), Action::GetPrefix { .. }) => {}
+                ((LOCK_NAMESPACE, name), _) => parts.lock(name.split('#').next().unwrap_or_default()),
+                ((namespace, prefix), Action::GetPrefix { .. }) if tag(prefix).is_none() => {
+                    parts.shared(namespace)
+                }
+                ((namespace, name), _) => parts.key(namespace, name),
+            }
+        }
+    }
 }
 
 /// `expect` is the version that the key must have; 0 means that it must not exist.
@@ -245,6 +264,7 @@ impl Task for Batch {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        cx.check_owner(|parts| list(&self.0, parts))?;
         let planned = plan(cx, &self.0);
         if let Ok(plan) = &planned {
             plan.reserve(cx)?;

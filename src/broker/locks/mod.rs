@@ -145,6 +145,7 @@ impl Task for LockCall {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        cx.check_owner(|parts| self.operations.iter().for_each(|(name, _)| parts.lock(name)))?;
         let mut outcomes: Vec<_> =
             self.operations.iter().map(|(name, action)| self.decide(cx, name, action)).collect();
         let (mut added, mut freed, mut bytes) = (0, 0, 0);

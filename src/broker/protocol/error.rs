@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::BrokerError;
 use crate::encryption::EncryptionError;
 use crate::format::attribute::team::Quota;
+use crate::shards::Assignment;
 
 /// Why a request failed. Add new causes here: `BrokerError` is released and cannot get another variant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +45,20 @@ pub(crate) enum RequestError {
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"
     )]
     RemoteUnavailable(String),
+    #[error(transparent)]
+    WrongShard(Box<WrongShard>),
+    /// The request breaks the naming rules of spread queues.
+    #[error("{0}")]
+    CrossShard(String),
+    /// A shard does not create a spread queue implicitly.
+    #[error(
+        "the queue {0:?} is spread over several shards, and this one does not have it; nothing was stored: create it on all \
+         of them with `combctl queues configure`"
+    )]
+    NotConfigured(String),
+    /// The shard cannot take this map.
+    #[error("{0}")]
+    MapRejected(String),
     /// The caller's token may not change or end a contract.
     #[error("the token may not decide for the contract's owner, {owner:?}")]
     NotContractOwner { owner: String, has_reconcile_claim: bool },
@@ -89,10 +104,24 @@ impl RequestError {
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
             RequestError::Ambiguous(_) | RequestError::PayloadDiffers(_) => "a request that is not ambiguous",
+            RequestError::WrongShard(_)
+            | RequestError::CrossShard(_)
+            | RequestError::NotConfigured(_)
+            | RequestError::MapRejected(_) => "a request that this shard can execute",
             RequestError::GroupRenamed(_) => "the old name of a renamed group to be freed",
         };
         BrokerError::Starting(format!("waiting for {awaited}: {self}"))
     }
+}
+
+/// A request is meant for another daemon, or was routed with an older map.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct WrongShard {
+    pub(crate) text: String,
+    /// `None` on a daemon that is not a shard.
+    pub(crate) own: Option<Arc<Assignment>>,
+    pub(crate) owner: Option<u8>,
 }
 
 /// A request would take a team beyond a quota of its policy.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
-pub(crate) use self::error::RequestError;
+pub(crate) use self::error::{RequestError, WrongShard};
 use self::evidence::{AckEvidence, ExtendRefusal, LeaseLeft, StepRequest, StepVerdict};
 use crate::broker::operation::refusal::Refusal;
 use crate::format::packed;
@@ -37,6 +37,16 @@ pub struct PushGroup {
     /// The same messages as their client packed them, if they are worth storing so. Stored in place of the entries when
     /// all of them are new.
     pub packed: Option<PackedMessages>,
+}
+
+impl PushGroup {
+    /// The items with their entries. The entry of a repeat is empty.
+    pub(in crate::broker) fn messages(&self) -> impl Iterator<Item = (&PushItem, &[u8])> {
+        self.items.iter().scan(0, |start, item| {
+            let bytes = std::mem::replace(start, item.end as usize)..item.end as usize;
+            Some((item, self.entries.get(bytes).expect("ends lie within the entries")))
+        })
+    }
 }
 
 /// Messages as a packed run holds them.

@@ -21,6 +21,7 @@ pub(in crate::broker) fn append_deferred(
     batches: &mut [PushGroup],
     mut record_bytes: u64,
 ) -> Result<u64, Interrupt> {
+    cx.check_owner(|parts| batches.iter().for_each(|batch| parts.queue(&batch.queue)))?;
     super::push::need_partitions(cx, &*batches)?;
     cx.encrypt_overtaken(batches.iter_mut())?;
     // A message larger than the whole limit would wait forever, so an empty queue takes it.

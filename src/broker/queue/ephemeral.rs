@@ -31,6 +31,7 @@ impl Task for Declare {
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+        cx.check_owner(|parts| parts.pinned(&self.queue, "an ephemeral queue"))?;
         let key = Declaration::key(&self.queue);
         if stored(cx.state, key).map(|stored| stored.options) == self.options {
             return Ok(());

@@ -83,6 +83,7 @@ impl Import {
 tasks! {
     impl Task for Import => Imported {
         |task, cx, keeper: EvidenceKeeper, retention: Retention| {
+            cx.check_owner(|parts| task.push.groups.iter().for_each(|group| parts.messages(group)))?;
             if let Some(offset) = task.stored_at(cx)? {
                 return Ok(Imported { offset, duplicate: true });
             }

@@ -27,6 +27,7 @@ use crate::format::attribute::policy::QueuePolicy;
 use crate::format::attribute::team::{AllOptions, Field, Forced, OwnOptions, Quota};
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
+use crate::shards::DEFAULT_AUTO_PARTITIONS;
 use crate::types::{GroupId, QueueOptions, name_bytes};
 
 /// The record of a queue with ordinary texts is smaller than this.
@@ -105,6 +106,8 @@ pub(in crate::broker) fn plan_change(
     if policy.auto_partitions == Patch::Set(dispatch::EACH) {
         cx.require_format(dispatch::EACH_SINCE_FORMAT, "autoPartitions \"each\"")?;
     }
+    let rule =
+        cx.state.assignment().and_then(|own| own.map.rule(&change.queue)).filter(|rule| rule.is_spread());
     let known = cx.state.queue_named(&change.queue);
     let patched = |current: &AllOptions, defaults: &AllOptions| {
         let mut all = AllOptions {
@@ -122,8 +125,12 @@ pub(in crate::broker) fn plan_change(
         }
         all
     };
-    let own_defaults =
+    let mut own_defaults =
         AllOptions { base: cx.defaults.over(QueueOptions::configured()), extensions: cx.defaults.policy };
+    let count = &mut own_defaults.extensions.dispatch.auto_partitions;
+    if let Some(rule) = rule.filter(|rule| rule.auto_partitions != (*count > 0)) {
+        *count = if rule.auto_partitions { DEFAULT_AUTO_PARTITIONS } else { 0 };
+    }
     let defaults = forcing.over(own_defaults.clone());
     let own = known
         .map_or_else(|| OwnOptions::new(own_defaults.clone(), |_| false), |queue| own_options(cx, queue));
@@ -142,6 +149,9 @@ pub(in crate::broker) fn plan_change(
     let from_defaults = patched(&own_defaults, &own_defaults);
     let is_unknown = |field: &Field| (field.differs)(&values, &from_defaults) && before.contains(field.name);
     let resolved = Resolved::new(cx, forcing, &OwnOptions::new(values.clone(), is_unknown));
+    cx.check_owner(|parts| {
+        parts.configured(&change.queue, resolved.effective.extensions.dispatch.auto_partitions)
+    })?;
     let shown = |own: &Forced| {
         let mut values = own.values.clone();
         own.fields().for_each(|field| (field.copy)(&own_defaults, &mut values));

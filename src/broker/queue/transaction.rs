@@ -39,8 +39,8 @@ use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{
-    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RollbackReason, Transaction,
-    TransactionAck, TransactionReply,
+    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RequestError, RollbackReason,
+    Transaction, TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -187,9 +187,18 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     routes.apply(cx, &mut transaction.pushes);
     let acked = cx.state.need(groups.iter().map(|group| group.partition));
     Wait::both(acked, super::push::need_partitions(cx, &transaction.pushes))?;
-    if let Err(error) = cx.encrypt_overtaken(&mut transaction.pushes) {
-        excuse_deliveries(cx, dispatcher, transaction, groups, true)?;
-        return Err(error.into());
+    let owned = cx.admit_owned(|parts| {
+        parts.transaction(transaction.acks.iter().map(|ack| &ack.item), rider.is_split());
+        transaction.pushes.iter().for_each(|group| parts.messages(group));
+        rider.list(parts);
+    });
+    match owned.and_then(|()| Ok(cx.encrypt_overtaken(&mut transaction.pushes)?)) {
+        Err(Interrupt::Failed(error)) => {
+            let is_temporary = !matches!(error, RequestError::CrossShard(_));
+            excuse_deliveries(cx, dispatcher, transaction, groups, is_temporary)?;
+            return Err(error.into());
+        }
+        other => other?,
     }
     if !transaction.acks.is_empty() {
         cx.serve_consumer();

@@ -11,6 +11,7 @@ use crate::broker::queue::transaction::rider::{Decided, Footprint, Rider};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::Journal;
@@ -24,6 +25,8 @@ pub(crate) struct Riders {
     pub(crate) positions: Vec<Position>,
     pub(crate) kv: Vec<kv::Op>,
     pub(crate) timers: Vec<TimerOp>,
+    /// See `Rider::is_split`.
+    pub(crate) is_split: bool,
 }
 
 impl Riders {
@@ -73,6 +76,7 @@ tasks! {
                 positions: &task.riders.positions,
                 registered: &mut registered,
                 kv: &task.riders.kv,
+                is_split: task.riders.is_split,
                 timers: TimerRider::new(cx, timers, &mut task.riders.timers)?,
             };
             let result = transaction_with(cx, dispatcher, keeper, retention, &mut task.work, rider);
@@ -90,6 +94,7 @@ struct Combined<'a> {
     positions: &'a [Position],
     registered: &'a mut Vec<(QueueId, GroupId)>,
     kv: &'a [kv::Op],
+    is_split: bool,
     timers: TimerRider<'a>,
 }
 
@@ -97,6 +102,16 @@ impl<'a> Rider for Combined<'a> {
     type Plan = (Vec<Move>, kv::Plan, <TimerRider<'a> as Rider>::Plan);
     type Output = RiderResults;
     type Rejection = RiderRejection;
+
+    fn list(&self, parts: &mut Parts<'_>) {
+        self.positions.iter().for_each(|position| parts.partition(&position.queue, &position.partition));
+        kv::list(self.kv, parts);
+        self.timers.list(parts);
+    }
+
+    fn is_split(&self) -> bool {
+        self.is_split
+    }
 
     fn plan(
         &self,

@@ -5,6 +5,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwapOption;
+
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
 use crate::broker::state::State;
@@ -18,6 +20,7 @@ use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
 use crate::problems::Problem;
+use crate::shards::Assignment;
 use crate::sync::Mutex;
 
 /// Where the daemon is in its life.
@@ -70,6 +73,9 @@ pub struct Status {
     pub(crate) member_log: OnceLock<crate::types::LogId>,
     /// The committed format version of a cluster; 0 on a single node.
     format_version: AtomicU16,
+    assignment: ArcSwapOption<Assignment>,
+    /// Lets a request skip the load of `assignment`.
+    is_shard: AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,
@@ -198,6 +204,23 @@ impl Status {
     pub(super) fn note_contracts(&self, state: &State) {
         self.has_contracts.store(!state.ledger.contracts.is_empty(), Ordering::Relaxed);
         self.has_contract_versions.store(state.attributes.count::<ContractVersion>() > 0, Ordering::Relaxed);
+    }
+
+    /// Call it before results are released, like `note_contracts`.
+    #[inline]
+    pub(super) fn note_assignment(&self, state: &State) {
+        if let Some(own) = state.assignment()
+            && !self.assignment.load().as_ref().is_some_and(|known| Arc::ptr_eq(known, own))
+        {
+            self.assignment.store(Some(Arc::clone(own)));
+            self.is_shard.store(true, Ordering::Release);
+        }
+    }
+
+    /// The shard's number and map. They may not be durable yet, so a client must get them from a task.
+    #[inline]
+    pub(crate) fn assignment(&self) -> Option<Arc<Assignment>> {
+        self.is_shard.load(Ordering::Acquire).then(|| self.assignment.load_full())?
     }
 
     pub(crate) fn has_contracts(&self) -> bool {

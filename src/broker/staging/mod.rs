@@ -16,6 +16,7 @@ mod invariants;
 pub(crate) mod memory;
 pub(super) mod messages;
 pub(super) mod metering;
+pub(crate) mod ownership;
 mod records;
 pub(crate) mod rows;
 pub(super) mod span;

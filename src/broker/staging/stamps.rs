@@ -11,6 +11,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::steady_clock::SINCE_FORMAT;
 use crate::format::attribute::timer_clock::ClockAnchor;
 use crate::io::Clock;
+use crate::shards::mark_lease;
 use crate::types::{Epoch, LeaseId, LogTime, WallTime};
 
 /// The source of wall times and lease ids.
@@ -134,7 +135,7 @@ impl<J: Journal> Staging<'_, J> {
         let count = u128::from(stamps.leases_minted) & 0x3FF_FFFF_FFFF; // 42 bits
         let free = epoch << 42 | count; // 74 bits: 12 in rand_a, 62 in rand_b
         let bits = ms << 80 | 0x7 << 76 | (free >> 62) << 64 | 0b10 << 62 | (free & 0x3FFF_FFFF_FFFF_FFFF);
-        LeaseId(bits)
+        self.state.assignment().map_or(LeaseId(bits), |own| mark_lease(LeaseId(bits), own.shard))
     }
 }
 

@@ -13,7 +13,9 @@ use crate::engine::machine::Impossible;
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::erasure::{DeletedAt, Erasure};
 use crate::format::attribute::former_name::FormerName;
+use crate::format::attribute::shards::StoredAssignment;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
+use crate::shards::Assignment;
 use crate::types::{GroupId, PartitionId};
 
 /// Maximum number of a deleted owner's attributes that are freed at a time.
@@ -166,6 +168,12 @@ impl State {
     #[inline]
     pub(in crate::broker) fn erasure(&self) -> Option<Erasure> {
         self.attributes.get(Owner::Log).copied()
+    }
+
+    /// The shard's number and map, if this log belongs to a deployment.
+    #[inline]
+    pub(in crate::broker) fn assignment(&self) -> Option<&Arc<Assignment>> {
+        self.attributes.get::<StoredAssignment>(Owner::Log).map(|stored| &stored.0)
     }
 
     /// Whether a partition was deleted, and has had no push since.

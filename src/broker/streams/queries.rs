@@ -80,6 +80,11 @@ impl Task for Register {
         cx: &mut Staging<'_, impl Journal>,
         sweep: Self::Uses<'_>,
     ) -> Result<Registration, Interrupt> {
+        cx.check_owner(|parts| {
+            parts.transaction(std::iter::empty(), false);
+            let queues = [&self.source, &self.sink].into_iter().filter(|queue| !queue.is_empty());
+            queues.for_each(|queue| parts.pinned(queue, "a stream"));
+        })?;
         let (table, key) = (cx.state.rows(Space::Streams), query_key(self.name.as_bytes()));
         let known = Stream::named(cx, self.name.as_bytes());
         let before = known.as_ref().map(Stream::query);

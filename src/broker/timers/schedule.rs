@@ -11,6 +11,7 @@ use crate::broker::queue::backpressure::check_size;
 use crate::broker::queue::push::need_partitions;
 use crate::broker::queue::transaction::rider::{Footprint, Rider};
 use crate::broker::staging::Staging;
+use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
@@ -89,6 +90,16 @@ impl Rider for TimerRider<'_> {
     type Plan = Vec<(Vec<u8>, Option<MessageId>, bool)>;
     type Output = Vec<TimerOutcome>;
     type Rejection = TableFull;
+
+    fn list(&self, parts: &mut Parts<'_>) {
+        for TimerOp { queue, key, schedule, by_id } in self.ops {
+            match schedule {
+                Some(Schedule { message, .. }) if *by_id => parts.messages(message),
+                Some(Schedule { message, .. }) => parts.timer(key, message),
+                None => parts.timer_key(queue, key),
+            }
+        }
+    }
 
     fn plan(
         &self,
@@ -231,6 +242,7 @@ impl Task for ChangeTimers {
         timers: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let (rider, mut footprint) = (TimerRider::new(cx, timers, &mut self.0)?, Footprint::default());
+        cx.admit_owned(|parts| rider.list(parts))?;
         let plan = rider.plan(cx, &mut footprint)?;
         let bytes = footprint.record_bytes;
         match cx.journal.fits(0, bytes) {

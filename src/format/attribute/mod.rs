@@ -17,6 +17,7 @@ pub(crate) mod id_times;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod position;
+pub(crate) mod shards;
 pub(crate) mod steady_clock;
 pub(crate) mod team;
 pub mod timeline;
@@ -74,6 +75,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<id_times::IdTimes>(id_times::IdTimes::SINCE_FORMAT),
     Kind::of::<erasure::Erasure>(erasure::SINCE_FORMAT),
     Kind::of::<erasure::DeletedAt>(erasure::SINCE_FORMAT),
+    Kind::of::<shards::StoredAssignment>(shards::SINCE_FORMAT),
+    Kind::of::<shards::UnroutedIds>(shards::SINCE_FORMAT),
     Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
     Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
     Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),

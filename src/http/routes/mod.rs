@@ -11,6 +11,7 @@ mod locks;
 pub(crate) mod observe;
 pub(crate) mod queue;
 mod schedules;
+mod shards;
 mod streams;
 mod timers;
 
@@ -34,6 +35,7 @@ fn all() -> Vec<Route> {
         ("streams", streams::routes()),
         ("ephemeral", ephemeral::routes()),
         ("cluster", cluster::routes()),
+        ("shards", shards::routes()),
         ("auth", auth::routes()),
         ("console", console::routes()),
         ("meta", openapi::routes()),

@@ -14,7 +14,7 @@ impl Level {
     /// The roles that may call a route of this level.
     fn roles(self) -> &'static [Role] {
         match self {
-            Level::Public => &Role::ALL,
+            Level::Public | Level::AnyRole => &Role::ALL,
             Level::ReadOnly => &[Role::ReadOnly, Role::ReadWrite, Role::Admin],
             Level::WriteOnly => &[Role::WriteOnly, Role::ReadWrite, Role::Admin],
             Level::ReadWrite => &[Role::ReadWrite, Role::Admin],

@@ -8,6 +8,7 @@ mod request;
 mod route;
 pub(crate) mod router;
 mod rules;
+mod shard;
 mod signature;
 mod strict;
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Limit, Request, Route, Strictness, access, lists, strict};
+use super::{ApiError, Limit, Request, Route, Strictness, access, lists, shard, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::wire::conn::Conn;
@@ -99,6 +99,9 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     {
         request.query()?;
         decode(request.parts.uri.path())?;
+    }
+    if !shard::passes(request, route) {
+        Box::pin(shard::check(request, route)).await?;
     }
     let mut reply = None;
     let ((), mut account) =

@@ -9,6 +9,7 @@ enum_table! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum Level {
         Public => "public",
+        AnyRole => "any-role",
         ReadOnly => "read-only",
         WriteOnly => "write-only",
         ReadWrite => "read-write",

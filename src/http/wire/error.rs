@@ -4,18 +4,23 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{
+    ALLOW, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use serde_json::Value;
 
 use crate::auth::Rejection;
 use crate::http::model::error::ErrorResponse;
 use crate::http::wire::body::Answer;
-use crate::service::error::clip;
+use crate::service::error::{WRONG_SHARD, clip};
 use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};
 
 /// Longest error text in bytes; what a client sent may be part of it.
 const TEXT_BYTES: usize = 1024;
+
+/// In a request, it names the shard that the client expects. In a 421, it tells a follower that the leader has responded.
+pub(crate) const SHARD: HeaderName = HeaderName::from_static("comb-shard");
 
 /// The shape of an error body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +199,7 @@ impl ApiError {
     }
 
     pub(crate) fn is_not_leader(&self) -> bool {
-        self.status == StatusCode::MISDIRECTED_REQUEST
+        self.error.code() == "not_leader"
     }
 
     /// See [`Error::is_timeout`].
@@ -274,6 +279,9 @@ impl ApiError {
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
+        if self.error.code() == WRONG_SHARD {
+            headers.insert(SHARD, HeaderValue::from_static("wrong"));
+        }
         if self.close {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -289,6 +297,7 @@ impl<E: Into<Error>> From<E> for ApiError {
             ErrorKind::Unprocessable => StatusCode::UNPROCESSABLE_ENTITY,
             ErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Conflict if error.code() == WRONG_SHARD => StatusCode::MISDIRECTED_REQUEST,
             ErrorKind::Conflict => StatusCode::CONFLICT,
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,

@@ -6,4 +6,4 @@ mod error;
 pub(crate) mod head;
 pub(crate) mod waker;
 
-pub(crate) use self::error::ApiError;
+pub(crate) use self::error::{ApiError, SHARD};

@@ -15,6 +15,7 @@ pub(crate) use crate::broker::kv::{Entry, Op, Outcome};
 use crate::broker::staging::rows::TableFull;
 use crate::broker::state::rows::Usage;
 use crate::format::row::Space;
+use crate::shards::tag;
 
 /// The request that carries the operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,14 @@ impl Service {
                 let text = format!("the request addresses more than {keys_max} keys, counting the limit of each getPrefix; split it");
                 invalid("kv_too_many_keys", text)
             })?;
-            ops.push(operation.validate(namespace, origin).map_err(located)?);
+            let op = operation.validate(namespace, origin).map_err(located)?;
+            if origin == Origin::Call
+                && matches!(op.action, Action::GetPrefix { .. })
+                && tag(op.key.name()).is_none()
+            {
+                self.check_pinned(namespace, "getPrefix without a tag in its prefix")?;
+            }
+            ops.push(op);
         }
         if ops.len() > 1 {
             check_distinct_writes(&ops)?;

@@ -120,9 +120,10 @@ pub(in crate::broker) fn replay_letter(
     let Replay { letter, group, asked } = &*replay;
     cx.state.need_letter_ids([*letter])?;
     let known = cx.state.letter_with_id(*letter);
-    let Some((.., failed_in)) = known.and_then(|known| origin(cx.state, known)) else {
+    let Some((queue, partition, failed_in)) = known.and_then(|known| origin(cx.state, known)) else {
         return Ok(Replayed::Gone);
     };
+    cx.check_owner(|parts| parts.moved((&queue.name, partition), (&group.queue, &group.partition)))?;
     let audience = (scope == ReplayScope::Group).then(|| failed_in.name.clone());
     if let Some(audience) = &audience {
         cx.state.check_group_name(&group.queue, audience)?;

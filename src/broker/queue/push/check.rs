@@ -48,6 +48,7 @@ impl Task for CheckPush {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+        cx.check_owner(|parts| self.batches.iter().for_each(|batch| parts.messages(batch)))?;
         if self.handling.is_empty() {
             self.handling = self.batches.iter().map(|batch| Handling::of(cx, batch)).collect();
             self.routes.apply(cx, &mut self.batches);

@@ -64,6 +64,7 @@ impl Task for CombinedPush {
             }
             let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
             let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
+                cx.admit_owned(|parts| parts.messages(push))?;
                 if unseen.is_none() {
                     super::need_partitions(cx, [&*push])?;
                 }

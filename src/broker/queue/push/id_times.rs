@@ -2,7 +2,6 @@
 //!
 //! Every message that a later push can duplicate is stored by `stage_push`, which calls [`record`] for the same commit.
 
-use super::routing::messages;
 use crate::broker::protocol::PushGroup;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -14,7 +13,7 @@ use crate::types::LogTime;
 
 /// The entries of a batch whose ids can be stored already.
 pub(super) fn searched(batch: &PushGroup) -> impl Iterator<Item = &[u8]> {
-    messages(batch).filter(|(item, _)| !item.minted && item.repeat_of.is_none()).map(|(_, entry)| entry)
+    batch.messages().filter(|(item, _)| !item.minted && item.repeat_of.is_none()).map(|(_, entry)| entry)
 }
 
 /// The first log time, from `since` on, at which the id of one of these entries can have been stored.

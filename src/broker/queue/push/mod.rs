@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use self::probe::Unseen;
-use self::routing::{Chosen, Routes, messages};
+use self::routing::{Chosen, Routes};
 use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_push;
@@ -159,6 +159,9 @@ pub(in crate::broker) fn push(
     retention: &mut Retention,
     work: &mut PushWork,
 ) -> Result<Vec<Vec<PushVerdict>>, Interrupt> {
+    let unstored = work.groups.iter().skip(work.verdicts.len());
+    let unstored = unstored.take(if work.checked { PARTITIONS_PER_STEP } else { usize::MAX });
+    cx.admit_owned(|parts| unstored.for_each(|group| parts.messages(group)))?;
     if let Some(routes) = work.routes.as_mut().filter(|_| !work.checked) {
         routes.apply(cx, &mut work.groups);
     }
@@ -232,7 +235,7 @@ pub(in crate::broker) fn need_partitions<'a>(
             && let Some(queue) = cx.state.queue_named(&push.queue)
             && let Some(siblings) = Siblings::of(cx, queue, &push.partition)
         {
-            let sent = messages(push).filter(|(item, _)| !item.minted && item.repeat_of.is_none());
+            let sent = push.messages().filter(|(item, _)| !item.minted && item.repeat_of.is_none());
             others.extend(sent.flat_map(|(_, entry)| siblings.names(entry)).map(|name| (&*push.queue, name)));
         }
         (&*push.queue, &*push.partition)
@@ -378,7 +381,7 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
         ),
         None => Vec::new(),
     };
-    for (index, (item, entry)) in messages(group).enumerate() {
+    for (index, (item, entry)) in group.messages().enumerate() {
         let first =
             item.repeat_of.and_then(|first| plan.verdicts.get(usize::try_from(first).unwrap_or(usize::MAX)));
         let current = plan.partition.filter(|_| known.get(index) == Some(&true));
@@ -431,7 +434,7 @@ pub(super) fn stage_push(
     }
     let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(plan.fresh);
     let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(plan.fresh);
-    for ((item, entry), verdict) in messages(group).zip(&verdicts) {
+    for ((item, entry), verdict) in group.messages().zip(&verdicts) {
         if !verdict.duplicate {
             entries.push(entry);
             ids.push((item.hash, item.id));

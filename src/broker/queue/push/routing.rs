@@ -28,14 +28,6 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_, impl Journal>, queue: 
     if cx.allows_format(options.format_version()) { options.auto_partitions } else { 0 }
 }
 
-/// The items of a batch with their entries. The entry of a repeat is empty.
-pub(super) fn messages(batch: &PushGroup) -> impl Iterator<Item = (&PushItem, &[u8])> {
-    batch.items.iter().scan(0, |start, item| {
-        let bytes = std::mem::replace(start, item.end as usize)..item.end as usize;
-        Some((item, batch.entries.get(bytes).expect("ends lie within the entries")))
-    })
-}
-
 /// Routes a push of one message.
 #[inline]
 pub(super) fn route_single(cx: &Staging<'_, impl Journal>, push: &mut PushGroup) {
@@ -125,7 +117,7 @@ impl Regrouped {
             return positions;
         }
         let queue = SmolStr::new(&batch.queue);
-        for (item, entry) in messages(&batch) {
+        for (item, entry) in batch.messages() {
             let index = match item.repeat_of.and_then(|first| positions.get(first as usize)) {
                 Some((index, _)) => *index,
                 None => self.index_of(&queue, destination(&batch.partition, entry, count)),

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use crate::broker::protocol::TransactionReply;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
+use crate::broker::staging::ownership::Parts;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::types::Offset;
@@ -16,6 +17,14 @@ pub(in crate::broker) trait Rider {
     type Output;
     /// Why the rider rolls the transaction back.
     type Rejection;
+
+    /// Lists the names that a shard must own.
+    fn list(&self, _: &mut Parts<'_>) {}
+
+    /// Whether the client has split its work by shard, so that the parts need no common routing key.
+    fn is_split(&self) -> bool {
+        false
+    }
 
     /// Decides against the state before the transaction, and adds its needs to `footprint`.
     fn plan(

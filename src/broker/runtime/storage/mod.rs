@@ -161,6 +161,7 @@ impl<R: Ring> Storage<R> {
         let mut core = core;
         core.attach_scheduler();
         status.note_contracts(&core.state);
+        status.note_assignment(&core.state);
         upkeep::resume(&core.state, &mut core.journal);
         Storage {
             core,
@@ -753,6 +754,7 @@ impl<R: Ring> Storage<R> {
     fn send_batch(&mut self) {
         if !self.ready.is_empty() {
             self.status.note_contracts(&self.core.state);
+            self.status.note_assignment(&self.core.state);
             let has_others = self.completions.len() > 0;
             self.channels.send(&mut self.ready, &self.status.tasks.relay, has_others);
         }

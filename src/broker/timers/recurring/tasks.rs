@@ -60,6 +60,10 @@ impl Task for DeclareSchedule {
         timers: Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         cx.require_format(SINCE_FORMAT, "a schedule")?;
+        cx.check_owner(|parts| {
+            parts.schedule(&self.message.queue, &self.name, Some(&self.message.partition));
+            parts.queue(&self.message.queue);
+        })?;
         cx.encrypt_overtaken([&mut self.message])?;
         let (queue, rule, now) = (self.message.queue.as_str(), self.rule(), Now::read(cx));
         let current = cx.state.rows(Space::Timers).get(&schedule_key(queue, &self.name)).cloned();
@@ -158,6 +162,7 @@ impl Task for ControlSchedule {
         cx: &mut Staging<'_, impl Journal>,
         (timers, keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
+        cx.check_owner(|parts| parts.schedule(&self.queue, &self.name, None))?;
         let row = cx.state.rows(Space::Timers).get(&schedule_key(&self.queue, &self.name)).cloned();
         let Some((row, mut schedule)) = row.as_ref().and_then(|row| Some((row, Recurring::of(row)?))) else {
             return Ok(None);

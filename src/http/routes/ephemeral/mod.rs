@@ -39,6 +39,7 @@ fn checked_queue<'a>(
 ) -> Result<&'a str, Error> {
     let queue = required("queue", queue)?;
     app.check_queue(queue)?;
+    app.check_pinned(queue, "an ephemeral queue")?;
     check_names(
         queue,
         partition.unwrap_or_default(),

@@ -17,6 +17,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::Answer;
 use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
+use crate::service::error::CROSS_SHARD;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
@@ -69,6 +70,8 @@ envelope!(
         "positions" positions: Option<Items<&'a RawValue>> as Option<Items<PositionOperation<'a>>> => {"maxItems": 16384},
         /// Evidence steps to commit with the operations.
         "steps" steps: Option<Items<EvidenceStep<'a>>>,
+        /// The client has split its work by shard, so the parts must belong to this shard but need no common routing key.
+        "shardLocal" is_split: Option<bool>,
     }
 );
 
@@ -233,7 +236,12 @@ async fn transaction(request: &mut Request) -> Reply {
             Some(text) => lease_reference(Some(text.as_str())),
         })
         .collect();
-    let (reply, places) = batch.commit_with(riders, || &received.bytes).await?;
+    let (reply, places) = match batch.commit_with(riders, || &received.bytes).await {
+        Err(error) if error.code() == CROSS_SHARD => {
+            return Ok(rolled_back(&own_id, CROSS_SHARD, format!("{error}; the transaction rolled back")));
+        }
+        committed => committed?,
+    };
     let operations = places.len() + steps.iter().filter(|step| matches!(step, Step::Ack(..))).count();
     let (reply, rider_results) = match reply {
         Ok((reply, None)) => (reply, Vec::new()),

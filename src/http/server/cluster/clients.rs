@@ -23,6 +23,7 @@ use crate::http::routes::cluster::unavailable_because;
 use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{ApiError, Level, Placement, Request};
 use crate::http::server::{Exchange, Listening, Responder, accept, close};
+use crate::http::wire::SHARD;
 use crate::http::wire::body::Answer;
 use crate::http::wire::conn::Conn;
 
@@ -217,7 +218,8 @@ async fn forward(
     };
     let Some(connection) = connection else { return Ok(None) };
     match connection.send(copy_for_leader(request, body)).await {
-        Ok(response) => Ok(Some(response).filter(|response| response.status() != NOT_EXECUTED)),
+        Ok(response) => Ok(Some(response)
+            .filter(|response| response.status() != NOT_EXECUTED || response.headers().contains_key(SHARD))),
         Err(Failure::NotSent) => Ok(None),
         Err(Failure::OutcomeUnknown) => {
             gateway.cluster.meters.forwarded_unknown.add_shared(1);

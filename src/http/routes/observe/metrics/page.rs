@@ -66,6 +66,11 @@ impl Page {
         }
     }
 
+    /// Adds a label to every sample.
+    pub(super) fn label_all(&mut self, label: &Label) {
+        self.0.iter_mut().flat_map(|family| &mut family.2).for_each(|(labels, _)| labels.push(label.clone()));
+    }
+
     /// A number that goes up and down.
     pub(super) fn gauge(&mut self, name: &'static str, help: &'static str, value: f64) {
         self.gauges(name, help, [([], value)]);

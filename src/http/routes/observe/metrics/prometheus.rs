@@ -133,6 +133,9 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         } else if let Some(scope) = app.scope() {
             page.retain(|queue| queue.is_some_and(|queue| scope.contains(queue)));
         }
+        if let Some(own) = app.status.assignment() {
+            page.label_all(&("shard", own.shard.to_string()));
+        }
         page.text()
     });
     let text = text.await.map_err(|error| ApiError::internal(error.to_string()))?;

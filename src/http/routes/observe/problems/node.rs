@@ -10,8 +10,19 @@ use crate::memory::mib;
 use crate::problems::{Code, Problem};
 use crate::service::Phase;
 
-const SOURCES: &[fn(&App, &mut Vec<Problem>)] =
-    &[storage, memory, tables, quotas, timers, corruption, partition_tables, archive, keys, missed_deadlines];
+const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
+    storage,
+    shard,
+    memory,
+    tables,
+    quotas,
+    timers,
+    corruption,
+    partition_tables,
+    archive,
+    keys,
+    missed_deadlines,
+];
 
 pub(super) fn list(app: &App) -> Vec<Problem> {
     let mut list = Vec::new();
@@ -39,6 +50,12 @@ fn storage(app: &App, list: &mut Vec<Problem>) {
             .because(format!("storage has failed: {}", app.status.cause().unwrap_or_default()))
             .remedy("check the disk and the kernel log, and restart the daemon"),
     });
+}
+
+fn shard(app: &App, list: &mut Vec<Problem>) {
+    if app.status.assignment().zip(app.shard_id().ok()).is_some_and(|(own, id)| own.id() != id) {
+        list.push(Code::ShardInactive.generic());
+    }
 }
 
 fn memory(app: &App, list: &mut Vec<Problem>) {

@@ -35,7 +35,7 @@ pub(super) fn read<'a>(
     })?;
     let (sent, timers) = service.timer_ops(items(&body.timers), TimerLimits::TRANSACTION)?;
     let sent = Sent { timers: sent, positions: positions.len() };
-    Ok((Riders { positions, kv, timers }, sent))
+    Ok((Riders { positions, kv, timers, is_split: body.is_split == Some(Some(true)) }, sent))
 }
 
 /// Adds the fields of a rollback to the error of a rider, with its specific code as the `reason`.

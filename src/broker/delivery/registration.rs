@@ -1,0 +1,64 @@
+//! Registers a consumer group without a pop, so that a client can give it one start on several shards.
+
+use super::Dispatcher;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::rules::create::queue_on_use;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::tasks;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::delta::StartPolicy;
+use crate::types::WallTime;
+
+/// Where a new group starts.
+#[derive(Clone, Copy)]
+pub(crate) enum GroupStart {
+    All,
+    New,
+    At(WallTime),
+}
+
+/// Returns the start of the group, if it is registered.
+pub(crate) struct RegisterGroup {
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    /// `None` only reads.
+    pub(crate) start: Option<GroupStart>,
+}
+
+tasks! {
+    impl Task for RegisterGroup => Option<StartPolicy> {
+        |task, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| task.register(cx, dispatcher, keeper);
+    }
+}
+
+impl RegisterGroup {
+    fn register(
+        &self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: &mut Dispatcher,
+        keeper: &mut EvidenceKeeper,
+    ) -> Result<Option<StartPolicy>, Interrupt> {
+        let RegisterGroup { queue, group, start } = self;
+        cx.check_owner(|parts| parts.queue(queue))?;
+        cx.state.check_group_name(queue, group)?;
+        let known = cx.state.queue_named(queue);
+        let stored = known.and_then(|queue| cx.state.groups.get(queue.groups.get(group.as_str())?));
+        let (None, Some(start)) = (stored, *start) else { return Ok(stored.map(|group| group.start)) };
+        // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
+        let subscribed = known.and_then(|queue| cx.state.subscribed_since(group, queue));
+        match known {
+            Some(known) => cx.admit_group(known.id, group, true)?,
+            None => cx.admit_queue_for(queue, group)?,
+        }
+        cx.room(3 * DELTA_BYTES + 3 * queue.len() as u64 + group.len() as u64)?;
+        let start = match start {
+            GroupStart::All => StartPolicy::All,
+            GroupStart::New => StartPolicy::From(subscribed.unwrap_or_else(|| cx.stamp())),
+            GroupStart::At(time) => StartPolicy::From(subscribed.map_or(time, |since| since.min(time))),
+        };
+        let queue = queue_on_use(cx, queue);
+        dispatcher.register_at(cx, keeper, queue, group, start)?;
+        Ok(Some(start))
+    }
+}

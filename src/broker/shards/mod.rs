@@ -1,0 +1,157 @@
+//! Reads and changes a shard's map (`docs/adr/0102`).
+//!
+//! A change never gives a name to a second shard. Existing rules stay, a name without a rule belongs to shard 0, and shard 0
+//! gives up a prefix only in the step that finds nothing under it.
+
+use std::sync::Arc;
+
+use crate::broker::kv::{Key, LOCK_NAMESPACE};
+use crate::broker::protocol::RequestError;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::tasks;
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::rows::namespace_of;
+use crate::format::attribute::catalog::ContractVersion;
+use crate::format::attribute::ephemeral::Declaration;
+use crate::format::attribute::shards::{SINCE_FORMAT, StoredAssignment};
+use crate::format::attribute::{Attribute, Owner};
+use crate::format::delta::Delta;
+use crate::format::row::Space;
+use crate::format::stream::{QUERIES, Query};
+use crate::format::timer::queue_of;
+use crate::shards::{Assignment, first_id, id_of_log};
+
+pub(crate) struct ReadAssignment;
+
+/// Stores a map that has passed `ShardMap::validate`.
+pub(crate) struct Assign {
+    pub(crate) new: Arc<Assignment>,
+    /// The ephemeral queues in memory, which the storage thread cannot see.
+    pub(crate) ephemeral: Vec<String>,
+}
+
+tasks! {
+    impl Task for ReadAssignment => Option<Arc<Assignment>> {
+        |_, cx| Ok(cx.state.assignment().cloned());
+        const READ_ONLY: bool = true;
+    }
+    impl Task for Assign => () {
+        |task, cx| task.store(cx);
+    }
+}
+
+impl Assign {
+    fn store(&self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Interrupt> {
+        cx.require_format(SINCE_FORMAT, "a shard map")?;
+        self.check(cx.state).map_err(RequestError::MapRejected)?;
+        if cx.state.assignment() == Some(&self.new) {
+            return Ok(());
+        }
+        let (stored, mut encoded) = (StoredAssignment(Arc::clone(&self.new)), Vec::new());
+        stored.encode(&mut encoded);
+        let bytes = encoded.len() as u64 + 2 * DELTA_BYTES;
+        if let Fit::TooLarge { limit } = cx.journal.fits(0, bytes) {
+            let text =
+                format!("the map takes {bytes} bytes, and the limit is {limit}; raise log.cursor_file_bytes");
+            return Err(RequestError::MapRejected(text).into());
+        }
+        cx.room(bytes)?;
+        let partition = first_id(self.new.shard).max(cx.state.next_partition);
+        cx.stage(&Delta::NextIds { queue: cx.state.next_queue, partition, group: cx.state.next_group });
+        cx.set_attribute(Owner::Log, stored);
+        Ok(())
+    }
+
+    fn check(&self, state: &State) -> Result<(), String> {
+        let Assignment { shard, map } = &*self.new;
+        if !self.new.is_active(state.log()) {
+            return Err(format!(
+                "this daemon has the id {}, which is not that of shard {shard} in the map; check the shard's URLs",
+                id_of_log(state.log())
+            ));
+        }
+        let old = state.assignment();
+        if let Some(old) = old.filter(|old| **old != self.new) {
+            check_succession(old, &self.new, old.is_active(state.log()))?;
+        }
+        if *shard > 0 {
+            return match old.is_none().then(|| self.held_under(state, "")).flatten() {
+                Some(held) => Err(format!(
+                    "a new shard must be empty, but this one has {held}; use a new data directory"
+                )),
+                None => Ok(()),
+            };
+        }
+        let added = map.rules.iter().skip(old.map_or(0, |old| old.map.rules.len()));
+        added.filter(|rule| rule.shards != [0]).try_for_each(|rule| match self.held_under(state, &rule.prefix) {
+            Some(held) => Err(format!(
+                "shard 0 has {held} under the prefix {:?}, and stored data does not move; choose an unused prefix, or stop \
+                 its clients and delete it",
+                rule.prefix
+            )),
+            None => Ok(()),
+        })
+    }
+
+    /// Describes something that this log holds under a prefix.
+    fn held_under(&self, state: &State, prefix: &str) -> Option<String> {
+        let first = |what: &str, names: &mut dyn Iterator<Item = &[u8]>| {
+            let name = names.filter(|name| !name.is_empty() && name.starts_with(prefix.as_bytes())).min()?;
+            Some(format!("{what} {:?}", String::from_utf8_lossy(name)))
+        };
+        let (keys, lock) = (state.rows(Space::KeyValue), Key::new(LOCK_NAMESPACE, prefix));
+        let namespaces = keys.scan(prefix.as_bytes(), None).map(|row| namespace_of(row.key()));
+        let locks =
+            keys.scan(lock.as_bytes(), None).filter_map(|row| row.key().get(LOCK_NAMESPACE.len() + 1..));
+        let timers = state.rows(Space::Timers).scan(prefix.as_bytes(), None).map(|row| queue_of(row.key()));
+        let queries =
+            state.rows(Space::Streams).scan(QUERIES, None).filter_map(|row| Query::decode(row.value()).ok());
+        let evidence =
+            state.attributes.range::<ContractVersion>(..).map(|(_, version)| version.queue.as_bytes());
+        let declared = state.attributes.range::<Declaration>(..).map(|(_, declared)| &declared.queue);
+        first("the queue", &mut state.queues.values().map(|queue| queue.name.as_bytes()))
+            .or_else(|| {
+                first("keys in", &mut namespaces.filter(|name| *name != LOCK_NAMESPACE.as_bytes()).take(1))
+            })
+            .or_else(|| first("the lock", &mut locks.take(1)))
+            .or_else(|| first("timers for", &mut timers.take(1)))
+            .or_else(|| {
+                first(
+                    "a stream on",
+                    &mut queries.flat_map(|query| [query.source, query.sink].map(str::as_bytes)),
+                )
+            })
+            .or_else(|| first("evidence of the deleted queue", &mut evidence.into_iter()))
+            .or_else(|| {
+                first("the ephemeral queue", &mut declared.chain(&self.ephemeral).map(String::as_bytes))
+            })
+    }
+}
+
+/// Whether `new` may replace `old`. A restored copy may also start another deployment.
+fn check_succession(old: &Assignment, new: &Assignment, is_active: bool) -> Result<(), String> {
+    let (Assignment { shard, map }, version) = (old, old.map.version);
+    let is_same_deployment = map.deployment == new.map.deployment;
+    if *shard != new.shard || (is_active && !is_same_deployment) {
+        return Err(format!(
+            "this daemon is already shard {shard} of the deployment {}; use a new data directory",
+            map.deployment
+        ));
+    }
+    // Shard 0 orders all changes, so two concurrent ones cannot both succeed.
+    let is_skipping = is_active && *shard == 0 && new.map.version != version + 1;
+    if is_same_deployment && (new.map.version <= version || is_skipping) {
+        return Err(format!(
+            "shard {shard} has version {version} of the map, which version {} cannot follow; repeat the command",
+            new.map.version
+        ));
+    }
+    if !new.map.rules.starts_with(&map.rules) || new.map.shards.len() < map.shards.len() {
+        return Err(format!(
+            "the map lacks or changes a rule or a shard that shard {shard} has; those never change"
+        ));
+    }
+    Ok(())
+}
