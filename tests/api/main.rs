@@ -21,6 +21,7 @@ mod reference;
 mod sealed;
 mod search;
 mod security;
+mod shards;
 mod single_pushes;
 mod streams;
 mod timers;

@@ -12,6 +12,7 @@ mod problems;
 mod repair;
 mod settings;
 mod setup;
+mod shards;
 
 use std::time::Duration;
 

@@ -353,6 +353,13 @@ pub(crate) struct ErrorDetails {
     limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     used: Option<u64>,
+    /// With `wrong_shard`: the number of this shard, its `map`, and the `shard` and `urls` of the `owner`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    map: Option<crate::shards::ShardMap>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<serde_json::Value>,
     /// With `backlog_full`: the consumer group that holds most of the backlog.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,

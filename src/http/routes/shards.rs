@@ -4,11 +4,13 @@ use std::ops::Bound;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::format::delta::StartPolicy;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::service::configure::changes::ValueChange;
 use crate::service::json::{exact_time, parse};
 use crate::service::shards::{GroupStart, RegisterGroup};
 use crate::service::time::{bad_time, instant};
@@ -74,8 +76,10 @@ async fn assign(request: &mut Request) -> Reply {
     let new: Assignment = parse(&received.bytes, app.config.limits.json_depth, "shard map")?;
     let ephemeral =
         app.ephemeral.get(app)?.lock().list(Bound::Unbounded).map(|(name, _)| name.to_owned()).collect();
+    let (from, to) = (json!(app.assignment().await?.map(|old| old.map.clone())), json!(new.map));
     app.assign(new, ephemeral).await?;
-    status(app).await
+    request.audit_changes(&[ValueChange { key: "map".into(), from, to }]);
+    status(&request.app).await
 }
 
 /// Where a consumer group starts.

@@ -53,19 +53,25 @@ const TAGS: &[(&str, &str)] = &[
     ("streams", "Stream queries, their state and cycles."),
     ("monitoring", "Health, metrics and traces."),
     ("cluster", "The state and the members of a cluster."),
+    ("shards", "The map of a sharded deployment."),
     ("auth", "The caller's identity."),
     ("console", "The queries of the web console."),
     ("meta", "The API description."),
 ];
 
 /// The errors of any route: status, component name and description.
-const ERRORS: [(u16, &str, &str); 11] = [
+const ERRORS: [(u16, &str, &str); 12] = [
     (400, "BadRequest", "The request is invalid. Nothing was changed."),
     (401, "Unauthorized", "The token is missing or invalid."),
     (403, "Forbidden", "The caller or its browser origin lacks permission, or a memory limit is reached."),
     (404, "NotFound", "The named object does not exist."),
     (409, "Conflict", "The state forbids this. A reported result may still be recorded: read the operation."),
     (413, "TooLarge", "A name, message or body exceeds a size limit."),
+    (
+        421,
+        "WrongShard",
+        "Another shard owns a name, or the client expects another shard or map. Nothing was changed.",
+    ),
     (429, "Overloaded", "Backpressure. Retry after the time in `Retry-After`."),
     (431, "HeadersTooLarge", "The URL or the headers are too large."),
     (500, "InternalError", "Stored data is unreadable, or the broker has a bug."),
@@ -77,7 +83,11 @@ const ERRORS: [(u16, &str, &str); 11] = [
 const BODY_ERRORS: [(u16, &str, &str); 3] = [
     (408, "BodyTimeout", "The body stopped arriving."),
     (415, "UnsupportedEncoding", "The body has a `Content-Encoding`."),
-    (422, "Unprocessable", "A contract or an evidence value is well formed but not allowed."),
+    (
+        422,
+        "Unprocessable",
+        "A contract, an evidence value or a name in a spread queue is well formed but not allowed.",
+    ),
 ];
 
 /// Requests and responses need separate generators: an `Option` may be omitted in one and is null in the other.

@@ -10,9 +10,9 @@ use serde_json::Value;
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct ValueChange {
     /// A dot separates the name of a nested field.
-    key: String,
-    from: Value,
-    to: Value,
+    pub(crate) key: String,
+    pub(crate) from: Value,
+    pub(crate) to: Value,
 }
 
 impl ValueChange {

@@ -6,10 +6,10 @@ use super::*;
 /// Role claims and the levels that they reach.
 const ROLES: [(&str, &[&str]); 5] = [
     ("unknown", &[]),
-    ("write-only", &["write-only"]),
-    ("read-only", &["read-only"]),
-    ("read-write", &["write-only", "read-only", "read-write"]),
-    ("admin", &["write-only", "read-only", "read-write", "admin"]),
+    ("write-only", &["any-role", "write-only"]),
+    ("read-only", &["any-role", "read-only"]),
+    ("read-write", &["any-role", "write-only", "read-only", "read-write"]),
+    ("admin", &["any-role", "write-only", "read-only", "read-write", "admin"]),
 ];
 
 /// Listed here so that no route becomes public unnoticed.

@@ -104,6 +104,9 @@ enum Command {
     /// Set up and operate a cluster of three or five nodes.
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Join daemons or clusters into a sharded deployment, and change its map.
+    #[command(subcommand, alias = "shard")]
+    Shards(live::topology::Command),
     /// Show the outcome of an operation and the evidence for it.
     ///
     /// Prints the same completion statement as `GET /api/v1/operations/{id}/statement`, followed by each
@@ -378,11 +381,12 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
     };
     let error = match &args.command {
         _ if has_archive && has_data => Some("use only one of --data and --from"),
-        Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) => (has_data && !has_url)
-            .then_some("this command connects to a running daemon; use --url instead of --data"),
-        Command::Cluster(cluster::Command::Certificates(_) | cluster::Command::Trial(_)) => (has_data
-            || has_url)
+        Command::Cluster(cluster::Command::Certificates(_) | cluster::Command::Trial(_))
+        | Command::Shards(live::topology::Command::Trial(_)) => (has_data || has_url)
             .then_some("this command takes its directory as an argument; remove --data and --url"),
+        Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) | Command::Shards(_) => (has_data
+            && !has_url)
+            .then_some("this command connects to a running daemon; use --url instead of --data"),
         Command::Import { target, .. } | Command::Replay { target, .. } => {
             (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
         }
@@ -404,6 +408,7 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
     }
     match &args.command {
         Command::Live(command) => command.run(&args.connection, output),
+        Command::Shards(command) => command.run(&args.connection, output),
         Command::Cluster(command) => command.run(&args.data, has_data, &args.connection, output),
         Command::Completions { shell } => manual::completions(Args::command(), *shell),
         Command::Man { directory } => manual::man(Args::command(), directory.as_deref()),

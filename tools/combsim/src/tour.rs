@@ -28,7 +28,7 @@ const BLOCKING_THREADS: usize = 2;
 const STEPS_MAX: u32 = 10_000;
 
 /// The variables of a script, and where responses have their values.
-const VARIABLES: [(&str, &str); 8] = [
+const VARIABLES: [(&str, &str); 9] = [
     ("$PARTITION", "/messages/0/partitionId"),
     ("$LEASE", "/messages/0/leaseId"),
     ("$OPERATION", "/messages/0/operation/id"),
@@ -37,6 +37,7 @@ const VARIABLES: [(&str, &str); 8] = [
     ("$RELAY_TOKEN", "/ownerToken"),
     ("$RELAY_FENCE", "/fence"),
     ("$QUERY", "/query_id"),
+    ("$SHARD", "/id"),
 ];
 
 struct Tour {

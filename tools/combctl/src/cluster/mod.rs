@@ -2,7 +2,8 @@
 
 mod certificates;
 mod init;
-mod trial;
+mod nodes;
+pub(crate) mod trial;
 
 use std::path::Path;
 

@@ -39,6 +39,7 @@ mod status;
 mod streams;
 mod subscriptions;
 mod timers;
+pub(crate) mod topology;
 
 use clap::Subcommand;
 

@@ -20,17 +20,17 @@ use crate::ctl::{Said, ctl_still};
 use crate::live::finish;
 
 /// A command line that is split at spaces, to run in `home`.
-fn command(home: &Path, line: &str) -> Command {
+pub(crate) fn command(home: &Path, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_combctl"));
     command.env_clear().current_dir(home).args(line.split(' ')).stdin(Stdio::null());
     command
 }
 
-fn run(home: &Path, line: &str, status: i32) -> Said {
+pub(crate) fn run(home: &Path, line: &str, status: i32) -> Said {
     finish(&mut command(home, line), status)
 }
 
-fn fails(home: &Path, line: &str, status: i32, message: &str) {
+pub(crate) fn fails(home: &Path, line: &str, status: i32, message: &str) {
     let said = run(home, line, status);
     assert!(said.error.contains(message), "{line}: {said:?}");
 }

@@ -25,6 +25,7 @@ mod point_in_time;
 mod rows;
 mod salvage;
 mod setups;
+mod shards;
 mod survivor;
 mod tables;
 mod transfer;

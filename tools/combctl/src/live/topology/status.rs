@@ -1,0 +1,65 @@
+//! `combctl shards status`, which the other commands also print.
+
+use comb::unstable::shards::Rule;
+use serde_json::{Value, json};
+
+use super::survey::{Found, Survey};
+use crate::failure::Failure;
+use crate::live::{Connection, print};
+use crate::output::Output;
+use crate::table::Table;
+
+pub(super) fn run(seed: Found, connection: &Connection, output: Output) -> Result<bool, Failure> {
+    print(&Survey::from(seed, connection)?, output)
+}
+
+pub(super) fn placement(rule: &Rule) -> String {
+    let shards = rule.shards.iter().map(u8::to_string).collect::<Vec<_>>().join(", ");
+    match (rule.is_spread(), rule.auto_partitions) {
+        (false, _) => format!("on shard {shards}"),
+        (true, false) => format!("on the shards {shards} by partition"),
+        (true, true) => format!("on the shards {shards} by partition, or else by transaction id"),
+    }
+}
+
+/// What is wrong with a shard. Clients may use any of its URLs, so each must lead to it.
+fn problem(survey: &Survey<'_>, number: usize) -> Option<String> {
+    let (shard, found) = (&survey.map.shards[number], survey.shards[number].as_ref().ok());
+    let stray = || {
+        let others = shard.urls.iter().filter(|url| found.is_some_and(|found| found.client.url != **url));
+        others.into_iter().find_map(|url| match Found::at(std::slice::from_ref(url), survey.connection) {
+            Ok(other) => {
+                (other.id != shard.id).then(|| format!("{url} is another daemon; check its data directory"))
+            }
+            Err(error) => Some(error.to_string()),
+        })
+    };
+    let is_behind = found.is_some_and(|found| found.map.as_ref() != Some(&survey.map));
+    let behind = || is_behind.then(|| "it lacks the newest map; run `combctl shards sync`".to_owned());
+    survey.fault(number).or_else(behind).or_else(stray)
+}
+
+pub(super) fn print(survey: &Survey<'_>, output: Output) -> Result<bool, Failure> {
+    let map = &survey.map;
+    let row = |number: usize| {
+        let shard = &map.shards[number];
+        json!({"shard": number, "id": shard.id, "urls": shard.urls, "problem": problem(survey, number)})
+    };
+    let rows: Vec<Value> = (0..map.shards.len()).map(row).collect();
+    let (mut shards, mut rules) =
+        (Table::new(&["shard", "urls", "state"]), Table::new(&["prefix", "placed"]));
+    for (row, shard) in rows.iter().zip(&map.shards) {
+        shards.row([
+            row["shard"].to_string(),
+            shard.urls.join(","),
+            row["problem"].as_str().unwrap_or("ok").to_owned(),
+        ]);
+    }
+    map.rules.iter().for_each(|rule| rules.row([rule.prefix.clone(), placement(rule)]));
+    rules.row(["(any other)".to_owned(), "on shard 0".to_owned()]);
+    let report =
+        json!({"deployment": map.deployment, "version": map.version, "shards": rows, "rules": map.rules});
+    let title = format!("Deployment {}, version {} of the map", map.deployment, map.version);
+    print::result(output, &report, &[title, shards.text(), rules.text()])?;
+    Ok(rows.iter().all(|row| row["problem"].is_null()))
+}
