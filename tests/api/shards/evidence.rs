@@ -30,7 +30,8 @@ async fn a_contract_is_rejected_if_its_keys_would_not_determine_the_shard() {
     rejected(zero.put("/api/v1/contracts/orders/g", &by_field).await, 422, "cross_shard");
 
     ok(push(zero, "orders", "eu", "4711").await);
-    zero.daemon.kill_and_restart_in_place();
+    zero.daemon.kill();
+    zero.daemon.restart();
     rejected(contract(zero, "orders").await, 422, "cross_shard");
 
     let timer = json!({"op": "push", "queue": "orders", "partition": "eu", "txn": "4712", "data": 1, "delayMs": 600_000});

@@ -42,7 +42,8 @@ async fn an_interrupted_change_leaves_a_name_without_an_owner() {
     let Deployment { shards: [zero, one], map } = &Deployment::start().await;
     let next = with_rule(map, "new");
     ok(assign(zero, 0, &next).await);
-    zero.daemon.kill_and_restart_in_place();
+    zero.daemon.kill();
+    zero.daemon.restart();
     misdirected(push(zero, "new", "p", "1").await, 1);
     misdirected(push(one, "new", "p", "1").await, 0);
     for _ in 0..2 {

@@ -87,7 +87,8 @@ async fn a_spread_queue_is_never_created_implicitly() {
 async fn an_ack_or_an_extension_that_reaches_another_shard_is_rejected() {
     let Deployment { shards: [zero, one], .. } = &Deployment::start().await;
     ok(push(zero, "orders", "eu", "1").await);
-    one.daemon.kill_and_restart_in_place();
+    one.daemon.kill();
+    one.daemon.restart();
     ok(push(one, "orders", "us", "1").await);
     let acks = [lease(zero, "orders").await, lease(one, "orders").await];
     assert_eq!(acks.each_ref().map(|ack| &ack["partitionId"]), ["1", "281474976710657"]);
