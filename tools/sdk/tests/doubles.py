@@ -110,7 +110,10 @@ class Provider:
             if self.lookup_fails():
                 return web.Response(status=503)
             return web.Response(text=",".join(found)) if found else web.Response(status=404)
-        order = request.url.parts[2]
+        return await self.charge(request)
+
+    async def charge(self, request: web.BaseRequest) -> web.Response:
+        order, key = request.url.parts[2], request.url.parts[-1]
         self.calls.append(order)
         self.keys[order] = key
         behaviour = self.script[order].pop(0) if self.script[order] else self.default()

@@ -136,13 +136,15 @@ def start_push(client: Any, call: dict[str, Any]) -> Any:
     messages = [each | {"at": each["at"] and datetime.fromtimestamp(each["at"], UTC)} for each in call["messages"]]
     if call["cancel"]:
         return client.cancel(messages[0]["queue"], messages[0]["transaction_id"], call["cancel"].get("partition"))
+    messages = [{name: value for name, value in each.items() if value is not None} for each in messages]
     return client.push(**messages[0]) if len(messages) == 1 else client.push_many(Push(**each) for each in messages)
 
 
 def report_push(call: dict[str, Any], outcome: PushResult | list[PushResult] | bool | Exception) -> None:
     if isinstance(outcome, Exception):
         error = "cancelled" if isinstance(outcome, TimeoutError) else getattr(outcome, "code", str(outcome))
-        report("push", id=call["id"], error=error)
+        stored = [each is not None for each in getattr(outcome, "results", None) or []]
+        report("push", id=call["id"], error=error, stored=stored)
         return
     if isinstance(outcome, bool):
         report("push", id=call["id"], cancelled=outcome)

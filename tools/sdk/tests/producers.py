@@ -3,7 +3,8 @@
 A call is a table with an `id`, which is also its payload and by default its `transaction_id`. It may have a `queue`, a
 `partition`, `headers`, `padding` bytes, a `timeout` after which it is cancelled, and further messages `together`.
 A message may have a `delay`, or `at` in seconds from now. With `cancel`, which is true or names a `partition`, the call
-cancels its message instead.
+cancels its message instead. A `transaction_id` of None is left to the library. If an error says which messages of its
+call were stored, the report has a boolean for each in `stored`.
 """
 
 import json
@@ -11,7 +12,7 @@ import time
 from collections import defaultdict
 from typing import Any
 
-from shop import QUEUE, Shop, exit_status, until
+from shop import QUEUE, Process, Shop, exit_status, until
 
 Table = dict[str, Any]
 
@@ -27,15 +28,19 @@ def _call(timeout: float | None = None, together: list[Table] | None = None, can
     return {"id": first["id"], "timeout": timeout, "cancel": cancel, "messages": messages}
 
 
+def start_producer(shop: Shop, tasks: list[Any], **settings: Any) -> tuple[Process, list[list[Table]]]:
+    """Starts a task or thread for each call or list of calls. They share one client."""
+    calls = [[_call(**call) for call in (task if isinstance(task, list) else [task])] for task in tasks]
+    (path := shop.directory / "tasks.json").write_text(json.dumps(calls))
+    return shop.worker(**{"retry_for": 100} | settings, produce=str(path)), calls
+
+
 class ProducerSteps:
     _shop: Shop
     _variant: Table
 
     def produce(self, tasks: list[Table | list[Table]]) -> None:
-        """Starts a task or thread for each call or list of calls. They share one client."""
-        self._tasks = [[_call(**call) for call in (task if isinstance(task, list) else [task])] for task in tasks]
-        (path := self._shop.directory / "tasks.json").write_text(json.dumps(self._tasks))
-        self._producer = self._shop.worker(**{"retry_for": 100} | self._variant, produce=str(path))
+        self._producer, self._tasks = start_producer(self._shop, tasks, **self._variant)
 
     def produce_many(self, shape: dict[str, int]) -> None:
         def call(task: int, number: int) -> Table:

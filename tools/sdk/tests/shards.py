@@ -1,0 +1,183 @@
+"""A deployment of real daemons or clusters. It uses plain HTTP, so that it does not rely on a library's routing."""
+
+import contextlib
+import itertools
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import uuid
+import zlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from shop import SMALL_FILES, Process, exit_status, kill, until
+
+Table = dict[str, Any]
+
+
+def owner(key: str, shards: int = 2) -> int:
+    """The shard of a routing key under a rule for all shards."""
+    return zlib.crc32(key.encode()) % 1024 * shards // 1024
+
+
+def names(shard: int, count: int, prefix: str = "p") -> list[str]:
+    """Routing keys that belong to one of two shards."""
+    candidates = (f"{prefix}{number}" for number in itertools.count())
+    return list(itertools.islice((name for name in candidates if owner(name) == shard), count))
+
+
+class Node:
+    """A daemon that keeps its port and its data across restarts."""
+
+    def __init__(self, deployment: "Deployment", *flags: str, member: bool = False) -> None:
+        self._deployment, self.flags = deployment, [*SMALL_FILES, *flags]
+        self.data = deployment.directory / f"node-{uuid.uuid4().hex[:8]}"
+        self.log = self.data.with_suffix(".log")
+        self.process: Process | None = None
+        self.relocate()
+        if member:
+            self.peer, files = f"127.0.0.1:{deployment.reserve_port()}", deployment.directory / "certificates/127.0.0.1"
+            self.flags += [f"--cluster-{name}-file={files / name}.pem" for name in ("ca", "cert", "key")]
+            self.flags.append(f"--cluster-address={self.peer}")
+        deployment.cleanup.callback(self._remove)
+
+    def relocate(self) -> None:
+        """Takes another port for the next start."""
+        self._port = self._deployment.reserve_port()
+        scheme = "https" if any(flag.startswith("--tls") for flag in self.flags) else "http"
+        self.url = f"{scheme}://127.0.0.1:{self._port}"
+
+    def start(self, data: Path | None = None) -> None:
+        """Starts or restarts it, optionally with another directory."""
+        self.kill()
+        command = [os.environ["COMBD"], f"--data={data or self.data}", f"--port={self._port}", *self.flags]
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        if self.process:
+            kill(self.process)
+            self.process = None
+
+    def _remove(self) -> None:
+        self.kill()
+        shutil.rmtree(self.data, ignore_errors=True)
+        if self.log.exists():
+            print(f"--- {self.url}\n{self.log.read_text()[-1000:]}", file=sys.stderr)
+
+
+class Shard:
+    """One node, or the nodes of a cluster."""
+
+    def __init__(self, deployment: "Deployment", nodes: list[Node]) -> None:
+        self._deployment, self.nodes = deployment, nodes
+
+    @property
+    def url(self) -> str:
+        return ",".join(node.url for node in self.nodes)
+
+    def start(self) -> None:
+        for node in self.nodes:
+            node.start()
+
+    def kill(self) -> None:
+        for node in self.nodes:
+            node.kill()
+
+    async def request(self, method: str, path: str, body: object = None) -> Any:
+        """Waits until a node responds, and expects success. `path` follows /api/v1/."""
+        http, nodes = self._deployment.http, itertools.cycle(self.nodes)
+
+        async def attempt() -> list[Any] | None:
+            url, tls = f"{next(nodes).url}/api/v1/{path}", self._deployment.tls
+            with contextlib.suppress(aiohttp.ClientError):
+                async with http.request(method, url, json=body, ssl=tls) as response:
+                    if response.status < 500:
+                        assert response.ok, await response.text()
+                        return [await response.json(content_type=None)]
+            return None
+
+        return (await until(attempt))[0]
+
+    async def counts(self) -> dict[str, Table]:
+        """The numbers of messages, by queue and state."""
+        return {each["name"]: each["messages"] for each in (await self.request("GET", "resources/queues"))["queues"]}
+
+    async def grow(self) -> None:
+        """Adds a new node to the cluster."""
+        (node := Node(self._deployment, member=True)).start()
+        await self._change_members("add", node.peer)
+        self.nodes.append(node)
+
+    async def shrink(self) -> None:
+        """Removes the cluster's oldest node."""
+        node = self.nodes.pop(0)
+        await self._change_members("remove", node.peer, "--yes")
+        node.kill()
+
+    async def _change_members(self, *arguments: str) -> None:
+        await self.request("GET", "shards")  # waits for a leader
+        await self._deployment.combctl("cluster", *arguments, f"--url={self.nodes[-1].url}")
+
+
+class Deployment:
+    def __init__(self, directory: Path, cleanup: contextlib.AsyncExitStack, http: aiohttp.ClientSession) -> None:
+        self.directory, self.cleanup, self.http = directory, cleanup, http
+        self.tls: ssl.SSLContext | bool = True
+        self.shards: list[Shard] = []
+        self._map: Table = {"deployment": uuid.uuid4().hex, "version": 0, "rules": []}
+        self._ids: dict[Shard, str] = {}
+
+    def reserve_port(self) -> int:
+        """Bound but not listening, so that no other socket takes the port while its daemon is down."""
+        held = self.cleanup.enter_context(socket.socket())
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        return int(held.getsockname()[1])
+
+    async def combctl(self, *arguments: object) -> None:
+        with (log := self.directory / "combctl.log").open("wb") as output:
+            process = subprocess.Popen([os.environ["COMBCTL"], *map(str, arguments)], stdout=output, stderr=output)
+        self.cleanup.callback(kill, process)
+        assert await exit_status(process) == 0, log.read_text()
+
+    def add_daemon(self, *flags: str) -> Shard:
+        """Starts a daemon, which the next `publish` makes a shard."""
+        self.shards.append(shard := Shard(self, [Node(self, *flags)]))
+        shard.start()
+        return shard
+
+    async def add_cluster(self) -> Shard:
+        """Like `add_daemon`, with three nodes."""
+        if not (certificates := self.directory / "certificates").exists():
+            await self.combctl("cluster", "certificates", certificates, "127.0.0.1")
+        first = Node(self, member=True)
+        sizes = (flag.removeprefix("--log-").replace("-", "_").replace("=", ' = "') + '"' for flag in SMALL_FILES)
+        (settings := self.directory / "init.toml").write_text("\n".join([f'data = "{first.data}"', "[log]", *sizes]))
+        await self.combctl("cluster", "init", f"--config={settings}", f"--address={first.peer}", "--yes")
+        self.shards.append(shard := Shard(self, [first]))
+        shard.start()
+        await shard.grow()
+        await shard.grow()
+        return shard
+
+    async def publish(self, *rules: Table) -> None:
+        """Gives all shards the next version of the map, with their current URLs and these further rules."""
+        for shard in self.shards:
+            self._ids[shard] = self._ids.get(shard) or (await shard.request("GET", "shards"))["id"]
+        self._map["shards"] = [{"id": self._ids[shard], "urls": shard.url.split(",")} for shard in self.shards]
+        self._map["rules"] += [{"shards": list(range(len(self.shards)))} | rule for rule in rules]
+        self._map["version"] += 1
+        for number, shard in enumerate(self.shards):
+            await shard.request("PUT", "shards", {"shard": number, "map": self._map})
+
+
+@contextlib.asynccontextmanager
+async def deployment_in(directory: Path) -> AsyncIterator[Deployment]:
+    async with contextlib.AsyncExitStack() as cleanup:
+        yield Deployment(directory, cleanup, await cleanup.enter_async_context(aiohttp.ClientSession()))
