@@ -1,6 +1,13 @@
-//! The load of `benches/run.py libraries`: `load URL push|consume TASKS SECONDS [MAX_MESSAGES]`.
+//! The load of `benches/run.py libraries` and `shards`: `load URL MODE TASKS SECONDS [MAX_MESSAGES]`.
+//!
+//! | mode | what the tasks do |
+//! |---|---|
+//! | `push` | await single pushes to one partition |
+//! | `spread` | the same, with a partition for each task |
+//! | `fill` | like `spread`, until the first 507 |
+//! | `consume` | run an empty handler |
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use comb_worker::{BoxError, Client, Consumer, Error, Message, Options, Push, Worker};
@@ -8,24 +15,35 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 static MESSAGES: AtomicU64 = AtomicU64::new(0);
+static IS_FULL: AtomicBool = AtomicBool::new(false);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
     let [url, mode, tasks, seconds, rest @ ..] = arguments.as_slice() else {
-        return Err("pass URL push|consume TASKS SECONDS [MAX_MESSAGES]".into());
+        return Err("pass URL push|spread|fill|consume TASKS SECONDS [MAX_MESSAGES]".into());
     };
-    let (client, tasks, length) =
-        (Client::new(url)?, tasks.parse()?, Duration::from_secs_f64(seconds.parse()?));
+    // A resend would hide a 507.
+    let (fills, builder) = (mode == "fill", Client::builder().url(url));
+    let client = if fills { builder.retry_for(Duration::ZERO) } else { builder }.build()?;
+    let (tasks, length) = (tasks.parse()?, Duration::from_secs_f64(seconds.parse()?));
     let (limit, start) = (rest.first().map_or(Ok(u64::MAX), |text| text.parse())?, Instant::now());
-    let is_running = move || start.elapsed() < length && MESSAGES.load(Relaxed) < limit;
-    if mode == "push" {
-        let producers = JoinSet::from_iter((0..tasks).map(|_| {
+    let is_running =
+        move || start.elapsed() < length && MESSAGES.load(Relaxed) < limit && !IS_FULL.load(Relaxed);
+    if mode != "consume" {
+        let producers = JoinSet::from_iter((0..tasks).map(|task| {
+            let partition = (mode != "push").then(|| format!("c{task}"));
             let (client, data) = (client.clone(), String::from_iter((0..254).map(|_| fastrand::lowercase())));
             async move {
                 while is_running() {
-                    client.push(Push::new("load", &data)).await?;
-                    MESSAGES.fetch_add(1, Relaxed);
+                    match client.push(partition.iter().fold(Push::new("load", &data), Push::partition)).await
+                    {
+                        Err(Error::Rejected { status: 507, .. }) if fills => IS_FULL.store(true, Relaxed),
+                        // What is stored after the first 507 does not count.
+                        result => {
+                            drop(MESSAGES.fetch_add(result.map(|_| !IS_FULL.load(Relaxed))?.into(), Relaxed))
+                        }
+                    }
                 }
                 Ok(())
             }
@@ -46,6 +64,7 @@ async fn main() -> Result<(), BoxError> {
             .run_until(end)
             .await?;
     }
-    println!("{}", json!({"messages": MESSAGES.load(Relaxed), "seconds": start.elapsed().as_secs_f64()}));
+    let (messages, seconds) = (MESSAGES.load(Relaxed), start.elapsed().as_secs_f64());
+    println!("{}", json!({"messages": messages, "seconds": seconds, "full": IS_FULL.load(Relaxed)}));
     Ok(())
 }

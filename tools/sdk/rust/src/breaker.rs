@@ -60,6 +60,7 @@ struct State {
     pop_at: Instant,
     stay_until: Instant,
     followed: String,
+    followed_shard: u8,
     depth: usize,
     spare: usize,
     follows_next: bool,
@@ -76,8 +77,9 @@ impl State {
         self.failed.iter().any(|id| id == operation)
     }
 
-    fn take_pop(&mut self) -> Option<String> {
-        let (now, follows) = (Instant::now(), std::mem::take(&mut self.follows_next));
+    fn take_pop(&mut self, shard: u8) -> Option<String> {
+        let (now, follows) =
+            (Instant::now(), shard == self.followed_shard && std::mem::take(&mut self.follows_next));
         let is_quick = self.searching && now < self.probe_at + self.delay && !follows;
         self.pop_at =
             now + if is_quick { SEARCH_DELAY } else { FIRST_DELAY.max(self.delay / MAX_PROBE_SECONDS) };
@@ -114,6 +116,7 @@ impl Breaker {
             pop_at: now,
             stay_until: now,
             followed: String::new(),
+            followed_shard: 0,
             depth: 0,
             spare: 0,
             follows_next: false,
@@ -138,12 +141,12 @@ impl Breaker {
     }
 
     /// Returns when a message may be popped, with the partition if the probe needs a certain one.
-    pub(crate) async fn wait(&self) -> Option<String> {
+    pub(crate) async fn wait(&self, shard: u8) -> Option<String> {
         loop {
             {
                 let mut state = self.state();
                 if !state.blocks(state.probe_at.max(state.pop_at)) {
-                    return state.take_pop();
+                    return state.take_pop(shard);
                 }
             }
             sleep(Duration::from_millis(100)).await;
@@ -191,7 +194,7 @@ impl Breaker {
         (state.depth, state.follows_next) = (0, false);
     }
 
-    pub(crate) fn unknown(&self, operation: &str, partition: &str, resolves_itself: bool) {
+    pub(crate) fn unknown(&self, operation: &str, partition: &str, shard: u8, resolves_itself: bool) {
         let mut state = self.state();
         let (now, was_open, is_new) = (Instant::now(), state.is_open(), !state.has_failed(operation));
         if is_new {
@@ -214,7 +217,7 @@ impl Breaker {
                 (state.followed_at, state.probes) = (now, state.probes + 1);
             }
             if state.depth > 0 && partition == state.followed && is_new {
-                state.defers_until = now + DEFER;
+                (state.followed_shard, state.defers_until) = (shard, now + DEFER);
                 (state.depth, state.follows_next, state.position) = (state.depth - 1, true, 100);
                 (state.probe_at, state.repeat_at, state.pop_at) = (now, now, now);
                 state.spare = state.depth / state.limit;

@@ -11,12 +11,14 @@ use crate::contract::check_result_id;
 use crate::error::Error;
 use crate::fields::merge;
 use crate::message::Operation;
-use crate::transport::{segment, unexpected};
+use crate::router::Target;
+use crate::transport::{Outgoing, segment, unexpected};
 
 /// The ownership of a handed-off operation, for one attempt. Each step returns the updated operation.
 #[must_use]
 pub struct Claim {
     client: Client,
+    shard: u8,
     path: String,
     record: Value,
     operation: Operation,
@@ -32,9 +34,11 @@ impl Claim {
     pub(crate) async fn take(client: Client, key: &str, duration: Duration) -> Result<Claim, Error> {
         let path = format!("/api/v1/operations/{}", segment(key)?);
         let body = json!({"seconds": duration.as_secs()});
-        let record: Value = client.request(Method::POST, &format!("{path}/claim"), body).await?;
+        let claim = format!("{path}/claim");
+        let request = Outgoing::new(Method::POST, &claim, body.to_string().into_bytes(), None);
+        let (shard, record) = client.transport.ask_operation(&request, client.retry_for).await?;
         let operation = Operation::deserialize(&record).map_err(|error| unexpected(200, &error))?;
-        Ok(Claim { client, path, record, operation })
+        Ok(Claim { client, shard, path, record, operation })
     }
 
     /// The operation when it was claimed.
@@ -72,6 +76,7 @@ impl Claim {
 
     async fn step(&self, name: &str, mut body: Value) -> Result<Value, Error> {
         merge(&mut body, json!({"ownerToken": self.operation.owner_token, "fence": self.operation.fence}));
-        self.client.request(Method::POST, &format!("{}/{name}", self.path), body).await
+        let (Client { transport, retry_for, .. }, path) = (&self.client, format!("{}/{name}", self.path));
+        transport.request(Target::Shard(self.shard), Method::POST, &path, body, *retry_for).await
     }
 }

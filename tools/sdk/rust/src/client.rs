@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use reqwest::{Certificate, Identity, Method};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,9 +14,10 @@ use crate::claim::Claim;
 use crate::delays::{MAX_OPERATIONS, withdraw};
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
-use crate::producer::Producer;
+use crate::producer::{Gathered, Producer};
+use crate::router::Target;
 use crate::telemetry::Span;
-use crate::transport::{Token, Transport, root_cause, segment};
+use crate::transport::{Outgoing, Token, Transport, root_cause, segment};
 
 const RETRY_FOR: Duration = Duration::from_secs(30);
 
@@ -115,13 +117,13 @@ impl ClientBuilder {
     }
 }
 
-/// A connection pool for one daemon or cluster. Clones share it.
+/// A connection pool for one daemon, cluster or sharded deployment. Clones share it.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
     producer: Arc<Producer>,
     delayed_producer: Arc<Producer>,
-    retry_for: Duration,
+    pub(crate) retry_for: Duration,
 }
 
 impl std::fmt::Debug for Client {
@@ -159,13 +161,15 @@ impl Client {
         Client { transport, producer, delayed_producer, retry_for }
     }
 
-    /// The URL in use.
+    /// The configured URL that is in use. With shards, requests also go to the URLs of the map.
     #[must_use]
     pub fn url(&self) -> &str {
         self.transport.url()
     }
 
     /// Calls any route. `path` is URL-encoded, `()` sends no body, and the request must be safe to resend.
+    ///
+    /// With shards, it goes to the shard of the configured URLs, or to the owner that this shard names.
     pub async fn request<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -175,7 +179,7 @@ impl Client {
         if !path.starts_with('/') {
             return Err(Error::Configuration(format!("the path {path:?} must start with a slash")));
         }
-        self.transport.request(method, path, body, self.retry_for).await
+        self.transport.request(Target::Any, method, path, body, self.retry_for).await
     }
 
     /// Stores a message durably.
@@ -185,9 +189,10 @@ impl Client {
         Ok(self.store(&[message]).await?.pop().expect("every message has a result"))
     }
 
-    /// Stores messages with one request. Those for the same partition are stored atomically and in order.
+    /// Stores messages with one request per shard. Those for the same partition are stored atomically and in order.
     ///
-    /// Delayed messages follow in requests of their own, so after an error a part may be stored.
+    /// Delayed messages follow in requests of their own, so after an error a part may be stored. With shards, the
+    /// error is [`Error::Partial`] if a part was stored.
     pub async fn push_many<T: Serialize>(&self, messages: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
         if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
     }
@@ -216,20 +221,28 @@ impl Client {
         span: &Span,
     ) -> Result<Vec<PushResult>, Error> {
         let (delayed, immediate): (Vec<_>, Vec<_>) =
-            items.iter().map(Push::borrowed).partition(Push::is_delayed);
-        let (mut stored, mut timers) = (Vec::new(), Vec::new());
+            items.iter().enumerate().partition(|(_, item)| item.is_delayed());
         // The immediate messages go first, to keep their position among concurrent calls.
-        if !immediate.is_empty() {
-            stored = self.producer.store(&immediate, span.inject(&immediate)).await?;
+        let parts = immediate.chunks(usize::MAX).map(|part| (&self.producer, part));
+        let parts = parts.chain(delayed.chunks(MAX_OPERATIONS).map(|part| (&self.delayed_producer, part)));
+        let (mut gathered, mut stores) = (Gathered::new(items.len()), Vec::new());
+        for (producer, part) in parts {
+            let (indexes, messages): (Vec<_>, Vec<_>) =
+                part.iter().map(|(index, item)| (*index, item.borrowed())).unzip();
+            stores.push(async move { (indexes, producer.store(&messages, span.inject(&messages)).await) });
         }
-        for part in delayed.chunks(MAX_OPERATIONS) {
-            timers.extend(self.delayed_producer.store(part, span.inject(part)).await?);
+        // With shards the parts are independent, so that one that fails delays no others.
+        if self.transport.router.has_rules() {
+            join_all(stores).await.into_iter().for_each(|(indexes, outcome)| gathered.add(&indexes, outcome));
+        } else {
+            for store in stores {
+                match store.await {
+                    (_, Err(error)) if !self.transport.router.has_rules() => return Err(error),
+                    (indexes, outcome) => gathered.add(&indexes, outcome),
+                }
+            }
         }
-        let (mut stored, mut timers) = (stored.into_iter(), timers.into_iter());
-        Ok(items
-            .iter()
-            .filter_map(|item| if item.is_delayed() { timers.next() } else { stored.next() })
-            .collect())
+        gathered.finish()
     }
 
     /// Cancels a delayed message, in any partition unless one is named. Returns false if none with this id was pending.
@@ -252,6 +265,8 @@ impl Client {
 
     /// The proof that the operation with this provider key is complete, or what is missing.
     pub async fn statement(&self, key: &str) -> Result<Value, Error> {
-        self.request(Method::GET, &format!("/api/v1/operations/{}/statement", segment(key)?), ()).await
+        let path = format!("/api/v1/operations/{}/statement", segment(key)?);
+        let request = Outgoing::new(Method::GET, &path, Vec::new(), None);
+        Ok(self.transport.ask_operation(&request, self.retry_for).await?.1)
     }
 }

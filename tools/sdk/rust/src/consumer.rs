@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use reqwest::Method;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -11,8 +12,9 @@ use serde_json::json;
 use crate::call::Call;
 use crate::error::{Error, Failure};
 use crate::message::{Ack, Delivery, Message};
+use crate::pool;
 use crate::recurring::Schedule;
-use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription};
+use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::telemetry::Span;
 
 /// Decodes a message, and returns the call to its handler without starting it.
@@ -66,6 +68,21 @@ impl Consumer {
     pub fn options(mut self, options: Options) -> Consumer {
         self.subscription.options = options;
         self
+    }
+
+    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) {
+        let (subscription, consumer) = (self.subscription.clone(), Arc::new(self));
+        let start = if subscription.new_only { "new" } else { "all" };
+        let prepare = move |session: Session| {
+            let consumer = Arc::clone(&consumer);
+            async move {
+                if let Some(schedule) = &consumer.schedule {
+                    schedule.declare(&session, &consumer.subscription.queue).await?;
+                }
+                Ok((consumer, std::future::ready(Ok(())).boxed()))
+            }
+        };
+        pool::spawn(subscription, start, prepare, session, tasks);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Delayed messages, which the daemon keeps as timers until they are due.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -9,7 +10,8 @@ use serde_json::json;
 
 use crate::error::Error;
 use crate::message::PushResult;
-use crate::transport::Transport;
+use crate::shards::Map;
+use crate::transport::{Outgoing, Transport};
 
 pub(crate) const TIMERS_PATH: &str = "/api/v1/timers";
 pub(crate) const MAX_OPERATIONS: usize = 256;
@@ -63,11 +65,18 @@ pub(crate) async fn withdraw(
     partition: Option<&str>,
 ) -> Result<bool, Error> {
     let operation = json!({"op": "withdraw", "queue": queue, "txn": id, "partition": partition});
-    let (body, mut is_in_doubt) = (json!({"operations": [operation]}).to_string().into_bytes(), false);
-    let sent = transport.send(Method::POST, TIMERS_PATH, body, retry_for, None, &mut is_in_doubt);
-    let TimerResults { results } = sent.await.map_err(explain)?;
-    let is_cancelled = results.iter().any(|result| result.status == "cancelled");
-    if is_in_doubt && !is_cancelled {
+    let body = json!({"operations": [operation]}).to_string().into_bytes();
+    let request = Outgoing::new(Method::POST, TIMERS_PATH, body, None);
+    let shards = |map: &Map| match partition {
+        Some(partition) => vec![map.owner_of_message(queue, partition, id)],
+        None => map.shards_of(queue).to_vec(),
+    };
+    let mut is_cancelled = false;
+    for (_, response) in transport.ask_each(shards, &request, retry_for, |_| false).await {
+        let TimerResults { results } = response.map_err(explain)?;
+        is_cancelled |= results.iter().any(|result| result.status == "cancelled");
+    }
+    if request.is_in_doubt.load(Ordering::Relaxed) && !is_cancelled {
         return Err(Error::Unavailable(format!(
             "{id:?} is not pending, but a request without a response may have cancelled it"
         )));

@@ -1,25 +1,27 @@
-//! The loop of a consumer or effect: pops span partitions, each runs on its own, and steps and acks share requests.
+//! A consumer or effect on one shard: pops span partitions, each runs on its own, and steps and acks share requests.
 //!
 //! See docs/adr/0097-effects-share-requests.md for what differs for effects.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use crate::breaker::Breaker;
 use crate::error::Error;
 use crate::intake::Hold;
 use crate::message::{Ack, Delivery, Status, Step};
+use crate::pool::{Load, Prepared, Slots};
 use crate::subscription::{
-    Batch, Handler, Lease, REJECTED_DELAY, Response, Session, SharedSteps, Tasks, handle_all, probe_path,
+    Batch, Handler, Lease, REJECTED_DELAY, Response, Session, SharedSteps, handle_all, probe_path,
     wait_to_pop,
 };
 
@@ -31,6 +33,8 @@ const PREFETCH: Duration = Duration::from_millis(25);
 const START_WITHIN: Duration = Duration::from_secs(1);
 /// The longest time that acks and steps wait for others.
 const ACK_WITHIN: Duration = Duration::from_millis(50);
+/// A shard that has not responded for this long is [quiet](crate::pool).
+const QUIET_AFTER: Duration = Duration::from_millis(100);
 
 /// Messages that run in order.
 struct Held {
@@ -59,7 +63,8 @@ enum Event {
         reported: Vec<Held>,
         partitions: usize,
     },
-    Released,
+    /// A task that changes no count.
+    Ended,
 }
 
 #[derive(Serialize)]
@@ -69,117 +74,154 @@ struct Report<'a> {
     pop: bool,
 }
 
-struct Dispatcher<H> {
+pub(crate) struct Dispatcher<H> {
     handler: Arc<H>,
     session: Session,
     path: String,
     concurrency: usize,
+    slots: Arc<Slots>,
+    pub(crate) others: Load,
     batch: usize,
     waiting: VecDeque<Held>,
     finished: VecDeque<Held>,
     steps: Vec<SharedSteps>,
     share: mpsc::UnboundedSender<SharedSteps>,
+    shared: mpsc::UnboundedReceiver<SharedSteps>,
     leases: HashMap<String, Unreported>,
     tasks: JoinSet<Result<Event, Error>>,
     running: usize,
     step_requests: usize,
     reports: usize,
-    is_polling: bool,
+    /// Since when a report has been in flight without a response to any.
+    reporting_since: Instant,
+    polling_since: Option<Instant>,
+    pub(crate) popped_at: Option<Instant>,
+    /// The last pop got less than it asked for.
+    is_drained: bool,
     /// What is waiting, running or finished, plus the maximum that the requests in flight can deliver.
     partitions: usize,
     messages: usize,
     /// A moving average.
     batch_time: Duration,
     pop_after: Instant,
-    /// Stops the worker, while the other handlers still finish and report.
-    fail: Option<oneshot::Sender<Error>>,
-}
-
-pub(crate) fn spawn<H: Handler>(handler: Arc<H>, session: &Session, tasks: &mut Tasks) -> Result<(), Error> {
-    let ((fail, failed), (share, shared)) = (oneshot::channel(), mpsc::unbounded_channel());
-    let subscription = handler.subscription();
-    let dispatcher = Dispatcher {
-        path: subscription.path()? + if H::RESERVES { "&reserve=true" } else { "&retryPerMessage=true" },
-        concurrency: subscription.options.concurrency,
-        batch: subscription.options.batch as usize,
-        handler,
-        session: session.clone(),
-        waiting: VecDeque::new(),
-        finished: VecDeque::new(),
-        steps: Vec::new(),
-        share,
-        leases: HashMap::new(),
-        tasks: JoinSet::new(),
-        running: 0,
-        step_requests: 0,
-        reports: 0,
-        is_polling: false,
-        partitions: 0,
-        messages: 0,
-        batch_time: 2 * PREFETCH,
-        pop_after: Instant::now(),
-        fail: Some(fail),
-    };
-    tasks.spawn(dispatcher.run(shared));
-    tasks.spawn(async { failed.await.map_or(Ok(()), Err) });
-    Ok(())
+    pub(crate) is_stopping: bool,
 }
 
 impl<H: Handler> Dispatcher<H> {
-    async fn run(mut self, mut shared: mpsc::UnboundedReceiver<SharedSteps>) -> Result<(), Error> {
-        loop {
-            let (now, is_stopping) = (Instant::now(), self.is_stopping());
-            self.start_batches(now);
-            self.steps.extend(std::iter::from_fn(|| shared.try_recv().ok()));
-            self.send_steps(now);
-            self.send_reports(now);
-            self.keep_polling(now);
-            let deadlines =
-                self.waiting.front().into_iter().chain(self.finished.front()).map(|held| held.deadline);
-            let deadlines = deadlines.chain(self.steps.first().map(|first| first.since + ACK_WITHIN));
-            let deadline = deadlines.chain((self.pop_after > now).then_some(self.pop_after)).min();
-            let has_tasks = !self.tasks.is_empty();
-            let mut ended = tokio::select! {
-                biased;
-                Some(ended) = self.tasks.join_next() => Some(ended),
-                _ = shared.recv_many(&mut self.steps, MAX_PARTITIONS), if has_tasks => None,
-                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => None,
-                _ = self.session.stopping.wait_for(|stopping| *stopping), if !is_stopping => None,
-                else => return Ok(()),
-            };
+    pub(crate) fn new(
+        (handler, beside): Prepared<H>,
+        session: Session,
+        slots: Arc<Slots>,
+    ) -> Result<Self, Error> {
+        let ((share, shared), mut tasks) = (mpsc::unbounded_channel(), JoinSet::new());
+        tasks.spawn(async { beside.await.map(|()| Event::Ended) });
+        let subscription = handler.subscription();
+        Ok(Dispatcher {
+            path: subscription.path()? + if H::RESERVES { "&reserve=true" } else { "&retryPerMessage=true" },
+            concurrency: subscription.options.concurrency,
+            slots,
+            others: Load::default(),
+            batch: subscription.options.batch as usize,
+            handler,
+            session,
+            waiting: VecDeque::new(),
+            finished: VecDeque::new(),
+            steps: Vec::new(),
+            share,
+            shared,
+            leases: HashMap::new(),
+            tasks,
+            running: 0,
+            step_requests: 0,
+            reports: 0,
+            reporting_since: Instant::now(),
+            polling_since: None,
+            popped_at: None,
+            is_drained: false,
+            partitions: 0,
+            messages: 0,
+            batch_time: 2 * PREFETCH,
+            pop_after: Instant::now(),
+            is_stopping: false,
+        })
+    }
+
+    /// Applies what has happened. If nothing has, it returns `None` and wakes the caller later.
+    pub(crate) fn apply_events(&mut self, cx: &mut Context<'_>) -> Option<Result<(), Error>> {
+        let mut result = None;
+        if let Poll::Ready(mut ended) = self.tasks.poll_join_next(cx) {
             while let Some(event) = ended.take().or_else(|| self.tasks.try_join_next()) {
-                if let Err(error) =
-                    event.unwrap_or(Err(Error::Interrupted)).and_then(|event| self.apply(event))
-                    && let Some(fail) = self.fail.take()
-                {
-                    let _ = fail.send(error);
-                }
+                let applied = event.unwrap_or(Err(Error::Interrupted)).and_then(|event| self.apply(event));
+                result = Some(result.unwrap_or(Ok(())).and(applied));
             }
         }
+        result.or_else(|| {
+            self.shared.poll_recv_many(cx, &mut self.steps, MAX_PARTITIONS).is_ready().then_some(Ok(()))
+        })
     }
 
-    fn is_stopping(&self) -> bool {
-        self.fail.is_none() || self.session.is_stopping()
+    pub(crate) fn has_ended(&self) -> bool {
+        self.tasks.is_empty()
     }
 
-    fn start_batches(&mut self, now: Instant) {
-        while let Some(mut held) = self.waiting.pop_front() {
-            if self.running < self.concurrency {
-                self.running += 1;
-                let (handler, session) = (Arc::clone(&self.handler), self.session.clone());
-                self.tasks.spawn(async move {
-                    let started = Instant::now();
-                    handle_all(&*handler, &session, &held.lease, &mut held.batch, &held.messages).await?;
-                    Ok(Event::Handled(held, started.elapsed()))
-                });
-            } else if now >= held.deadline || self.is_stopping() || !self.session.intake.is_open() {
-                held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
-                self.finished.push_back(Held { deadline: now, ..held });
-                self.batch_time = START_WITHIN;
-            } else {
-                return self.waiting.push_front(held);
-            }
+    /// The next time at which it has work without an event.
+    pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let held = self.waiting.front().into_iter().chain(self.finished.front()).map(|held| held.deadline);
+        let steps = self.steps.first().map(|first| first.since + ACK_WITHIN);
+        let pauses = self.quiet_from().into_iter().chain([self.pop_after]).filter(|time| *time > now);
+        held.chain(steps).chain(pauses).min()
+    }
+
+    fn is_spread(&self) -> bool {
+        self.session.placement.shards.len() > 1
+    }
+
+    fn quiet_from(&self) -> Option<Instant> {
+        let poll = self.polling_since.map(|since| if self.is_drained { since } else { since + QUIET_AFTER });
+        let report = (self.reports > 0).then(|| self.reporting_since + QUIET_AFTER);
+        poll.into_iter().chain(report).min().filter(|_| self.is_spread())
+    }
+
+    pub(crate) fn load(&self, now: Instant) -> Load {
+        if now < self.pop_after || self.quiet_from().is_some_and(|time| time <= now) {
+            return Load { partitions: self.waiting.len(), ..Load::default() };
         }
+        let (partitions, starved) = (self.partitions - self.running, usize::from(self.partitions == 0));
+        Load { partitions, messages: self.messages, active: 1, starved }
+    }
+
+    /// The deadline of the batch that has waited longest for a slot.
+    pub(crate) fn start_by(&self) -> Option<Instant> {
+        self.waiting.front().map(|held| held.deadline)
+    }
+
+    /// Starts that batch, for which the caller has taken a slot.
+    pub(crate) fn start_batch(&mut self) {
+        let Some(mut held) = self.waiting.pop_front() else { return };
+        self.running += 1;
+        let slots = self.is_spread().then(|| Arc::clone(&self.slots));
+        let (handler, session) = (Arc::clone(&self.handler), Session { slots, ..self.session.clone() });
+        self.tasks.spawn(async move {
+            let started = Instant::now();
+            handle_all(&*handler, &session, &held.lease, &mut held.batch, &held.messages).await?;
+            Ok(Event::Handled(held, started.elapsed()))
+        });
+    }
+
+    /// Returns the batches that cannot start, and sends the steps and acks that are due.
+    pub(crate) fn report(&mut self, now: Instant) {
+        while self
+            .start_by()
+            .is_some_and(|time| now >= time || self.is_stopping || !self.session.intake.is_open())
+            && let Some(mut held) = self.waiting.pop_front()
+        {
+            held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
+            self.finished.push_back(Held { deadline: now, ..held });
+            self.batch_time = START_WITHIN;
+        }
+        self.steps.extend(std::iter::from_fn(|| self.shared.try_recv().ok()));
+        self.send_steps(now);
+        self.send_reports(now);
     }
 
     fn send_steps(&mut self, now: Instant) {
@@ -208,14 +250,23 @@ impl<H: Handler> Dispatcher<H> {
 
     /// The partitions that a pop may take, if its request reports so many partitions and messages.
     fn capacity(&self, now: Instant, partitions: usize, messages: usize) -> usize {
-        let is_full = self.messages - messages + self.batch > self.concurrency.saturating_mul(self.batch);
-        if is_full || now < self.pop_after || self.is_stopping() {
+        if now < self.pop_after || self.is_stopping {
             return 0;
         }
         let ahead = PREFETCH.subsec_micros() / self.batch_time.as_micros().max(1) as u32;
         // A crash costs every leased effect a failure, so none is fetched ahead.
-        let target = self.concurrency.saturating_mul(if H::RESERVES { 1 } else { 1 + ahead as usize });
-        target.saturating_sub(self.partitions - partitions).min(self.batch).min(self.max_partitions())
+        let depth = if H::RESERVES { 1 } else { 1 + ahead as usize };
+        let room = |concurrency: usize, other_partitions: usize, other_messages: usize| {
+            let held = self.messages - messages + other_messages;
+            let is_full = held + self.batch > concurrency.saturating_mul(self.batch);
+            let target = if is_full { 0 } else { concurrency.saturating_mul(depth) };
+            target.saturating_sub(self.partitions - partitions + other_partitions)
+        };
+        let running_elsewhere = self.slots.taken().saturating_sub(self.running);
+        let overall =
+            room(self.concurrency, self.others.partitions + running_elsewhere, self.others.messages);
+        let share = room(self.concurrency.div_ceil(self.others.active + 1), 0, 0);
+        overall.min(share).min(self.batch).min(self.max_partitions())
     }
 
     fn send_reports(&mut self, now: Instant) {
@@ -229,6 +280,7 @@ impl<H: Handler> Dispatcher<H> {
             }
             // A suspect may have sent its acks already, and a pop without acks would be a long poll.
             let may_pop = self.session.intake.is_open()
+                && self.others.starved == 0
                 && !(first.batch.acks.is_empty() && first.batch.steps.is_empty())
                 && !self.handler.breaker().is_some_and(Breaker::is_open);
             let partitions = if may_pop { self.capacity(now, count, messages) } else { 0 };
@@ -240,17 +292,23 @@ impl<H: Handler> Dispatcher<H> {
             }
             self.partitions -= count;
             self.messages -= messages;
+            if self.reports == 0 {
+                self.reporting_since = now;
+            }
             self.reports += 1;
+            if partitions > 0 {
+                self.popped_at = Some(now);
+            }
             let batches = self.finished.drain(..count).collect();
             self.request(batches, partitions);
         }
     }
 
-    fn keep_polling(&mut self, now: Instant) {
+    pub(crate) fn keep_polling(&mut self, now: Instant) {
         // A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
-        let partitions = self.capacity(now, 0, 0).min(self.concurrency - self.running);
-        if partitions > 0 && !self.is_polling && self.reports < self.concurrency {
-            self.is_polling = true;
+        let partitions = self.capacity(now, 0, 0).min(self.slots.free());
+        if partitions > 0 && self.polling_since.is_none() && self.reports < self.concurrency {
+            (self.polling_since, self.popped_at) = (Some(now), Some(now));
             self.request(Vec::new(), partitions);
         }
     }
@@ -266,7 +324,10 @@ impl<H: Handler> Dispatcher<H> {
                 acknowledgments: batches.iter().flat_map(|held| &held.batch.acks).collect(),
                 pop: partitions > 0,
             };
-            let poll = async { session.intake.poll(&session, &wait_to_pop(&*handler, &path).await).await };
+            let poll = async {
+                let path = wait_to_pop(&*handler, session.placement.shard, &path).await;
+                session.intake.poll(&session, &path).await
+            };
             let path = probe_path(&*handler, &path);
             let response = match batches.len() {
                 0 => session.until_stopped(poll).await.transpose()?,
@@ -281,15 +342,16 @@ impl<H: Handler> Dispatcher<H> {
         match event {
             Event::Handled(held, time) => {
                 self.running -= 1;
+                self.slots.give_back();
                 self.batch_time = (7 * self.batch_time + time.min(START_WITHIN)) / 8;
                 self.finished.push_back(Held { deadline: Instant::now() + ACK_WITHIN, ..held });
             }
             Event::StepsTaken => self.step_requests -= 1,
-            Event::Released => {}
+            Event::Ended => {}
             Event::Responded { response, reported, partitions } => {
                 match reported.len() {
-                    0 => self.is_polling = false,
-                    _ => self.reports -= 1,
+                    0 => self.polling_since = None,
+                    _ => (self.reports, self.reporting_since) = (self.reports - 1, Instant::now()),
                 }
                 self.partitions -= partitions;
                 self.messages -= partitions.min(1) * self.batch;
@@ -298,7 +360,12 @@ impl<H: Handler> Dispatcher<H> {
                     reported.into_iter().for_each(|held| self.request(vec![held], 0));
                     return Ok(());
                 };
+                let before = (self.partitions, self.messages);
                 self.receive(&mut response);
+                if partitions > 0 {
+                    self.is_drained =
+                        self.partitions < before.0 + partitions && self.messages < before.1 + self.batch;
+                }
                 if H::RESERVES {
                     self.release(reported, &response);
                 } else {
@@ -351,7 +418,7 @@ impl<H: Handler> Dispatcher<H> {
             }
             for (path, body) in left {
                 let _: Result<IgnoredAny, _> =
-                    session.transport.request(Method::POST, &path, body, Duration::ZERO).await;
+                    session.try_request(Method::POST, &path, body, Duration::ZERO).await;
             }
             for body in ended {
                 session.pop(&path, body).await?;
@@ -360,7 +427,7 @@ impl<H: Handler> Dispatcher<H> {
                 handler.reported_unknown();
             }
             session.count_batches(0, reported.len());
-            Ok(Event::Released)
+            Ok(Event::Ended)
         });
     }
 

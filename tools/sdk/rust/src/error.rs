@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::message::PushResult;
+
 /// Ends the message of a rejection, because the released variant cannot get another field.
 pub(crate) const NEVER_FITS: &str = "; the request exceeds the whole limit";
 
@@ -28,6 +30,15 @@ pub enum Error {
         /// A description, which may change between versions.
         message: String,
     },
+    /// In a sharded deployment, only some messages of a call were stored.
+    #[error("only {} of {} messages are known to be stored: {cause}", results.iter().flatten().count(), results.len())]
+    #[non_exhaustive]
+    Partial {
+        /// The result of each message, or `None` if it failed. One whose shard did not respond may be stored.
+        results: Vec<Option<PushResult>>,
+        /// The first error.
+        cause: Box<Error>,
+    },
     /// A payload cannot be serialized.
     #[error("cannot serialize the request as JSON: {0}")]
     Serialize(#[source] serde_json::Error),
@@ -47,9 +58,36 @@ impl Error {
         }
     }
 
+    pub(crate) fn has_code(&self, name: &str) -> bool {
+        matches!(self, Error::Rejected { code, .. } if code == name)
+    }
+
+    /// Makes the sender of a request route it again. The application never gets this error.
+    pub(crate) fn rerouted() -> Error {
+        Error::Rejected {
+            status: 0,
+            code: "rerouted".to_owned(),
+            message: "the shard map has changed".to_owned(),
+        }
+    }
+
+    pub(crate) fn is_rerouted(&self) -> bool {
+        self.status() == Some(0) && self.has_code("rerouted")
+    }
+
+    /// Whether a shard lacks a spread queue.
+    pub(crate) fn lacks_queue(&self) -> bool {
+        self.has_code("queue_not_configured")
+    }
+
+    /// The error to report after a failure to create the queue. This one has the remedy for a token that may not.
+    pub(crate) fn or_cause(self, cause: Error) -> Error {
+        if cause.status() == Some(403) { self } else { cause }
+    }
+
     /// Whether another node might not have this error.
     pub(crate) fn is_node_failure(&self) -> bool {
-        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 500.., .. })
+        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 421 | 500.., .. })
     }
 
     pub(crate) fn rejects_headers(&self) -> bool {
@@ -74,7 +112,7 @@ impl Error {
     }
 
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 408 | 429 | 500.., .. })
+        matches!(self, Error::Unavailable(_) | Error::Rejected { status: 408 | 421 | 429 | 500.., .. })
     }
 }
 

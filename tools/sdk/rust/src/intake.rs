@@ -3,7 +3,7 @@
 //! A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
 //! so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::error::Error;
+use crate::router::Target;
 use crate::subscription::{Response, Session};
 
 /// A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
@@ -30,8 +31,8 @@ const RETURN_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Intake {
-    /// The ids of the polls whose response has not been read.
-    polls: Mutex<HashSet<Uuid>>,
+    /// The ids of the polls whose response has not been read, and their shards.
+    polls: Mutex<HashMap<Uuid, u8>>,
     closed: watch::Sender<bool>,
     /// Locked during the turn of a suspect.
     suspects: tokio::sync::Mutex<Suspects>,
@@ -80,7 +81,7 @@ impl Intake {
         self.held.clone()
     }
 
-    fn polls(&self) -> MutexGuard<'_, HashSet<Uuid>> {
+    fn polls(&self) -> MutexGuard<'_, HashMap<Uuid, u8>> {
         self.polls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,28 +89,34 @@ impl Intake {
     pub(crate) async fn poll(&self, session: &Session, path: &str) -> Result<Response, Error> {
         let (mut closed, id) = (self.closed.subscribe(), Uuid::new_v4());
         drop(closed.wait_for(|closed| !closed).await);
-        self.polls().insert(id);
+        self.polls().insert(id, session.placement.shard);
         let path = format!("{path}&pollId={id}");
         tokio::select! {
             biased;
             _ = closed.wait_for(|closed| *closed) => Ok(Response::default()),
             // If the id is gone, another thread is returning these messages.
             response = session.pop(&path, json!({})) => {
-                if self.polls().remove(&id) { response } else { Ok(Response::default()) }
+                if self.polls().remove(&id).is_some() { response } else { Ok(Response::default()) }
             }
         }
     }
 
     /// Returns the messages that were on their way to cancelled polls. If that fails, their leases expire.
     pub(crate) async fn return_polls(&self, session: &Session) {
-        let request = |method, path: String| async move {
-            session.transport.request::<AbandonedPoll>(method, &path, (), Duration::ZERO).await
+        let request = |shard, method, path: String| async move {
+            session
+                .transport
+                .request::<AbandonedPoll>(Target::Shard(shard), method, &path, (), Duration::ZERO)
+                .await
         };
         sleep(DISCONNECT).await;
         let polls = std::mem::take(&mut *self.polls());
-        let returns = polls.into_iter().map(|id| async move {
-            if request(Method::GET, format!("/api/v1/polls/{id}")).await.is_ok_and(|poll| poll.leases > 0) {
-                let _ = request(Method::POST, format!("/api/v1/polls/{id}/return")).await;
+        let returns = polls.into_iter().map(|(id, shard)| async move {
+            if request(shard, Method::GET, format!("/api/v1/polls/{id}"))
+                .await
+                .is_ok_and(|poll| poll.leases > 0)
+            {
+                let _ = request(shard, Method::POST, format!("/api/v1/polls/{id}/return")).await;
             }
         });
         let _ = timeout(RETURN_WITHIN, join_all(returns)).await;

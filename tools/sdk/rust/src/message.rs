@@ -8,6 +8,8 @@ use serde::ser::{Error as _, SerializeStruct};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
+use crate::shards::Map;
+
 /// The daemon's maximum for delays and leases.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -23,6 +25,7 @@ pub struct Push<T> {
     pub(crate) queue: String,
     pub(crate) partition: String,
     pub(crate) transaction_id: String,
+    is_id_generated: bool,
     payload: T,
     pub(crate) headers: Headers,
     pub(crate) delay: Option<Duration>,
@@ -31,12 +34,20 @@ pub struct Push<T> {
 
 impl<T: Serialize> Serialize for Push<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.serialize_for(&Map::default(), serializer)
+    }
+}
+
+impl<T: Serialize> Push<T> {
+    pub(crate) fn serialize_for<S: Serializer>(&self, map: &Map, serializer: S) -> Result<S::Ok, S::Error> {
+        let tagged = || map.tagged_id(&self.queue, &self.partition, &self.transaction_id);
+        let tagged = self.is_id_generated.then(tagged).flatten();
         let count = 4 + 2 * usize::from(self.is_delayed()) + usize::from(!self.headers.is_empty());
         let mut fields = serializer.serialize_struct("Push", count)?;
         fields.serialize_field("queue", &self.queue)?;
         fields.serialize_field("partition", self.requested_partition())?;
         let (id, payload) = if self.is_delayed() { ("txn", "data") } else { ("transactionId", "payload") };
-        fields.serialize_field(id, &self.transaction_id)?;
+        fields.serialize_field(id, tagged.as_ref().unwrap_or(&self.transaction_id))?;
         fields.serialize_field(payload, &self.payload)?;
         if !self.headers.is_empty() {
             fields.serialize_field("headers", &self.headers)?;
@@ -59,12 +70,15 @@ impl<T: Serialize> Serialize for Push<T> {
 
 impl<T> Push<T> {
     /// A message for the partition `Default`, with a new UUIDv7 as its transaction id.
+    ///
+    /// On a spread queue, that id is sent with the message's routing key as a tag.
     pub fn new(queue: impl Into<String>, data: T) -> Push<T> {
         let transaction_id = uuid::Uuid::now_v7().to_string();
         Push {
             queue: queue.into(),
             partition: "Default".to_owned(),
             transaction_id,
+            is_id_generated: true,
             payload: data,
             headers: Headers::new(),
             delay: None,
@@ -79,7 +93,7 @@ impl<T> Push<T> {
 
     /// Identifies the message for deduplication and as an operation.
     pub fn transaction_id(self, id: impl Into<String>) -> Push<T> {
-        Push { transaction_id: id.into(), ..self }
+        Push { transaction_id: id.into(), is_id_generated: false, ..self }
     }
 
     /// Sets a header, which is stored and delivered with the message.
@@ -120,6 +134,7 @@ impl<T> Push<T> {
             queue: self.queue.clone(),
             partition: self.partition.clone(),
             transaction_id: self.transaction_id.clone(),
+            is_id_generated: self.is_id_generated,
             payload: &self.payload,
             headers: self.headers.clone(),
             delay: self.delay,

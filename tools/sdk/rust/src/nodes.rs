@@ -72,6 +72,10 @@ impl Nodes {
         self.nodes.get(index).map_or("", |node| &node.url)
     }
 
+    pub(crate) fn urls(&self) -> impl Iterator<Item = &str> {
+        self.nodes.iter().map(|node| node.url.as_str())
+    }
+
     /// The node for a request. Only the first requests wait for a probe.
     pub(crate) async fn choose(self: &Arc<Self>, token: Option<&str>) -> usize {
         self.start_probe(PROBE_INTERVAL, token);

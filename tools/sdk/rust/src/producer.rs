@@ -4,6 +4,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::Error as _;
@@ -14,21 +16,65 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::delays::{MAX_OPERATIONS, TIMERS_PATH, TimerResults, explain};
 use crate::error::Error;
 use crate::message::{Push, PushResult};
+use crate::router::Target;
 use crate::schedule::{ChannelId, Entry, MAX_MESSAGES, Outcome, Request, SLOW, Schedule};
-use crate::transport::{Transport, back_off, unexpected};
+use crate::shards::{Map, is_keyless};
+use crate::transport::{Outgoing, Transport, back_off, unexpected};
 
 /// Keeps a deadline from overflowing.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
-/// A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests.
+/// A resend that meets a full queue or an unavailable shard keeps its turn for this long, which limits the rate of such requests.
 const REST: Duration = Duration::from_millis(50);
 
-fn encode<T: Serialize>(messages: &[Push<T>]) -> Result<Vec<u8>, Error> {
+fn encode<T: Serialize>(messages: &[Push<T>], indexes: &[usize], map: &Map) -> Result<Vec<u8>, Error> {
     let mut items = Vec::with_capacity(512);
-    for message in messages {
-        serde_json::to_writer(&mut items, message).map_err(Error::Serialize)?;
+    for message in indexes.iter().filter_map(|index| messages.get(*index)) {
+        message.serialize_for(map, &mut serde_json::Serializer::new(&mut items)).map_err(Error::Serialize)?;
         items.push(b',');
     }
     Ok(items)
+}
+
+/// The messages of one call.
+struct Call<'a, T> {
+    messages: &'a [Push<T>],
+    /// The same messages with their trace context.
+    traced: Option<Vec<Push<&'a T>>>,
+    resend_until: Instant,
+}
+
+/// Collects the outcomes of the parts of a call.
+pub(crate) struct Gathered {
+    results: Vec<Option<PushResult>>,
+    error: Option<Error>,
+}
+
+impl Gathered {
+    pub(crate) fn new(messages: usize) -> Gathered {
+        Gathered { results: vec![None; messages], error: None }
+    }
+
+    pub(crate) fn add(&mut self, indexes: &[usize], outcome: Outcome) {
+        let (results, error) = match outcome {
+            Ok(results) => (results.into_iter().map(Some).collect(), None),
+            Err(Error::Partial { results, cause }) => (results, Some(*cause)),
+            Err(error) => (Vec::new(), Some(error)),
+        };
+        self.error = self.error.take().or(error);
+        for (index, result) in indexes.iter().zip(results) {
+            if let Some(place) = self.results.get_mut(*index) {
+                *place = result;
+            }
+        }
+    }
+
+    pub(crate) fn finish(self) -> Outcome {
+        match self.error {
+            None => Ok(self.results.into_iter().flatten().collect()),
+            Some(error) if self.results.iter().all(Option::is_none) => Err(error),
+            Some(error) => Err(Error::Partial { results: self.results, cause: Box::new(error) }),
+        }
+    }
 }
 
 /// Sends either delayed messages or immediate ones, because they have different routes.
@@ -47,14 +93,14 @@ impl Producer {
         Arc::new(Producer { delayed, transport, retry_for, hasher: RandomState::new(), schedule })
     }
 
-    async fn post(&self, body: Vec<u8>, token: Option<&str>) -> Outcome {
-        let Producer { transport, .. } = self;
+    async fn post(&self, body: Vec<u8>, channel: &ChannelId) -> Outcome {
+        let path = if self.delayed { TIMERS_PATH } else { "/api/v1/push" };
+        let request = Outgoing::new(Method::POST, path, body, channel.token.as_deref());
+        let target = Target::Routed(channel.shard, channel.rules);
         if !self.delayed {
-            return transport
-                .send(Method::POST, "/api/v1/push", body, Duration::ZERO, token, &mut false)
-                .await;
+            return self.transport.send(target, &request, Duration::ZERO).await;
         }
-        let sent = transport.send(Method::POST, TIMERS_PATH, body, Duration::ZERO, token, &mut false).await;
+        let sent = self.transport.send(target, &request, Duration::ZERO).await;
         let TimerResults { results } = sent.map_err(explain)?;
         Ok(results.into_iter().map(PushResult::from).collect())
     }
@@ -78,40 +124,132 @@ impl Producer {
         result
     }
 
-    fn entry<T>(&self, messages: &[Push<T>], items: Vec<u8>, resend_until: Instant) -> Entry {
-        let hashes = messages.iter().map(|each| {
-            let partition = self.hasher.hash_one((&each.queue, &each.partition));
+    fn entry<T: Serialize>(
+        &self,
+        Call { messages, traced, resend_until }: &Call<'_, T>,
+        shard: u8,
+        indexes: &[usize],
+        map: &Map,
+    ) -> Result<Entry, Error> {
+        let own = || indexes.iter().filter_map(|index| messages.get(*index));
+        let hashes = own().map(|each| {
+            // With automatic partitions, each shard has its own `Default`.
+            let shard = if is_keyless(&each.partition) && map.uses_ids(&each.queue) { shard } else { 0 };
+            let partition = self.hasher.hash_one((&each.queue, &each.partition, shard));
             (partition, self.hasher.hash_one((partition, &each.transaction_id)))
         });
         let (mut partitions, ids): (Vec<_>, _) = hashes.unzip();
         partitions.sort_unstable();
         partitions.dedup();
-        Entry {
-            queue: self.hasher.hash_one(messages.first().map(|first| &first.queue)),
+        let plain = || encode(messages, indexes, map);
+        Ok(Entry {
+            queue: self.hasher.hash_one(own().next().map(|first| &first.queue)),
             partitions,
             ids,
-            items,
-            resend_until,
+            items: traced.as_deref().map_or_else(plain, |traced| encode(traced, indexes, map))?,
+            resend_until: *resend_until,
             runtime: Handle::current(),
             waiter: None,
             is_sent: false,
+        })
+    }
+
+    /// Schedules one part per shard, for a new call or in the place of a part that was split under an older map.
+    fn split<T: Serialize>(
+        self: &Arc<Self>,
+        call: &Call<'_, T>,
+        mut replaced: Option<Part<'_>>,
+    ) -> Result<Vec<Part<'_>>, Error> {
+        let map = &self.transport.router.routes().map;
+        let indexes =
+            replaced.as_ref().map_or_else(|| (0..call.messages.len()).collect(), |it| it.indexes.clone());
+        let mut groups: Vec<(u8, Vec<usize>, Option<Entry>)> = Vec::with_capacity(1);
+        for (index, each) in indexes.into_iter().filter_map(|index| Some((index, call.messages.get(index)?)))
+        {
+            let shard = map.owner_of_message(&each.queue, &each.partition, &each.transaction_id);
+            match groups.iter_mut().find(|group| group.0 == shard) {
+                Some((_, indexes, _)) => indexes.push(index),
+                None => groups.push((shard, vec![index], None)),
+            }
         }
+        for (shard, indexes, entry) in &mut groups {
+            *entry = Some(self.entry(call, *shard, indexes, map)?);
+        }
+        let mut parts = Vec::with_capacity(groups.len());
+        let add = |schedule: &mut Schedule, first| {
+            for (shard, indexes, entry) in groups {
+                let part = Part { producer: self, first, indexes, shard, rules: map.rules.len() };
+                part.number().zip(entry).into_iter().for_each(|(number, entry)| schedule.add(number, entry));
+                parts.push(part);
+            }
+        };
+        self.update(|schedule| match replaced.as_mut().and_then(|part| Some((part.number()?, part))) {
+            Some((number, part)) => {
+                part.indexes.clear();
+                schedule.replace(number, |schedule| add(schedule, part.first));
+            }
+            None => {
+                let first = schedule.reserve(call.messages.len());
+                add(schedule, first);
+            }
+        });
+        Ok(parts)
     }
 
     /// Stores the messages of one call. `traced` is the same messages with their trace context.
     pub(crate) async fn store<T: Serialize>(
         self: &Arc<Self>,
         messages: &[Push<T>],
-        mut traced: Option<Vec<Push<&T>>>,
+        traced: Option<Vec<Push<&T>>>,
     ) -> Outcome {
-        let (resend_until, mut failures) = (Instant::now() + self.retry_for, 0);
-        let entry =
-            self.entry(messages, traced.as_deref().map_or_else(|| encode(messages), encode)?, resend_until);
-        let position = Position { producer: self, call: self.update(|schedule| schedule.add(entry)) };
+        let call = Call { messages, traced, resend_until: Instant::now() + self.retry_for };
+        let mut parts = self.split(&call, None)?;
+        while let [only] = parts.as_slice() {
+            match only.store(&call).await {
+                Err(error) if error.is_rerouted() => parts = self.split(&call, parts.pop())?,
+                outcome => return outcome,
+            }
+        }
+        let (mut running, mut gathered) = (FuturesUnordered::new(), Gathered::new(messages.len()));
         loop {
-            let error = match position.submit(failures > 0, resend_until).await {
+            for part in parts.drain(..) {
+                running.push(async { (part.store(&call).await, part) });
+            }
+            match running.next().await {
+                Some((Err(error), part)) if error.is_rerouted() => parts = self.split(&call, Some(part))?,
+                Some((outcome, part)) => gathered.add(&part.indexes, outcome),
+                None => return gathered.finish(),
+            }
+        }
+    }
+}
+
+/// The messages of a call that belong to one shard. Dropping it withdraws them.
+struct Part<'a> {
+    producer: &'a Arc<Producer>,
+    /// The number of the call's first message.
+    first: u64,
+    /// The positions of its messages in the call. It is empty if other parts have replaced this one.
+    indexes: Vec<usize>,
+    shard: u8,
+    /// The number of rules in the map that chose the shard.
+    rules: usize,
+}
+
+impl Part<'_> {
+    /// The number of its entry.
+    fn number(&self) -> Option<u64> {
+        Some(self.first + *self.indexes.first()? as u64)
+    }
+
+    async fn store<T: Serialize>(&self, call: &Call<'_, T>) -> Outcome {
+        let (Call { messages, resend_until, .. }, transport) = (call, &self.producer.transport);
+        let (number, mut is_traced, mut failures) = (self.number().unwrap_or(0), call.traced.is_some(), 0);
+        loop {
+            let error = match self.submit(number, failures > 0, *resend_until).await {
                 Ok(mut results) => {
-                    for (result, message) in results.iter_mut().zip(messages) {
+                    let own = self.indexes.iter().filter_map(|index| messages.get(*index));
+                    for (result, message) in results.iter_mut().zip(own) {
                         if result.partition.is_empty() {
                             result.partition.push_str(message.requested_partition());
                         }
@@ -120,56 +258,51 @@ impl Producer {
                 }
                 Err(error) => error,
             };
-            if error.rejects_headers() && traced.take().is_some() {
+            if error.rejects_headers() && std::mem::take(&mut is_traced) {
                 // Tracing must not fail a push.
-                let items = encode(messages)?;
-                self.update(|schedule| schedule.replace_items(position.call, items));
+                let items = encode(messages, &self.indexes, &transport.router.routes().map)?;
+                self.producer.update(|schedule| schedule.replace_items(number, items));
                 continue;
             }
-            if error.never_fits() || !self.transport.may_resend(&error) || Instant::now() >= resend_until {
+            if error.never_fits() || !transport.may_resend(&error) || Instant::now() >= *resend_until {
                 return Err(error);
             }
-            self.transport.warn(&error);
+            transport.warn(&error);
             failures += 1;
             back_off(failures).await;
         }
     }
-}
 
-/// Withdraws a call when it is dropped.
-struct Position<'a> {
-    producer: &'a Arc<Producer>,
-    call: u64,
-}
-
-impl Position<'_> {
-    async fn submit(&self, alone: bool, resend_until: Instant) -> Outcome {
+    async fn submit(&self, number: u64, alone: bool, resend_until: Instant) -> Outcome {
         let transport = &self.producer.transport;
         // The token function may depend on the caller's task.
         let token = transport.token().await?.map(Arc::from);
         let (sender, mut receiver) = oneshot::channel();
-        self.producer.update(|schedule| schedule.submit(self.call, token, alone, sender));
+        self.producer
+            .update(|schedule| schedule.submit(number, token, (self.shard, self.rules), alone, sender));
         loop {
             match timeout(SLOW, &mut receiver).await {
                 Ok(Ok(outcome)) => return outcome,
                 // The call passes a slow request, and ends when a request of its own would have timed out.
-                Err(_) if resend_until.elapsed() < transport.round_timeout() => {
-                    self.producer.update(|schedule| schedule.offer(self.call));
+                Err(_) if resend_until.elapsed() < transport.round_timeout(self.shard) => {
+                    self.producer.update(|schedule| schedule.offer(number));
                 }
                 _ => {
-                    return Err(Error::Unavailable(format!(
-                        "no response from {}: timed out",
-                        transport.url()
-                    )));
+                    let routes = transport.router.routes();
+                    let nodes = &routes.link(self.shard)?.nodes;
+                    let url = nodes.url(nodes.current());
+                    return Err(Error::Unavailable(format!("no response from {url}: timed out")));
                 }
             }
         }
     }
 }
 
-impl Drop for Position<'_> {
+impl Drop for Part<'_> {
     fn drop(&mut self) {
-        self.producer.update(|schedule| schedule.remove(self.call));
+        if let Some(number) = self.number() {
+            self.producer.update(|schedule| schedule.remove(number));
+        }
     }
 }
 
@@ -191,15 +324,15 @@ impl Exchange {
         }
         body.pop(); // the last comma
         body.extend_from_slice(b"]}");
-        let sent = self.producer.post(body, self.channel.token.as_deref());
+        let sent = self.producer.post(body, &self.channel);
         self.outcome = Some(sent.await.and_then(|results| match results.len() {
             length if length == count => Ok(results),
             length => {
                 Err(unexpected(201, &serde_json::Error::invalid_length(length, &"a result per message")))
             }
         }));
-        if let (Some(Err(Error::Rejected { status: 429, .. })), Some(request)) =
-            (&self.outcome, &self.request)
+        if let (Some(Err(error)), Some(request)) = (&self.outcome, &self.request)
+            && (error.status() == Some(429) || (self.channel.rules > 0 && error.is_node_failure()))
             && self.producer.update(|schedule| schedule.is_early_resend(&self.channel, request))
         {
             sleep(REST).await;

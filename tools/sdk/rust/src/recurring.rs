@@ -120,12 +120,16 @@ impl Schedule {
         self.with("skipIfUnfinished", true)
     }
 
+    /// Does nothing unless the session's shard owns the schedule.
     pub(crate) async fn declare(&self, session: &Session, queue: &str) -> Result<(), Error> {
         let name = self.name.clone().unwrap_or_else(|| queue.replace('/', "-"));
         let label = format!("the schedule {name:?} of {queue:?}");
         let rejected = |cause: &str| Error::Configuration(format!("cannot declare {label}: {cause}"));
         if let Some(mistake) = &self.mistake {
             return Err(rejected(mistake));
+        }
+        if session.transport.router.routes().map.owner_of_schedule(queue, &name) != session.placement.shard {
+            return Ok(());
         }
         // A test only validates the schedule, so that its outcome does not depend on the time of day.
         let is_test = session.test.is_some();

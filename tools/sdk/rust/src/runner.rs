@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep};
 use crate::breaker::Breaker;
 use crate::call::Call;
 use crate::contract::Terms;
-use crate::dispatcher;
 use crate::effect::{CallResult, Effect};
 use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
 use crate::ledger::Ledger;
 use crate::message::{Ack, Action, Delivery, Operation, Status, time_between};
+use crate::pool::{self, Prepared};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
 use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
 use crate::suspension::suspension;
@@ -24,62 +24,81 @@ use crate::transport::segment;
 
 const CONTENTION_DELAY: Duration = Duration::from_millis(500);
 
+/// Runs an effect on one shard, which has its own ledger and contract. All shards share the breaker.
 pub(crate) struct EffectRunner {
-    effect: Effect,
+    effect: Arc<Effect>,
+    shard: u8,
     terms: Arc<Terms>,
     ledger: Arc<Ledger>,
-    breaker: Breaker,
+    breaker: Arc<Breaker>,
     lookup_id: String,
     unknown_recorded: Notify,
     /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
     late: mpsc::UnboundedSender<Batch>,
 }
 
-pub(crate) struct Prepared(Arc<EffectRunner>, mpsc::UnboundedReceiver<Batch>);
-
-impl Prepared {
-    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) -> Result<(), Error> {
-        let Prepared(runner, mut late) = self;
-        dispatcher::spawn(Arc::clone(&runner), &session, tasks)?;
-        tasks.spawn(async move {
-            let send_late = async {
-                while let Some(mut batch) = late.recv().await {
-                    batch.flush(&session).await?;
-                }
-                Ok(())
-            };
-            let reconciler = runner.reconciler(&session);
-            let resolve = async {
-                let Some(reconciler) = &reconciler else { return Ok(()) };
-                reconciler.watch("state=effect_indeterminate", &runner.unknown_recorded).await
-            };
-            let recheck = async {
-                runner.ledger.await_upgrade(&session).await?;
-                let Some(reconciler) = &reconciler else { return Ok(()) };
-                reconciler.watch("awaiting=recheck", &Notify::new()).await
-            };
-            let all = futures_util::future::try_join3(send_late, resolve, recheck);
-            session.until_stopped(all).await.transpose().map(drop)
-        });
-        Ok(())
-    }
-}
-
 impl EffectRunner {
-    pub(crate) async fn prepare(effect: Effect, session: &Session) -> Result<Prepared, Error> {
-        let Effect { subscription, requirements, .. } = &effect;
+    pub(crate) fn spawn(effect: Effect, session: Session, tasks: &mut Tasks) {
+        let (subscription, start) = (effect.subscription.clone(), effect.requirements.start.unwrap_or("all"));
+        let breaker = Arc::new(Breaker::new(subscription.queue.clone(), effect.pause_after));
+        let effect = Arc::new(effect);
+        let prepare =
+            move |session| EffectRunner::prepare(Arc::clone(&effect), Arc::clone(&breaker), session);
+        pool::spawn(subscription, start, prepare, session, tasks);
+    }
+
+    /// Sends late results and runs the lookups.
+    async fn maintain(
+        self: Arc<Self>,
+        session: Session,
+        mut late: mpsc::UnboundedReceiver<Batch>,
+    ) -> Result<(), Error> {
+        let send_late = async {
+            while let Some(mut batch) = late.recv().await {
+                batch.flush(&session).await?;
+            }
+            Ok(())
+        };
+        let reconciler = self.reconciler(&session);
+        let resolve = async {
+            let Some(reconciler) = &reconciler else { return Ok(()) };
+            reconciler.watch("state=effect_indeterminate", &self.unknown_recorded).await
+        };
+        let recheck = async {
+            self.ledger.await_upgrade(&session).await?;
+            let Some(reconciler) = &reconciler else { return Ok(()) };
+            reconciler.watch("awaiting=recheck", &Notify::new()).await
+        };
+        let all = futures_util::future::try_join3(send_late, resolve, recheck);
+        session.until_stopped(all).await.transpose().map(drop)
+    }
+
+    async fn prepare(
+        effect: Arc<Effect>,
+        breaker: Arc<Breaker>,
+        session: Session,
+    ) -> Result<Prepared<Self>, Error> {
+        let (Effect { subscription, requirements, .. }, shard) = (&*effect, session.placement.shard);
         let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
-        ledger.detect(session).await?;
-        let terms = Arc::new(requirements.establish(session, subscription, &ledger).await?);
+        ledger.detect(&session).await?;
+        let terms = Arc::new(requirements.establish(&session, subscription, &ledger).await?);
         if effect.lookup.is_some() {
             requirements.advise_on_grace(&terms, subscription);
-            check_permission(session, &terms.owner).await?;
+            check_permission(&session, &terms.owner).await?;
         }
-        let breaker = Breaker::new(subscription.queue.clone(), effect.pause_after);
         let lookup_id = terms.reason(&uuid::Uuid::new_v4().simple().to_string());
         let ((late, results), unknown_recorded) = (mpsc::unbounded_channel(), Notify::new());
-        let runner = EffectRunner { effect, terms, ledger, breaker, lookup_id, unknown_recorded, late };
-        Ok(Prepared(Arc::new(runner), results))
+        let runner = Arc::new(EffectRunner {
+            effect,
+            shard,
+            terms,
+            ledger,
+            breaker,
+            lookup_id,
+            unknown_recorded,
+            late,
+        });
+        Ok((Arc::clone(&runner), Box::pin(runner.maintain(session, results))))
     }
 
     fn reconciler<'a>(&'a self, session: &'a Session) -> Option<Reconciler<'a>> {
@@ -89,7 +108,7 @@ impl EffectRunner {
             ledger: &self.ledger,
             lookup: self.effect.lookup.as_ref()?,
             id: &self.lookup_id,
-            concurrency: self.subscription().options.concurrency,
+            concurrency: self.subscription().options.concurrency.div_ceil(session.placement.shards.len()),
         })
     }
 
@@ -384,7 +403,8 @@ impl EffectRunner {
             ?error,
             "the outcome is unknown"
         );
-        self.breaker.unknown(&operation.id, &message.partition, !attempted || self.effect.lookup.is_some());
+        let resolves_itself = !attempted || self.effect.lookup.is_some();
+        self.breaker.unknown(&operation.id, &message.partition, self.shard, resolves_itself);
         if !attempted {
             return batch.end_with(options.nack(message, &Failure::new(reason)));
         }

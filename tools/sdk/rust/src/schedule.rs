@@ -4,6 +4,8 @@
 //!
 //! The calls of a failed request continue in channels of their own. Only `MAX_TURNS` of those send at a time, which bounds
 //! the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
+//!
+//! A call that spans shards is one entry per shard. Each shard has its own channels and turns, so none delays another.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +27,7 @@ pub(crate) const SLOW: Duration = Duration::from_secs(1);
 
 pub(crate) type Outcome = Result<Vec<PushResult>, Error>;
 
-/// One call of `push` or `push_many`. Names are hashed; a collision only makes a call wait for another.
+/// One call of `push` or `push_many`, or its part for one shard. Names are hashed; a collision only makes a call wait for another.
 pub(crate) struct Entry {
     /// The queue of its first message.
     pub(crate) queue: u64,
@@ -61,6 +63,9 @@ struct Line {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ChannelId {
     pub(crate) token: Option<Arc<str>>,
+    pub(crate) shard: u8,
+    /// The number of rules in the map that chose the shard.
+    pub(crate) rules: usize,
     /// 0 for the channel in which calls start, which needs no turn.
     number: u64,
     line: Line,
@@ -73,6 +78,16 @@ struct Channel {
     ready: BTreeSet<u64>,
     requests: usize,
     busy_until: Option<Instant>,
+}
+
+/// The turns of one shard.
+#[derive(Default)]
+struct Turns {
+    /// The numbers of the channels that may send.
+    taken: HashSet<u64>,
+    waiting: BTreeMap<(Line, u64), ChannelId>,
+    /// The line that got the last turn.
+    last_line: Line,
 }
 
 #[derive(Default)]
@@ -89,11 +104,7 @@ pub(crate) struct Schedule {
     partitions: HashMap<u64, Partition>,
     channels: HashMap<ChannelId, Channel>,
     last_number: u64,
-    /// The numbers of the channels that may send.
-    turns: HashSet<u64>,
-    waiting: BTreeMap<(Line, u64), ChannelId>,
-    /// The line that got the last turn.
-    last_line: Line,
+    turns: BTreeMap<u8, Turns>,
     /// The requests to start. Each needs a `take` and a `finish`.
     pub(crate) starts: VecDeque<(Handle, ChannelId)>,
     /// A caller is working through `starts`.
@@ -110,14 +121,26 @@ impl Schedule {
         self.last_number
     }
 
-    /// Gives a call its position, which it keeps across resends until `remove`.
-    pub(crate) fn add(&mut self, entry: Entry) -> u64 {
-        let call = self.next_number();
+    /// Reserves a number for each message of a call, and returns the first. A part has that of its first message.
+    pub(crate) fn reserve(&mut self, messages: usize) -> u64 {
+        self.last_number += messages as u64;
+        self.last_number + 1 - messages as u64
+    }
+
+    /// Gives an entry its position, which it keeps across resends until `remove`.
+    pub(crate) fn add(&mut self, call: u64, entry: Entry) {
         for key in &entry.partitions {
-            self.partitions.entry(*key).or_default().entries.push_back(call);
+            let entries = &mut self.partitions.entry(*key).or_default().entries;
+            entries.insert(entries.partition_point(|earlier| *earlier < call), call);
         }
         self.entries.insert(call, entry);
-        call
+    }
+
+    /// Replaces an entry that is not submitted by its parts under a newer map, before any later call can start.
+    pub(crate) fn replace(&mut self, call: u64, add_parts: impl FnOnce(&mut Schedule)) {
+        let replaced = self.unlink(call);
+        add_parts(self);
+        replaced.into_iter().flat_map(|entry| entry.partitions).for_each(|key| self.advance(key));
     }
 
     pub(crate) fn replace_items(&mut self, call: u64, items: Vec<u8>) {
@@ -128,13 +151,14 @@ impl Schedule {
         &mut self,
         call: u64,
         token: Option<Arc<str>>,
+        (shard, rules): (u8, usize),
         alone: bool,
         sender: oneshot::Sender<Outcome>,
     ) {
         let number = if alone { self.next_number() } else { 0 };
         let Some(entry) = self.entries.get_mut(&call) else { return };
         let line = if alone { Line { queue: entry.queue, resends: true } } else { Line::default() };
-        entry.waiter = Some((ChannelId { token, number, line }, sender));
+        entry.waiter = Some((ChannelId { token, shard, rules, number, line }, sender));
         self.offer(call);
     }
 
@@ -193,13 +217,13 @@ impl Schedule {
 
     /// Takes a channel without calls out of its line, or passes its turn to the next line.
     fn release(&mut self, id: &ChannelId) {
-        self.waiting.remove(&(id.line, id.number));
-        if self.turns.remove(&id.number)
-            && let Some((&key, _)) =
-                self.waiting.range((self.last_line, u64::MAX)..).chain(&self.waiting).next()
-            && let Some(next) = self.waiting.remove(&key)
+        let Turns { taken, waiting, last_line } = self.turns.entry(id.shard).or_default();
+        waiting.remove(&(id.line, id.number));
+        if taken.remove(&id.number)
+            && let Some((&key, _)) = waiting.range((*last_line, u64::MAX)..).chain(&*waiting).next()
+            && let Some(next) = waiting.remove(&key)
         {
-            self.last_line = next.line;
+            *last_line = next.line;
             self.wake(&next);
         }
     }
@@ -212,18 +236,19 @@ impl Schedule {
 
     fn wake(&mut self, id: &ChannelId) {
         let (Some(channel), now) = (self.channels.get_mut(id), Instant::now()) else { return };
+        let Turns { taken, waiting, .. } = self.turns.entry(id.shard).or_default();
         if channel.requests == 0 && channel.ready.is_empty() {
             self.channels.remove(id);
             self.release(id);
-        } else if id.number != 0 && self.turns.len() >= MAX_TURNS && !self.turns.contains(&id.number) {
-            self.waiting.insert((id.line, id.number), id.clone());
+        } else if id.number != 0 && taken.len() >= MAX_TURNS && !taken.contains(&id.number) {
+            waiting.insert((id.line, id.number), id.clone());
         } else if channel.requests < MAX_REQUESTS
             && channel.busy_until.is_none_or(|time| now >= time)
             && let Some(first) = channel.ready.first().and_then(|call| self.entries.get(call))
         {
             channel.busy_until = Some(now + SLOW);
             channel.requests += 1;
-            self.turns.extend((id.number != 0).then_some(id.number));
+            taken.extend((id.number != 0).then_some(id.number));
             self.starts.push_back((first.runtime.clone(), id.clone()));
         }
     }
@@ -242,6 +267,7 @@ impl Schedule {
             };
             let may_follow = || {
                 entry.waiter.as_ref().is_some_and(|(channel, _)| channel == id)
+                    && !entry.is_sent
                     && entry.partitions.iter().all(is_next)
                     // The daemon merges equal ids within a request, even in a queue without deduplication.
                     && !entry.ids.iter().any(|id| ids.contains(id))
@@ -312,7 +338,9 @@ impl Schedule {
         for (index, call) in calls.iter().enumerate() {
             let entry = self.entries.get_mut(call).expect("a call in flight is kept");
             entry.is_sent = false;
-            let is_final = calls.len() == 1 || (concerns_all(error) && Instant::now() >= entry.resend_until);
+            let is_final = calls.len() == 1
+                || error.is_rerouted()
+                || (concerns_all(error) && Instant::now() >= entry.resend_until);
             match entry.waiter.take() {
                 None => drop(self.unlink(*call)),
                 Some((_, sender)) if is_final => failed.push((sender, Err(error.duplicate()))),
@@ -333,5 +361,5 @@ impl Schedule {
 
 fn concerns_all(error: &Error) -> bool {
     !matches!(error, Error::Rejected { status, code, .. }
-        if *status < 500 || code == "encryption_key_missing" || code == "storage_full")
+        if (*status < 500 && *status != 421) || code == "encryption_key_missing" || code == "storage_full")
 }

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Barrier, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,7 +19,9 @@ use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
 use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
-use crate::transport::{Rejection, Transport, escape, segment};
+use crate::pool::Slots;
+use crate::router::{Placement, Target};
+use crate::transport::{Outgoing, Rejection, Transport, encode, escape, segment};
 
 const POLL_MS: u32 = 20_000;
 /// Without a rate limit, messages may start for this long after their pop or a permit.
@@ -88,6 +90,7 @@ impl Options {
 }
 
 /// A queue, a consumer group and their options.
+#[derive(Clone)]
 pub(crate) struct Subscription {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -118,10 +121,15 @@ impl Subscription {
     }
 }
 
-/// One run of a worker.
+/// One run of a worker, as a subscription sees it on one shard.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
+    pub(crate) placement: Arc<Placement>,
+    /// Set in a running batch of a spread queue.
+    pub(crate) slots: Option<Arc<Slots>>,
+    /// Waits for all subscriptions.
+    pub(crate) prepared: Arc<Barrier>,
     pub(crate) stopping: watch::Receiver<bool>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) started_at: Instant,
@@ -135,7 +143,49 @@ impl Session {
         path: &str,
         body: impl Serialize,
     ) -> Result<T, Error> {
-        self.transport.request(method, path, body, Duration::MAX).await
+        self.try_request(method, path, body, Duration::MAX).await
+    }
+
+    pub(crate) async fn try_request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Serialize,
+        retry_for: Duration,
+    ) -> Result<T, Error> {
+        let body = encode(body)?;
+        let request = Outgoing::new(method, path, body, None);
+        let send = async {
+            match self.transport.send(Target::Queue(&self.placement), &request, retry_for).await {
+                Err(error) if error.is_rerouted() => None,
+                result => Some(result),
+            }
+        };
+        if let Some(result) = self.await_shard(send).await {
+            return result;
+        }
+        // The pool cancels this task, and starts again on the queue's new shards.
+        std::future::pending().await
+    }
+
+    async fn await_shard<T>(&self, request: impl Future<Output = T>) -> T {
+        let request = std::pin::pin!(request);
+        match &self.slots {
+            Some(slots) => slots.lend_during(request).await,
+            None => request.await,
+        }
+    }
+
+    /// Keeps a worker with an invalid handler from taking any message. With shards, one that is down must not delay the others.
+    pub(crate) async fn await_others(&self) {
+        tokio::select! {
+            biased;
+            () = self.transport.router.until(|map| !map.rules.is_empty()) => {}
+            _ = self.prepared.wait() => {}
+        }
+        if let Some(test) = &self.test {
+            test.has_started.store(true, Ordering::SeqCst);
+        }
     }
 
     /// Sends an ack-and-pop request.
@@ -150,7 +200,10 @@ impl Session {
         retry_for: Duration,
     ) -> Result<Response, Error> {
         let hold = Some(self.intake.hold());
-        Ok(Response { hold, ..self.transport.request(Method::POST, path, body, retry_for).await? })
+        let mut response = Response { hold, ..self.try_request(Method::POST, path, body, retry_for).await? };
+        // The next poll creates the queue, if its 409 is the status of the whole response.
+        response.pop_error.take_if(|error| error.code == "queue_not_configured");
+        Ok(response)
     }
 
     pub(crate) fn takes_messages(&self) -> bool {
@@ -172,7 +225,7 @@ impl Session {
         }
         let body = json!({"steps": steps});
         let Results { results } =
-            self.transport.request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
+            self.try_request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
         Ok(results)
     }
 
@@ -260,7 +313,7 @@ impl Batch {
 
     /// Sends the steps now instead of with the acks.
     pub(crate) async fn flush(&mut self, session: &Session) -> Result<Vec<Verdict>, Error> {
-        let results = match self.send_shared().await {
+        let results = match session.await_shard(self.send_shared()).await {
             Some(results) => results,
             None => session.steps(&self.steps).await?,
         };
@@ -394,9 +447,9 @@ struct Popped {
 }
 
 /// Delays the next poll while the subscription is paused, and returns its path.
-pub(crate) async fn wait_to_pop(handler: &impl Handler, path: &str) -> String {
+pub(crate) async fn wait_to_pop(handler: &impl Handler, shard: u8, path: &str) -> String {
     if let Some(breaker) = handler.breaker()
-        && let Some(partition) = breaker.wait().await
+        && let Some(partition) = breaker.wait(shard).await
     {
         return partition_path(path, &partition);
     }
@@ -547,8 +600,8 @@ impl Lease {
         message: &Delivery,
         heartbeats: Vec<watch::Sender<Option<Step>>>,
     ) -> Lease {
-        let renewal =
-            renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeats);
+        let session = Session { slots: None, ..session.clone() };
+        let renewal = renew(session, message.lease_id.clone(), subscription.options.lease, heartbeats);
         Lease {
             renewal: tokio::spawn(renewal).abort_handle(),
             is_suspect: popped.alone,

@@ -1,4 +1,4 @@
-//! HTTP requests with tokens, failover and resends.
+//! HTTP requests with tokens, routing, failover and resends.
 
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::error::{BoxError, Error, NEVER_FITS};
-use crate::nodes::Nodes;
+use crate::router::{Link, Router, Target};
 
 /// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,6 +44,12 @@ pub(crate) enum Token {
 
 pub(crate) fn escape(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// A null body is omitted.
+pub(crate) fn encode(body: impl Serialize) -> Result<Vec<u8>, Error> {
+    let body = serde_json::to_vec(&body).map_err(Error::Serialize)?;
+    Ok(if body == b"null" { Vec::new() } else { body })
 }
 
 /// A name as one segment of a path.
@@ -102,7 +108,7 @@ pub(crate) struct Rejection {
     #[serde(default)]
     status: u16,
     #[serde(default)]
-    code: String,
+    pub(crate) code: String,
     error: String,
     detail: Option<String>,
     #[serde(default)]
@@ -127,9 +133,26 @@ pub(crate) async fn back_off(round: usize) {
     tokio::time::sleep(Duration::from_millis(fastrand::u64(max_ms / 2..max_ms))).await;
 }
 
+/// A request, for all its resends.
+pub(crate) struct Outgoing<'a> {
+    method: Method,
+    path: &'a str,
+    pub(crate) body: Vec<u8>,
+    /// Set if the caller has obtained the token.
+    pub(crate) token: Option<&'a str>,
+    /// Set at a failure after which the request may have been committed.
+    pub(crate) is_in_doubt: AtomicBool,
+}
+
+impl<'a> Outgoing<'a> {
+    pub(crate) fn new(method: Method, path: &'a str, body: Vec<u8>, token: Option<&'a str>) -> Outgoing<'a> {
+        Outgoing { method, path, body, token, is_in_doubt: AtomicBool::new(false) }
+    }
+}
+
 pub(crate) struct Transport {
     http: reqwest::Client,
-    nodes: Arc<Nodes>,
+    pub(crate) router: Arc<Router>,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
     has_reached_comb: AtomicBool,
@@ -145,10 +168,10 @@ impl Transport {
         let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
         let http =
             http.map_err(|error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error))))?;
-        let nodes = Nodes::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
+        let router = Router::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
         Ok(Transport {
             http,
-            nodes,
+            router,
             token,
             next_warning: Mutex::new(Instant::now()),
             has_reached_comb: AtomicBool::new(false),
@@ -156,7 +179,7 @@ impl Transport {
     }
 
     pub(crate) fn url(&self) -> &str {
-        self.nodes.url(self.nodes.current())
+        self.router.configured.url(self.router.configured.current())
     }
 
     pub(crate) fn has_token(&self) -> bool {
@@ -164,37 +187,61 @@ impl Transport {
     }
 
     /// Sends a request, and resends it for `retry_for`. If nodes fail, it is sent at least as many times as there are
-    /// nodes. A null body is omitted.
+    /// nodes.
     pub(crate) async fn request<T: DeserializeOwned>(
         &self,
+        target: Target<'_>,
         method: Method,
         path: &str,
         body: impl Serialize,
         retry_for: Duration,
     ) -> Result<T, Error> {
-        let body = serde_json::to_vec(&body).map_err(Error::Serialize)?;
-        let body = if body == b"null" { Vec::new() } else { body };
-        self.send(method, path, body, retry_for, None, &mut false).await
+        self.send(target, &Outgoing::new(method, path, encode(body)?, None), retry_for).await
     }
 
-    /// `request` with an encoded body, and optionally with a token that the caller has obtained. Sets
-    /// `is_in_doubt` at a failure after which the request may have been committed.
+    /// `request` with an encoded body. A new map, a named owner and a created queue cause a resend at once.
     pub(crate) async fn send<T: DeserializeOwned>(
         &self,
-        method: Method,
-        path: &str,
-        body: Vec<u8>,
+        target: Target<'_>,
+        request: &Outgoing<'_>,
         retry_for: Duration,
-        token: Option<&str>,
-        is_in_doubt: &mut bool,
     ) -> Result<T, Error> {
-        let (start, count, mut failures) = (Instant::now(), self.nodes.count(), 0);
+        let (start, mut failures, mut owner, mut has_created) = (Instant::now(), 0, None, false);
         loop {
-            let error = match self.send_once(method.clone(), path, body.clone(), token).await {
+            let (routes, mut named) = (self.router.routes(), None);
+            let shard = owner.or_else(|| routes.shard(target)).ok_or_else(Error::rerouted)?;
+            let link = routes.link(shard)?;
+            let mut error = match self.send_once(link, request, &mut named).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            *is_in_doubt |= error.is_node_failure();
+            if error.status() == Some(421) && self.router.routes().map.version > routes.map.version {
+                owner = None;
+                continue;
+            } else if let (Target::Any, Some(named)) = (target, named) {
+                // If the owner names another one, the request has names of several shards.
+                match owner.replace(named) {
+                    Some(_) => return Err(error),
+                    None => continue,
+                }
+            } else if error.lacks_queue() && !std::mem::take(&mut has_created) {
+                let created = self.create_queues(target, shard, request).await;
+                has_created = created.is_ok();
+                let Err(cause) = created else { continue };
+                error = error.or_cause(cause);
+            } else if error.is_node_failure()
+                && error.status() != Some(421)
+                && !error.has_code("shard_inactive")
+            {
+                request.is_in_doubt.store(true, Ordering::Relaxed);
+            }
+            if routes.map.version > 0
+                && error.is_node_failure()
+                && let Error::Unavailable(text) | Error::Rejected { message: text, .. } = &mut error
+            {
+                *text = format!("shard {shard} is unavailable: {text}");
+            }
+            let count = link.nodes.count();
             // The same node is asked again only after a pause.
             failures += if error.is_node_failure() { 1 } else { count - failures % count };
             if !self.may_resend(&error) || (failures >= count && start.elapsed() >= retry_for) {
@@ -208,8 +255,9 @@ impl Transport {
     }
 
     /// The time that it can take to try every node once.
-    pub(crate) fn round_timeout(&self) -> Duration {
-        (CONNECT_TIMEOUT + RESPONSE_TIMEOUT) * self.nodes.count() as u32
+    pub(crate) fn round_timeout(&self, shard: u8) -> Duration {
+        let count = self.router.routes().link(shard).map_or(1, |link| link.nodes.count());
+        (CONNECT_TIMEOUT + RESPONSE_TIMEOUT) * count as u32
     }
 
     pub(crate) fn may_resend(&self, error: &Error) -> bool {
@@ -242,31 +290,32 @@ impl Transport {
         Ok(Some(token.to_owned()))
     }
 
+    /// Sets `owner` if the response names one.
     async fn send_once<T: DeserializeOwned>(
         &self,
-        method: Method,
-        path: &str,
-        body: Vec<u8>,
-        token: Option<&str>,
+        Link { header, nodes }: &Link,
+        Outgoing { method, path, body, token, .. }: &Outgoing<'_>,
+        owner: &mut Option<u8>,
     ) -> Result<T, Error> {
         let current = if token.is_none() { self.token().await? } else { None };
         let token = token.or(current.as_deref());
-        let node = self.nodes.choose(token).await;
-        let base = self.nodes.url(node);
-        let mut request =
-            self.http.request(method, format!("{base}{path}")).header(CONTENT_TYPE, "application/json");
+        let node = nodes.choose(token).await;
+        let base = nodes.url(node);
+        let request = self.http.request(method.clone(), format!("{base}{path}"));
+        let mut request = request.header(CONTENT_TYPE, "application/json").header("comb-shard", header);
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
         let result = tokio::select! {
             biased;
-            result = self.exchange(base, path, request.body(body)) => result,
-            () = self.nodes.replaced(node, token) => {
+            result = self.exchange(base, nodes.count() == 1, path, request.body(body.clone()), owner) => result,
+            () = nodes.replaced(node, token) => {
                 Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
             }
         };
         if result.as_ref().is_err_and(Error::is_node_failure) {
-            self.nodes.failed(node, token);
+            nodes.failed(node, token);
+            self.router.refresh(token);
         }
         result
     }
@@ -274,11 +323,13 @@ impl Transport {
     async fn exchange<T: DeserializeOwned>(
         &self,
         base: &str,
+        is_only_node: bool,
         path: &str,
         request: RequestBuilder,
+        owner: &mut Option<u8>,
     ) -> Result<T, Error> {
         let failed = |error| match root_cause(&error) {
-            cause if self.nodes.count() == 1 && cause.contains("invalid peer certificate") => {
+            cause if is_only_node && cause.contains("invalid peer certificate") => {
                 Error::Configuration(format!(
                     "cannot verify the certificate of {base}: {cause}; check the host name, and set ca_file or COMB_CA_CERT"
                 ))
@@ -289,6 +340,9 @@ impl Transport {
         let status = response.status().as_u16();
         let body = response.bytes().await.map_err(failed)?;
         let body: &[u8] = if status == 204 { b"null" } else { &body };
+        if status == 421 {
+            *owner = self.router.learn(body);
+        }
         let parsed = match status {
             ..300 => serde_json::from_slice(body).map(Ok),
             _ => serde_json::from_slice(body).map(|rejection| Err(Rejection { status, ..rejection }.into())),

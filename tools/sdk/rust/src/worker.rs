@@ -1,18 +1,14 @@
 //! Starts and stops consumers and effects.
 
 use std::collections::HashSet;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use tokio::sync::watch;
+use tokio::sync::{Barrier, watch};
 use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::consumer::Consumer;
-use crate::dispatcher;
 use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
@@ -98,35 +94,23 @@ impl Worker {
     /// Runs until `stop` completes, then shuts down gracefully. Dropping the future cancels the running handlers.
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
         self.validate()?;
-        let (stopping, mut stop) = (watch::Sender::new(false), pin!(stop));
+        let stopping = watch::Sender::new(false);
         let session = Session {
             transport: self.client.transport,
+            placement: Arc::default(),
+            slots: None,
+            prepared: Arc::new(Barrier::new(self.effects.len() + self.consumers.len())),
             stopping: stopping.subscribe(),
             intake: Arc::new(Intake::new(!self.effects.is_empty())),
             started_at: Instant::now(),
             test: self.test,
         };
-        let prepared = async {
-            for Consumer { schedule, subscription, .. } in &self.consumers {
-                if let Some(schedule) = schedule {
-                    schedule.declare(&session, &subscription.queue).await?;
-                }
-            }
-            try_join_all(self.effects.into_iter().map(|effect| EffectRunner::prepare(effect, &session))).await
-        };
-        let runners = tokio::select! {
-            runners = prepared => runners?,
-            _ = &mut stop => return Ok(()),
-        };
         let mut tasks = Tasks::new();
-        for runner in runners {
-            runner.spawn(session.clone(), &mut tasks)?;
+        for effect in self.effects {
+            EffectRunner::spawn(effect, session.clone(), &mut tasks);
         }
         for consumer in self.consumers {
-            dispatcher::spawn(Arc::new(consumer), &session, &mut tasks)?;
-        }
-        if let Some(test) = &session.test {
-            test.has_started.store(true, Ordering::SeqCst);
+            consumer.spawn(session.clone(), &mut tasks);
         }
         let mut failure = tokio::select! {
             error = next_error(&mut tasks) => error,

@@ -26,7 +26,7 @@ struct Cancel {
 struct Item {
     queue: String,
     partition: String,
-    transaction_id: String,
+    transaction_id: Option<String>,
     headers: Headers,
     data: Value,
     delay: Option<f64>,
@@ -44,14 +44,20 @@ fn row(result: &PushResult) -> Value {
     })
 }
 
+fn describe(error: Error) -> String {
+    match error {
+        Error::Rejected { code, .. } => code,
+        other => other.to_string(),
+    }
+}
+
 async fn run(client: &Client, calls: Vec<Call>) {
     for Call { id, timeout, cancel, messages } in calls {
-        let target = messages.first().map(|first| (first.queue.clone(), first.transaction_id.clone()));
+        let target =
+            messages.first().and_then(|first| Some((first.queue.clone(), first.transaction_id.clone()?)));
         let pushes = Vec::from_iter(messages.into_iter().map(|each| {
-            let push = Push::new(each.queue, each.data)
-                .partition(each.partition)
-                .transaction_id(each.transaction_id)
-                .headers(each.headers);
+            let push = Push::new(each.queue, each.data).partition(each.partition).headers(each.headers);
+            let push = each.transaction_id.into_iter().fold(push, Push::transaction_id);
             let push = each.delay.map(Duration::from_secs_f64).into_iter().fold(push, Push::delay);
             each.at.map(|at| UNIX_EPOCH + Duration::from_secs_f64(at)).into_iter().fold(push, Push::at)
         }));
@@ -68,8 +74,12 @@ async fn run(client: &Client, calls: Vec<Call>) {
         let limit = timeout.map_or(Duration::MAX, Duration::from_secs_f64);
         let (name, value) = match tokio::time::timeout(limit, push).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(Error::Rejected { code, .. })) => ("error", code.into()),
-            Ok(Err(error)) => ("error", error.to_string().into()),
+            Ok(Err(Error::Partial { results, cause, .. })) => {
+                let stored = Vec::from_iter(results.iter().map(Option::is_some));
+                report(&json!({"kind": "push", "id": id, "error": describe(*cause), "stored": stored}));
+                continue;
+            }
+            Ok(Err(error)) => ("error", describe(error).into()),
             Err(_) => ("error", "cancelled".into()),
         };
         report(&json!({"kind": "push", "id": id, name: value}));

@@ -18,6 +18,7 @@ use super::idle;
 use crate::client::Client;
 use crate::error::Error;
 use crate::fault::Fault;
+use crate::router::Target;
 use crate::transport::escape;
 use crate::worker::Worker;
 
@@ -155,8 +156,13 @@ impl Daemon {
         })?;
         let (process, start) = (self.process.insert(process), Instant::now());
         while matches!(process.try_wait(), Ok(None)) && start.elapsed() < START_TIMEOUT {
-            let health =
-                self.client.transport.request::<IgnoredAny>(Method::GET, "/health", (), Duration::ZERO);
+            let health = self.client.transport.request::<IgnoredAny>(
+                Target::Any,
+                Method::GET,
+                "/health",
+                (),
+                Duration::ZERO,
+            );
             if health.await.is_ok() {
                 return Ok(());
             }

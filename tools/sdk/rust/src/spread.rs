@@ -1,0 +1,213 @@
+//! Requests that involve several shards: creating a spread queue, registering its groups, and finding an operation.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use reqwest::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use crate::error::Error;
+use crate::router::Target;
+use crate::shards::Map;
+use crate::subscription::Session;
+use crate::transport::{Outgoing, Transport, back_off, segment};
+
+/// A shard that takes longer counts as down while a queue or a group is set up.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The body of a push or of timer operations.
+#[derive(Default, Deserialize)]
+struct Items {
+    #[serde(alias = "operations")]
+    items: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+struct Item {
+    queue: String,
+}
+
+impl Transport {
+    async fn post_once(
+        &self,
+        shard: u8,
+        path: &str,
+        body: Value,
+        token: Option<&str>,
+    ) -> Result<Value, Error> {
+        let request = Outgoing::new(Method::POST, path, body.to_string().into_bytes(), token);
+        let silent = |_| Err(Error::Unavailable(format!("no response from shard {shard}: timed out")));
+        let sent = self.send(Target::Shard(shard), &request, Duration::ZERO);
+        timeout(SETUP_TIMEOUT, sent).await.unwrap_or_else(silent)
+    }
+
+    /// Creates the spread queues of a request that `shard` has rejected, because it lacks one.
+    pub(crate) fn create_queues<'a>(
+        &'a self,
+        target: Target<'a>,
+        shard: u8,
+        request: &'a Outgoing<'a>,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        let Items { items } = serde_json::from_slice(&request.body).unwrap_or_default();
+        let mut queues = BTreeSet::from_iter(items.into_iter().map(|item| item.queue));
+        if let Target::Queue(placement) = target {
+            queues.insert(placement.queue.clone());
+        }
+        Box::pin(async move {
+            for queue in queues {
+                self.create_queue(&queue, shard, request.token).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Copies a queue's options to the shards that lack it. Only a failure at `shard` is an error.
+    ///
+    /// Every client configures the rule's first shard first, so a queue is new only if that shard says so.
+    pub(crate) async fn create_queue(
+        &self,
+        queue: &str,
+        shard: u8,
+        token: Option<&str>,
+    ) -> Result<(), Error> {
+        let (shards, mut body) =
+            (self.router.routes().map.shards_of(queue).to_vec(), json!({"queue": queue}));
+        let &[first, _, ..] = shards.as_slice() else { return Ok(()) };
+        let preview = |&each| self.post_once(each, "/api/v1/configure/preview", body.clone(), token);
+        let previews = join_all(shards.iter().map(preview)).await;
+        let exists = |preview: &Value| preview.get("exists") == Some(&Value::Bool(true));
+        let source = previews.iter().flatten().find(|preview| exists(preview));
+        let is_new = source.is_none();
+        if let Some(options) = source.and_then(|preview| preview.get("own")) {
+            body = json!({"queue": queue, "options": options});
+        }
+        for (each, preview) in shards.into_iter().zip(previews) {
+            let created = match preview {
+                Ok(found) if !exists(&found) => {
+                    self.post_once(each, "/api/v1/configure", body.clone(), token).await
+                }
+                other => other,
+            };
+            if each == shard || (is_new && each == first) {
+                created?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a request to several shards at once. Returns all their results, or only the first that `is_final`.
+    pub(crate) async fn ask_each<T: DeserializeOwned>(
+        &self,
+        shards: impl Fn(&Map) -> Vec<u8>,
+        request: &Outgoing<'_>,
+        retry_for: Duration,
+        is_final: fn(&Result<T, Error>) -> bool,
+    ) -> Vec<(u8, Result<T, Error>)> {
+        let (mut results, mut is_routed) = (Vec::new(), false);
+        while !std::mem::replace(&mut is_routed, true) {
+            let map = &self.router.routes().map;
+            let ask = |shard| async move {
+                (shard, self.send(Target::Routed(shard, map.rules.len()), request, retry_for).await)
+            };
+            let mut pending = FuturesUnordered::from_iter(shards(map).into_iter().map(ask));
+            while let Some((shard, result)) = pending.next().await {
+                match result {
+                    Err(error) if error.is_rerouted() => is_routed = false,
+                    result if is_final(&result) => return vec![(shard, result)],
+                    result => results.push((shard, result)),
+                }
+            }
+        }
+        results
+    }
+
+    /// Sends a request to the shard that has an operation. It is not found only if all shards say so.
+    pub(crate) async fn ask_operation(
+        &self,
+        request: &Outgoing<'_>,
+        retry_for: Duration,
+    ) -> Result<(u8, Value), Error> {
+        let in_use = |map: &Map| {
+            let named = map.rules.iter().flat_map(|rule| &rule.shards).copied();
+            Vec::from_iter(BTreeSet::from_iter(named.chain([0])))
+        };
+        let is_final = |result: &Result<Value, Error>| {
+            result
+                .as_ref()
+                .err()
+                .is_none_or(|error| !error.is_transient() && error.status().is_some_and(|it| it != 404))
+        };
+        let results = self.ask_each(in_use, request, retry_for, is_final).await;
+        let is_absent = |(_, result): &(u8, Result<Value, Error>)| {
+            result.as_ref().is_err_and(|error| error.status() == Some(404))
+        };
+        let (shard, result) = results.into_iter().min_by_key(is_absent).expect("shard 0 is always asked");
+        Ok((shard, result?))
+    }
+}
+
+/// Registers a group on the session's shard. All shards get the same start, so that a late one skips no messages.
+pub(crate) async fn register(
+    session: &Session,
+    group: &str,
+    requested: &str,
+    agreed: &OnceCell<String>,
+) -> Result<(), Error> {
+    let path = format!(
+        "/api/v1/consumer-groups/{}/queues/{}/register",
+        segment(group)?,
+        segment(&session.placement.queue)?
+    );
+    let start = agreed.get_or_try_init(|| agree_on_start(session, &path, requested)).await?;
+    session.request::<Value>(Method::POST, &path, json!({"start": start})).await.map(drop)
+}
+
+/// The earliest start that a reachable shard has stored, or else the one that the first of them stores now.
+async fn agree_on_start(session: &Session, path: &str, requested: &str) -> Result<String, Error> {
+    let Session { transport, placement, .. } = session;
+    let post = |shard, body: Value| async move {
+        let result = match transport.post_once(shard, path, body.clone(), None).await {
+            Err(error) if error.lacks_queue() => {
+                match transport.create_queue(&placement.queue, shard, None).await {
+                    Ok(()) => transport.post_once(shard, path, body, None).await,
+                    Err(cause) => Err(error.or_cause(cause)),
+                }
+            }
+            result => result,
+        };
+        match result {
+            Ok(stored) => Ok(Some(stored.get("start").and_then(Value::as_str).map(str::to_owned))),
+            Err(error) if transport.may_resend(&error) => {
+                transport.warn(&error);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    };
+    let mut round = 0;
+    loop {
+        let stored =
+            futures_util::future::try_join_all(placement.shards.iter().map(|&shard| post(shard, json!({}))))
+                .await?;
+        // `all` is not a time, and `None` sorts first.
+        let earliest =
+            stored.iter().flatten().flatten().min_by_key(|start| start.parse::<jiff::Timestamp>().ok());
+        if let Some(start) = earliest {
+            return Ok(start.clone());
+        }
+        for (&shard, _) in placement.shards.iter().zip(stored).filter(|(_, response)| response.is_some()) {
+            if let Some(Some(start)) = post(shard, json!({"start": requested})).await? {
+                return Ok(start);
+            }
+        }
+        round += 1;
+        back_off(round).await;
+    }
+}
