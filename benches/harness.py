@@ -59,6 +59,11 @@ def proc_field(path: str, name: str) -> str:
     return found[1] if found else ""
 
 
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 class Daemon:
     """A combd process with default settings on a private directory and loopback port. Create one with `running`."""
 
@@ -124,8 +129,7 @@ class Daemon:
         return {"resident_mib": self.peaks["VmHWM"] // 1024, "anonymous_mib": self.peaks["RssAnon"] // 1024}
 
     def cpu_seconds(self) -> float:
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.process.pid)
 
     def settle(self, timeout: float = 10) -> None:
         """Waits for background work to end, so that it is not charged to the next measurement."""
@@ -164,10 +168,11 @@ class Daemon:
         return json.loads(content or "null")
 
     def metric(self, name: str) -> float:
-        """The value of a metric without labels, by its name without the prefix."""
+        """The value of a metric with no label but the shard, by its name without the prefix."""
         with closing(self._connect()) as connection:
             connection.request("GET", "/metrics/prometheus")
-            found = re.search(rf"^queen_{name} (\S+)", connection.getresponse().read().decode(), re.MULTILINE)
+            page = connection.getresponse().read().decode()
+        found = re.search(rf'^queen_{name}(?:{{shard="\d+"}})? (\S+)', page, re.MULTILINE)
         if not found:
             raise self.failure(f"this build has no metric queen_{name}; measure a newer one")
         return float(found[1])
@@ -284,6 +289,12 @@ def memory_cgroup(limit: int) -> AbstractContextManager[Path]:
     """Limits memory, including the page cache."""
     v1, v2 = SWAP_LIMITS
     return new_cgroup("memory", {"memory.limit_in_bytes": limit, v1: limit}, {"memory.max": limit, v2: 0})
+
+
+def cpu_cgroup(cores: float) -> AbstractContextManager[Path]:
+    """Limits CPU time in each period of 10 ms."""
+    quota = round(cores * 10_000)
+    return new_cgroup("cpu", {"cpu.cfs_period_us": 10_000, "cpu.cfs_quota_us": quota}, {"cpu.max": f"{quota} 10000"})
 
 
 def block_device(path: Path) -> Path:

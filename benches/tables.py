@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Generates the tables in README.md, docs/internals/PERFORMANCE.md and docs/CLUSTER.md from benches/results."""
+"""Generates the tables in README.md and the manual from benches/results."""
 
 import argparse
 
 from compare import comparison
 from features import archive, compressed, contracts, jobs, pool, security
 from load import aged, steady
-from scale import offline, partitions
+from scale import offline, partitions, shards
 
 from replication import cluster, failover
 
@@ -18,3 +18,4 @@ if __name__ == "__main__":
     failover.publish(check)
     for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, jobs, cluster):
         module.BENCHMARK.publish(check)
+    shards.BENCHMARK.publish(check)

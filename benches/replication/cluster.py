@@ -28,6 +28,7 @@ from harness import (
     Json,
     Options,
     block_device,
+    cpu_cgroup,
     device_counts,
     interleave,
     median_range,
@@ -142,7 +143,7 @@ def processes(daemon: Daemon) -> list[int]:
 
 def limiting(controller: str, home: Path) -> AbstractContextManager[Path]:
     if controller == "cpu":
-        return new_cgroup("cpu", {"cpu.cfs_period_us": 10_000, "cpu.cfs_quota_us": 4000}, {"cpu.max": "4000 10000"})
+        return cpu_cgroup(0.4)
     disk = (block_device(home) / "dev").read_text().strip()
     return new_cgroup("blkio", {"blkio.throttle.write_iops_device": f"{disk} 3000"}, {"io.max": f"{disk} wiops=3000"})
 

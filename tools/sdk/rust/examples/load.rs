@@ -3,7 +3,7 @@
 //! | mode | what the tasks do |
 //! |---|---|
 //! | `push` | await single pushes to one partition |
-//! | `spread` | the same, with a partition for each task |
+//! | `spread` | divide 10,000 partitions, and push one message to each of their own per call |
 //! | `fill` | like `spread`, until the first 507 |
 //! | `consume` | run an empty handler |
 
@@ -14,8 +14,25 @@ use comb_worker::{BoxError, Client, Consumer, Error, Message, Options, Push, Wor
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+const PARTITIONS: usize = 10_000;
+
 static MESSAGES: AtomicU64 = AtomicU64::new(0);
 static IS_FULL: AtomicBool = AtomicBool::new(false);
+
+/// What is stored after the first 507 does not count.
+async fn spread(client: &Client, partitions: &[String], data: &str, fills: bool) -> Result<usize, Error> {
+    let messages = Vec::from_iter(partitions.iter().map(|name| Push::new("load", data).partition(name)));
+    let error = match client.push_many(&messages).await {
+        Ok(results) => return Ok(if IS_FULL.load(Relaxed) { 0 } else { results.len() }),
+        Err(Error::Partial { cause, .. }) => *cause,
+        Err(error) => error,
+    };
+    if !(fills && matches!(error, Error::Rejected { status: 507, .. })) {
+        return Err(error);
+    }
+    IS_FULL.store(true, Relaxed);
+    Ok(0)
+}
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
@@ -32,18 +49,17 @@ async fn main() -> Result<(), BoxError> {
         move || start.elapsed() < length && MESSAGES.load(Relaxed) < limit && !IS_FULL.load(Relaxed);
     if mode != "consume" {
         let producers = JoinSet::from_iter((0..tasks).map(|task| {
-            let partition = (mode != "push").then(|| format!("c{task}"));
+            let partitions = (mode != "push").then(|| {
+                Vec::from_iter((task..PARTITIONS).step_by(tasks).map(|number| format!("c{number}")))
+            });
             let (client, data) = (client.clone(), String::from_iter((0..254).map(|_| fastrand::lowercase())));
             async move {
                 while is_running() {
-                    match client.push(partition.iter().fold(Push::new("load", &data), Push::partition)).await
-                    {
-                        Err(Error::Rejected { status: 507, .. }) if fills => IS_FULL.store(true, Relaxed),
-                        // What is stored after the first 507 does not count.
-                        result => {
-                            drop(MESSAGES.fetch_add(result.map(|_| !IS_FULL.load(Relaxed))?.into(), Relaxed))
-                        }
-                    }
+                    let stored = match &partitions {
+                        Some(partitions) => spread(&client, partitions, &data, fills).await?,
+                        None => client.push(Push::new("load", &data)).await.map(|_| 1)?,
+                    };
+                    MESSAGES.fetch_add(stored as u64, Relaxed);
                 }
                 Ok(())
             }

@@ -201,8 +201,17 @@ impl Session {
     ) -> Result<Response, Error> {
         let hold = Some(self.intake.hold());
         let mut response = Response { hold, ..self.try_request(Method::POST, path, body, retry_for).await? };
-        // The next poll creates the queue, if its 409 is the status of the whole response.
-        response.pop_error.take_if(|error| error.code == "queue_not_configured");
+        response.failure = match response.pop_error.take().map(Error::from) {
+            Some(error) if error.lacks_queue() => {
+                let Placement { queue, shard, .. } = &*self.placement;
+                self.transport
+                    .create_queue(queue, *shard, None)
+                    .await
+                    .err()
+                    .map(|cause| error.or_cause(cause))
+            }
+            failure => failure,
+        };
         Ok(response)
     }
 
@@ -406,6 +415,9 @@ pub(crate) struct Response {
     pub(crate) acks: Vec<Verdict>,
     pop: Option<Popped>,
     pop_error: Option<Rejection>,
+    /// What is left of `pop_error` after a missing queue is created.
+    #[serde(skip)]
+    failure: Option<Error>,
     #[serde(default)]
     alone: bool,
     pub(crate) limited: Option<bool>,
@@ -430,7 +442,7 @@ impl Response {
                 pause = REJECTED_DELAY;
             }
         }
-        if let Some(error) = self.pop_error.take().map(Error::from) {
+        if let Some(error) = self.failure.take() {
             if !error.is_transient() {
                 return Err(error);
             }

@@ -108,7 +108,7 @@ pub(crate) struct Rejection {
     #[serde(default)]
     status: u16,
     #[serde(default)]
-    pub(crate) code: String,
+    code: String,
     error: String,
     detail: Option<String>,
     #[serde(default)]
