@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::breaker::Breaker;
 use crate::error::Error;
 use crate::intake::Hold;
 use crate::message::{Ack, Delivery, Status, Step};
-use crate::pool::{Load, Prepared, Slots};
+use crate::pool::{Lender, Load, Prepared, Slots};
 use crate::subscription::{
     Batch, Handler, Lease, REJECTED_DELAY, Response, Session, SharedSteps, handle_all, probe_path,
     wait_to_pop,
@@ -79,7 +80,9 @@ pub(crate) struct Dispatcher<H> {
     session: Session,
     path: String,
     concurrency: usize,
-    slots: Arc<Slots>,
+    lender: Arc<Lender>,
+    /// The running batches that have lent their slots.
+    stalled: usize,
     pub(crate) others: Load,
     batch: usize,
     waiting: VecDeque<Held>,
@@ -104,7 +107,7 @@ pub(crate) struct Dispatcher<H> {
     /// A moving average.
     batch_time: Duration,
     pop_after: Instant,
-    pub(crate) is_stopping: bool,
+    is_stopping: bool,
 }
 
 impl<H: Handler> Dispatcher<H> {
@@ -119,7 +122,8 @@ impl<H: Handler> Dispatcher<H> {
         Ok(Dispatcher {
             path: subscription.path()? + if H::RESERVES { "&reserve=true" } else { "&retryPerMessage=true" },
             concurrency: subscription.options.concurrency,
-            slots,
+            lender: Arc::new(Lender { slots, lent: AtomicUsize::new(0) }),
+            stalled: 0,
             others: Load::default(),
             batch: subscription.options.batch as usize,
             handler,
@@ -182,8 +186,13 @@ impl<H: Handler> Dispatcher<H> {
         poll.into_iter().chain(report).min().filter(|_| self.is_spread())
     }
 
+    /// Reads what other tasks change, so that it stays the same while the capacity is divided.
+    pub(crate) fn observe(&mut self, is_stopping: bool) {
+        (self.is_stopping, self.stalled) = (is_stopping, self.lender.lent.load(Ordering::Relaxed));
+    }
+
     pub(crate) fn load(&self, now: Instant) -> Load {
-        if now < self.pop_after || self.quiet_from().is_some_and(|time| time <= now) {
+        if self.stalled > 0 || now < self.pop_after || self.quiet_from().is_some_and(|time| time <= now) {
             return Load { partitions: self.waiting.len(), ..Load::default() };
         }
         let (partitions, starved) = (self.partitions - self.running, usize::from(self.partitions == 0));
@@ -199,8 +208,8 @@ impl<H: Handler> Dispatcher<H> {
     pub(crate) fn start_batch(&mut self) {
         let Some(mut held) = self.waiting.pop_front() else { return };
         self.running += 1;
-        let slots = self.is_spread().then(|| Arc::clone(&self.slots));
-        let (handler, session) = (Arc::clone(&self.handler), Session { slots, ..self.session.clone() });
+        let lender = self.is_spread().then(|| Arc::clone(&self.lender));
+        let (handler, session) = (Arc::clone(&self.handler), Session { lender, ..self.session.clone() });
         self.tasks.spawn(async move {
             let started = Instant::now();
             handle_all(&*handler, &session, &held.lease, &mut held.batch, &held.messages).await?;
@@ -262,7 +271,7 @@ impl<H: Handler> Dispatcher<H> {
             let target = if is_full { 0 } else { concurrency.saturating_mul(depth) };
             target.saturating_sub(self.partitions - partitions + other_partitions)
         };
-        let running_elsewhere = self.slots.taken().saturating_sub(self.running);
+        let running_elsewhere = (self.lender.slots.taken() + self.stalled).saturating_sub(self.running);
         let overall =
             room(self.concurrency, self.others.partitions + running_elsewhere, self.others.messages);
         let share = room(self.concurrency.div_ceil(self.others.active + 1), 0, 0);
@@ -306,7 +315,7 @@ impl<H: Handler> Dispatcher<H> {
 
     pub(crate) fn keep_polling(&mut self, now: Instant) {
         // A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
-        let partitions = self.capacity(now, 0, 0).min(self.slots.free());
+        let partitions = self.capacity(now, 0, 0).min(self.lender.slots.free());
         if partitions > 0 && self.polling_since.is_none() && self.reports < self.concurrency {
             (self.polling_since, self.popped_at) = (Some(now), Some(now));
             self.request(Vec::new(), partitions);
@@ -342,7 +351,7 @@ impl<H: Handler> Dispatcher<H> {
         match event {
             Event::Handled(held, time) => {
                 self.running -= 1;
-                self.slots.give_back();
+                self.lender.slots.give_back();
                 self.batch_time = (7 * self.batch_time + time.min(START_WITHIN)) / 8;
                 self.finished.push_back(Held { deadline: Instant::now() + ACK_WITHIN, ..held });
             }

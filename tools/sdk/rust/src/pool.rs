@@ -6,7 +6,9 @@
 
 use std::future::poll_fn;
 use std::ops::{Add, Sub};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -47,17 +49,25 @@ impl Slots {
     pub(crate) fn give_back(&self) {
         self.free.add_permits(1);
     }
+}
 
-    /// Waits for a request of a running batch, so that a shard that is down cannot keep all slots.
-    pub(crate) async fn lend_during<T>(&self, request: impl Future<Output = T>) -> T {
-        let mut request = std::pin::pin!(request);
+/// Lends the slots of one shard's batches while they wait for it, so that a shard that is down cannot keep them all.
+pub(crate) struct Lender {
+    pub(crate) slots: Arc<Slots>,
+    pub(crate) lent: AtomicUsize,
+}
+
+impl Lender {
+    pub(crate) async fn lend_during<F: Future>(&self, mut request: Pin<&mut F>) -> F::Output {
         if let Ok(result) = timeout(LEND_AFTER, &mut request).await {
             return result;
         }
-        self.give_back();
-        self.lent.notify_one();
+        self.lent.fetch_add(1, Ordering::Relaxed);
+        self.slots.give_back();
+        self.slots.lent.notify_one();
         let result = request.await;
-        self.free.acquire().await.expect("the semaphore is never closed").forget();
+        self.slots.free.acquire().await.expect("the semaphore is never closed").forget();
+        self.lent.fetch_sub(1, Ordering::Relaxed);
         result
     }
 }
@@ -168,11 +178,14 @@ fn advance<H: Handler>(dispatchers: &mut [Dispatcher<H>], slots: &Slots, now: In
     }
     // Reports come before polls, and the shard that has gone longest without a pop is the first to poll.
     dispatchers.sort_by_key(|each| each.popped_at);
-    let mut total =
-        dispatchers.iter().fold(Load::default(), |sum, each| sum.combine(each.load(now), usize::add));
+    let mut total = Load::default();
+    for each in &mut *dispatchers {
+        each.observe(is_stopping);
+        total = total.combine(each.load(now), usize::add);
+    }
     for step in [Dispatcher::report, Dispatcher::keep_polling] {
         for each in &mut *dispatchers {
-            (each.others, each.is_stopping) = (total.combine(each.load(now), usize::sub), is_stopping);
+            each.others = total.combine(each.load(now), usize::sub);
             step(each, now);
             total = each.others.combine(each.load(now), usize::add);
         }

@@ -1,6 +1,7 @@
 //! What consumers and effects share: handling a batch and renewing its lease.
 
 use std::collections::HashSet;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
 use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
-use crate::pool::Slots;
+use crate::pool::Lender;
 use crate::router::{Placement, Target};
 use crate::transport::{Outgoing, Rejection, Transport, encode, escape, segment};
 
@@ -127,7 +128,7 @@ pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
     pub(crate) placement: Arc<Placement>,
     /// Set in a running batch of a spread queue.
-    pub(crate) slots: Option<Arc<Slots>>,
+    pub(crate) lender: Option<Arc<Lender>>,
     /// Waits for all subscriptions.
     pub(crate) prepared: Arc<Barrier>,
     pub(crate) stopping: watch::Receiver<bool>,
@@ -153,25 +154,19 @@ impl Session {
         body: impl Serialize,
         retry_for: Duration,
     ) -> Result<T, Error> {
-        let body = encode(body)?;
-        let request = Outgoing::new(method, path, body, None);
-        let send = async {
-            match self.transport.send(Target::Queue(&self.placement), &request, retry_for).await {
-                Err(error) if error.is_rerouted() => None,
-                result => Some(result),
-            }
+        let request = Outgoing::new(method, path, encode(body)?, None);
+        let sent = pin!(self.transport.send(Target::Queue(&self.placement), &request, retry_for));
+        let error = match self.await_shard(sent).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
         };
-        if let Some(result) = self.await_shard(send).await {
-            return result;
-        }
-        // The pool cancels this task, and starts again on the queue's new shards.
-        std::future::pending().await
+        // The pool then cancels this task, and starts again on the queue's new shards.
+        if error.is_rerouted() { std::future::pending().await } else { Err(error) }
     }
 
-    async fn await_shard<T>(&self, request: impl Future<Output = T>) -> T {
-        let request = std::pin::pin!(request);
-        match &self.slots {
-            Some(slots) => slots.lend_during(request).await,
+    async fn await_shard<F: Future>(&self, request: Pin<&mut F>) -> F::Output {
+        match &self.lender {
+            Some(lender) => lender.lend_during(request).await,
             None => request.await,
         }
     }
@@ -322,7 +317,8 @@ impl Batch {
 
     /// Sends the steps now instead of with the acks.
     pub(crate) async fn flush(&mut self, session: &Session) -> Result<Vec<Verdict>, Error> {
-        let results = match session.await_shard(self.send_shared()).await {
+        let shared = session.await_shard(pin!(self.send_shared())).await;
+        let results = match shared {
             Some(results) => results,
             None => session.steps(&self.steps).await?,
         };
@@ -612,7 +608,7 @@ impl Lease {
         message: &Delivery,
         heartbeats: Vec<watch::Sender<Option<Step>>>,
     ) -> Lease {
-        let session = Session { slots: None, ..session.clone() };
+        let session = Session { lender: None, ..session.clone() };
         let renewal = renew(session, message.lease_id.clone(), subscription.options.lease, heartbeats);
         Lease {
             renewal: tokio::spawn(renewal).abort_handle(),

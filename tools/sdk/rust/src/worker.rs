@@ -98,7 +98,7 @@ impl Worker {
         let session = Session {
             transport: self.client.transport,
             placement: Arc::default(),
-            slots: None,
+            lender: None,
             prepared: Arc::new(Barrier::new(self.effects.len() + self.consumers.len())),
             stopping: stopping.subscribe(),
             intake: Arc::new(Intake::new(!self.effects.is_empty())),

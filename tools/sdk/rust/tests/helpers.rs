@@ -1,14 +1,18 @@
-//! What the shared scenarios do not reach: the test daemon's failures, and the library's own trace propagation.
+//! What the shared scenarios do not reach: the test daemon's failures, trace propagation, and details of routing.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use comb_worker::testing::{Daemon, DaemonBuilder, Fault};
-use comb_worker::{Call, Consumer, Effect, Failure, Message, NoEffect, Push, Worker};
+use comb_worker::{Call, Consumer, Effect, Error, Failure, Message, Method, NoEffect, Options, Push, Worker};
 use opentelemetry::trace::{FutureExt, SpanContext, TraceContextExt};
 use opentelemetry::{Context, TraceFlags};
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::time::timeout;
 
 /// Uses `COMBD`, or the daemon that `cargo test --workspace` builds.
 fn builder() -> DaemonBuilder {
@@ -138,4 +142,98 @@ fn a_default_transaction_id_is_a_canonical_uuid_v7() {
     let text = push["transactionId"].as_str().unwrap();
     let id = uuid::Uuid::try_parse(text).unwrap();
     assert_eq!((id.get_version_num(), id.to_string().as_str()), (7, text));
+}
+
+/// A routing key of each shard.
+const KEYS: [&str; 2] = ["order-4711", "c9"];
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Two shards. `orders` is spread, and `pinned` belongs to the second.
+async fn shards() -> [Daemon; 2] {
+    let (daemons, mut shards) =
+        (<[_; 2]>::from(tokio::try_join!(builder().start(), builder().start()).unwrap()), Vec::new());
+    for daemon in &daemons {
+        let own: Value = daemon.client().request(Method::GET, "/api/v1/shards", ()).await.unwrap();
+        shards.push(json!({"id": own["id"], "urls": [daemon.url()]}));
+    }
+    let rules = json!([{"prefix": "orders", "shards": [0, 1]}, {"prefix": "pinned", "shards": [1]}]);
+    let map = json!({"deployment": "test", "version": 1, "shards": shards, "rules": rules});
+    for (shard, daemon) in daemons.iter().enumerate() {
+        let body = json!({"shard": shard, "map": map});
+        daemon.client().request::<Value>(Method::PUT, "/api/v1/shards", body).await.unwrap();
+    }
+    daemons
+}
+
+/// Each order has its own partition, and the number of its shard as its payload.
+async fn push_orders(daemon: &Daemon, shard: usize, count: usize) {
+    let order = |number| Push::new("orders", shard).partition(format!("{{{}}}{number}", KEYS[shard]));
+    daemon.client().push_many(&Vec::from_iter((0..count).map(order))).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_request_follows_to_the_owner_and_an_operation_is_missing_only_if_all_shards_say_so() {
+    let [first, mut second] = shards().await;
+    let client = comb_worker::Client::builder().url(first.url()).retry_for(Duration::ZERO).build().unwrap();
+    let push = async |queues: &[&str]| {
+        let items = Vec::from_iter(queues.iter().map(|queue| json!({"queue": queue, "payload": 1})));
+        client.request::<Value>(Method::POST, "/api/v1/push", json!({"items": items})).await
+    };
+    assert_eq!(push(&["pinned"]).await.unwrap()[0]["status"], "queued");
+    assert!(matches!(push(&["pinned", "plain"]).await, Err(Error::Rejected { status: 421, .. })));
+
+    let key = "0".repeat(32);
+    assert!(matches!(client.statement(&key).await, Err(Error::Rejected { status: 404, .. })));
+    second.kill();
+    assert!(
+        matches!(client.statement(&key).await, Err(Error::Unavailable(text)) if text.contains("shard 1"))
+    );
+}
+
+#[tokio::test]
+async fn shards_take_turns_with_one_slot() {
+    let daemons = shards().await;
+    tokio::join!(push_orders(&daemons[0], 0, 500), push_orders(&daemons[0], 1, 500));
+    let (sender, mut seen) = unbounded_channel();
+    let consumer = Consumer::new("orders", "mail", move |message: Message<usize>| {
+        let _ = sender.send(message.data);
+        async { Ok(()) }
+    });
+    let alternated = async {
+        let (mut previous, mut changes) = (None, 0);
+        while changes < 20 {
+            let shard = seen.recv().await;
+            changes += usize::from(std::mem::replace(&mut previous, shard) != shard);
+        }
+    };
+    let worker =
+        Worker::new(daemons[0].client()).consume(consumer.options(Options::default().concurrency(1)));
+    timeout(LIMIT, worker.run_until(alternated)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn an_effect_that_waits_for_a_stopped_shard_gives_up_its_slot() {
+    let [first, mut second] = shards().await;
+    push_orders(&first, 1, 1).await;
+    let ((sender, mut called), gate) = (unbounded_channel(), Arc::new(Semaphore::new(0)));
+    let opened = Arc::clone(&gate);
+    let effect = Effect::new("orders", "billing", move |shard: usize, key| {
+        let (_, gate) = (sender.send(shard), Arc::clone(&gate));
+        async move { Ok(gate.acquire().await.map(|_| key)?) }
+    });
+    // With this step, a batch keeps running until its result is stored.
+    let effect = effect.confirmed(|_: Message<usize>, _| async { Ok(()) });
+    let outage = async {
+        assert_eq!(called.recv().await, Some(1));
+        second.kill();
+        opened.add_permits(1);
+        push_orders(&first, 0, 3).await;
+        for _ in 0..3 {
+            assert_eq!(called.recv().await, Some(0));
+        }
+        second.restart().await.unwrap();
+    };
+    let worker = Worker::new(first.client()).effect(effect.options(Options::default().concurrency(1)));
+    timeout(LIMIT, worker.run_until(outage)).await.unwrap().unwrap();
+    assert_eq!(second.operations("orders").await.unwrap()[0]["verdict"], "complete");
 }
