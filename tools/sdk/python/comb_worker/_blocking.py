@@ -9,6 +9,8 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from functools import partial
 from http.client import HTTPException, InvalidURL
@@ -21,10 +23,13 @@ from ._connections import Connections, exchange, interrupt
 from ._delays import is_delayed
 from ._errors import CombError, ConfigurationError
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
-from ._producer import BlockingProducer
-from ._transport import CONNECT_SECONDS, Token, Transport
+from ._nodes import Nodes
+from ._producer import BlockingProducer, Stored
+from ._transport import CONNECT_SECONDS, Headers, Token, Transport
 
 T = TypeVar("T")
+
+_is_pushing = ContextVar("is_pushing", default=False)
 
 
 def _complete(work: Coroutine[Any, Any, T]) -> T:
@@ -48,33 +53,47 @@ class _BlockingTransport(Transport):
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
+    async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        def run(work: Coroutine[Any, Any, T], future: Future[T]) -> None:
+            try:
+                future.set_result(_complete(work))
+            except BaseException as error:
+                future.set_exception(error)
+
+        futures = [Future[T]() for _ in works]
+        for work, future in zip(works, futures, strict=True):
+            try:
+                threading.Thread(target=copy_context().run, args=[run, work, future], daemon=True).start()
+            except RuntimeError:  # no thread can start, for example at exit
+                run(work, future)
+        return [future.result() for future in futures]
+
     async def _exchange(
-        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
     ) -> tuple[int, bytes]:
         try:
             with (
                 self._connections.to(base, CONNECT_SECONDS) as connection,
-                self.nodes.request_to(base, partial(interrupt, connection)),
+                nodes.request_to(base, partial(interrupt, connection)),
             ):
                 return exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)
         except (InvalidURL, UnicodeError):
             raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
         except (OSError, HTTPException) as error:
-            raise self._failure(base, error) from None
+            raise self._failure(nodes, base, error) from None
 
 
 class _Client(Client):
     _transport_type = _BlockingTransport
-    _thread = threading.local()
 
-    async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Json]:
+    async def _store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Stored]:
         producers = self._producers[delayed := is_delayed(pushes[0])]
         create, process = partial(BlockingProducer, self._transport, self._retry_for, delayed), os.getpid()
-        if getattr(self._thread, "is_pushing", False):
+        if _is_pushing.get():
             # A signal or log handler must not wait for the push that it has interrupted.
             return await create().store(pushes, context)
         try:
-            self._thread.is_pushing = True
+            _is_pushing.set(True)
             producer = producers.get(process) or producers.setdefault(process, create())
             return await producer.store(pushes, context)
         except BaseException as error:
@@ -83,7 +102,7 @@ class _Client(Client):
                 producers.pop(process, None)
             raise
         finally:
-            self._thread.is_pushing = False
+            _is_pushing.set(False)
 
 
 class BlockingClaim:
@@ -169,7 +188,7 @@ class BlockingClient:
     def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
         """Stores messages with one request. Those for the same partition are stored atomically and in order.
 
-        Delayed messages follow in requests of their own, so after an error a part may be stored.
+        Each shard and the delayed messages have requests of their own, so see the `results` of an error.
         """
         return _complete(self._client.push_many(messages))
 

@@ -9,13 +9,15 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
-from urllib.parse import urlencode
 
 from ._claim import Claim
-from ._delays import MAX_OPERATIONS, delayed_result, is_delayed, withdraw
-from ._errors import ConfigurationError, check_seconds
-from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, random_id
-from ._producer import AsyncProducer, Producer
+from ._delays import MAX_OPERATIONS, is_delayed, withdraw
+from ._errors import CombError, ConfigurationError, Rejected, check_seconds
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, generated_id
+from ._pops import Pops
+from ._producer import AsyncProducer, Producer, Stored
+from ._shards import Route, shard_of_partition
+from ._spread import find_operation
 from ._tracing import is_active, sending
 from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, segment
 
@@ -49,16 +51,8 @@ def _token_from_environment() -> Token | None:
     return read
 
 
-def _push_result(push: Push, item: Json) -> PushResult:
-    if is_delayed(push):
-        return delayed_result(push, item)
-    duplicate, differs = item["status"] == "duplicate", item.get("payloadDiffers", False)
-    used = item.get("partition") or push.partition or "Default"
-    return PushResult(item["message_id"], item["transaction_id"], item["offset"], duplicate, differs, partition=used)
-
-
 class Client:
-    """A connection pool for one daemon or cluster. Use it with `async with`, or call `close`.
+    """A connection pool for a daemon, a cluster or all shards. Use it with `async with`, or call `close`.
 
     `url` (default: COMB_URL, or the local daemon) is one address, or those of a cluster. `token` (default:
     COMB_TOKEN) is a string, or a function that is called for each request. `ca_file` (default: COMB_CA_CERT) replaces
@@ -88,6 +82,7 @@ class Client:
             ),
         )
         self._retry_for = retry_for
+        self._pops = Pops(self._transport, retry_for)
         self._producers: dict[bool, dict[Any, Producer]] = {False: {}, True: {}}
         """By whether they send delayed messages, and then by event loop, or for a blocking client by process."""
 
@@ -100,17 +95,29 @@ class Client:
     @property
     def url(self) -> str:
         """The URL in use. In a cluster it follows the leader."""
-        return self._transport.nodes.current
+        deployment = self._transport.deployment
+        return deployment.nodes(deployment.map, deployment.home).current
 
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""
         await self._transport.close()
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
-        """Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend."""
+        """Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend.
+
+        It goes to the shard at the configured URLs, and to the owner if that shard names another one.
+        """
         if not path.startswith("/"):
             raise ConfigurationError(f"the path {path!r} must start with a slash")
-        return await self._transport.request(method, path, body, retry_for=self._retry_for)
+        shard, asked = None, set[int | None]()
+        while True:
+            try:
+                route = Route(shard, follows=True)
+                return await self._transport.request(method, path, body, retry_for=self._retry_for, route=route)
+            except Rejected as error:
+                asked.add(shard)
+                if (shard := (error._redirection or {}).get("owner", {}).get("shard")) in asked:
+                    raise
 
     async def push(
         self,
@@ -128,14 +135,14 @@ class Client:
         Concurrent calls share requests. Those for one partition are stored in the order in which they started.
         With `delay` in seconds, or `at`, the message joins its queue at that time, unless `cancel` removes it.
         """
-        name = random_id() if transaction_id is None else transaction_id
+        name = generated_id() if transaction_id is None else transaction_id
         push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {}, delay=delay, at=at)
         return (await self.push_many([push]))[0]
 
     async def push_many(self, messages: Iterable[Push]) -> list[PushResult]:
         """Stores messages with one request. Those for the same partition are stored atomically and in order.
 
-        Delayed messages follow in requests of their own, so after an error a part may be stored.
+        Each shard and the delayed messages have requests of their own, so see the `results` of an error.
         """
         if not (pushes := list(messages)):
             return []
@@ -157,17 +164,21 @@ class Client:
         return await withdraw(self._transport, self._retry_for, queue, transaction_id, partition)
 
     async def _store_all(self, pushes: list[Push], context: Mapping[str, str]) -> list[PushResult]:
-        if not (delayed := list(filter(is_delayed, pushes))):
-            return list(map(_push_result, pushes, await self._store(pushes, context)))
         # The immediate messages go first, to keep their position among concurrent calls.
-        immediate = [push for push in pushes if not is_delayed(push)]
-        stored, timers = await self._store(immediate, context) if immediate else [], list[Json]()
-        for first in range(0, len(delayed), MAX_OPERATIONS):
-            timers += await self._store(delayed[first : first + MAX_OPERATIONS], context)
-        results = {False: iter(stored), True: iter(timers)}
-        return [_push_result(push, next(results[is_delayed(push)])) for push in pushes]
+        immediate = [index for index, push in enumerate(pushes) if not is_delayed(push)]
+        delayed = [index for index, push in enumerate(pushes) if is_delayed(push)]
+        chunks = [delayed[first : first + MAX_OPERATIONS] for first in range(0, len(delayed), MAX_OPERATIONS)]
+        results: list[PushResult | None] = [None] * len(pushes)
+        for indexes in filter(None, [immediate, *chunks]):
+            outcomes = await self._store([pushes[index] for index in indexes], context)
+            for index, outcome in zip(indexes, outcomes, strict=True):
+                results[index] = outcome if isinstance(outcome, PushResult) else None
+            if error := next((each for each in outcomes if isinstance(each, CombError)), None):
+                error.results = results
+                raise error
+        return cast(list[PushResult], results)
 
-    def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Json]]:
+    def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Stored]]:
         producers = self._producers[delayed := is_delayed(pushes[0])]
         if (loop := asyncio.get_running_loop()) not in producers:
             forget_closed_loops(producers)
@@ -178,42 +189,39 @@ class Client:
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False
     ) -> list[Message]:
         """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
-        path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, wait, lease, reserve)}"
-        response = await self._transport.request("GET", path, None, retry_for=self._retry_for, wait=wait)
+        response = await self._pops.pop(queue, group, batch, wait, lease, reserve)
         # Callers build their own acks from `transaction_id`.
         return [replace(each, transaction_id=each.ack_id) for each in Message.parse_all(response, queue)]
 
     async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
         """Acknowledges a message from `pop`. Check the result's `success`."""
         body = {"consumerGroup": message.group, **ack_item(message, status, error)}
-        (result,) = await self.request("POST", "/api/v1/ack", body)
+        (result,) = await self._post(Route(shard_of_partition(message.partition_id)), "/api/v1/ack", body)
         return AckResult(result["success"], result["error"])
 
     async def step(self, key: str, step: str, **fields: object) -> Json:
         """Applies a step such as `reconcile` to the operation with this provider key, and returns the operation."""
-        return cast(Json, await self.request("POST", f"/api/v1/operations/{segment(key)}/{segment(step)}", fields))
+        return (await self._find("POST", f"{segment(key)}/{segment(step)}", fields))[1]
 
     async def claim(self, key: str, seconds: int = 60) -> Claim:
         """Takes over the handed-off operation with this provider key for `seconds`."""
-        return Claim(await self.step(key, "claim", seconds=seconds), self.step)
+        route, operation = await self._find("POST", f"{segment(key)}/claim", {"seconds": seconds})
+
+        async def step(key: str, step: str, **fields: object) -> Json:
+            return cast(Json, await self._post(route, f"/api/v1/operations/{segment(key)}/{step}", fields))
+
+        return Claim(operation, step)
 
     async def operation(self, key: str) -> Json:
         """The record of the operation with this provider key."""
-        return cast(Json, await self.request("GET", f"/api/v1/operations/{segment(key)}"))
+        return (await self._find("GET", segment(key)))[1]
 
     async def statement(self, key: str) -> Json:
         """The proof that an operation is complete, or what is missing."""
-        return cast(Json, await self.request("GET", f"/api/v1/operations/{segment(key)}/statement"))
+        return (await self._find("GET", f"{segment(key)}/statement"))[1]
 
+    async def _find(self, method: str, path: str, body: object = None) -> tuple[Route, Json]:
+        return await find_operation(self._transport, method, f"/api/v1/operations/{path}", body, self._retry_for)
 
-def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, start: str = "all") -> str:
-    return urlencode(
-        {
-            "consumerGroup": group,
-            "batch": batch,
-            "leaseSeconds": lease,
-            "reserve": str(reserve).lower(),
-            "subscriptionMode": start,
-            **({"wait": "true", "timeout": round(wait * 1000)} if wait else {}),
-        }
-    )
+    async def _post(self, route: Route, path: str, body: object) -> Any:
+        return await self._transport.request("POST", path, body, retry_for=self._retry_for, route=route)

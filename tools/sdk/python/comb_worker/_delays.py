@@ -4,7 +4,9 @@ import math
 from datetime import datetime, timedelta
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
-from ._messages import Json, Push, PushResult
+from ._messages import GeneratedId, Json, Push, PushResult
+from ._shards import Route, ShardMap
+from ._spread import search
 from ._transport import Transport, encode
 
 TIMERS_PATH = "/api/v1/timers"
@@ -30,7 +32,7 @@ def delayed_result(push: Push, item: Json) -> PushResult:
     due = datetime.fromisoformat(item["deliverAt"]) if item.get("deliverAt") else None
     message_id, duplicate = item.get("messageId") or "", item["status"] == "duplicate"
     partition = push.partition or "Default"
-    return PushResult(message_id, push.transaction_id, -1, duplicate, False, partition=partition, deliver_at=due)
+    return PushResult(message_id, str(push.transaction_id), -1, duplicate, False, partition=partition, deliver_at=due)
 
 
 def explain(error: CombError) -> CombError:
@@ -47,13 +49,22 @@ def explain(error: CombError) -> CombError:
 async def withdraw(transport: Transport, retry_for: float, queue: str, name: str, partition: str | None) -> bool:
     if not (isinstance(name, str) and name):
         raise ConfigurationError(f"the transaction id is {name!r}; pass the string that the message was pushed with")
+    name = (name.sent_as if isinstance(name, GeneratedId) else None) or name
     operation = dict(op="withdraw", queue=queue, txn=name) | ({} if partition is None else {"partition": partition})
     body, unanswered = encode({"operations": [operation]}).encode(), list[CombError]()
+
+    def routes(plan: ShardMap) -> list[Route]:
+        rule = plan.rule(queue)
+        return [Route(n, plan, (queue,)) for n in (rule.shards if partition is None else [rule.owner(partition, name)])]
+
+    async def ask(route: Route, seconds: float) -> bool:
+        sent = transport.send("POST", TIMERS_PATH, body, retry_for=seconds, route=route, on_doubt=unanswered.append)
+        return bool((await sent)["results"][0]["status"] == "cancelled")
+
     try:
-        response = await transport.send("POST", TIMERS_PATH, body, retry_for=retry_for, on_doubt=unanswered.append)
+        cancelled = bool(await search(transport, routes, ask, retry_for, asks_all=True))
     except Rejected as error:
         raise explain(error) from None
-    cancelled: bool = response["results"][0]["status"] == "cancelled"
     if unanswered and not cancelled:
         raise Unavailable(f"{name!r} is not pending, but a request without a response may have cancelled it")
     return cancelled

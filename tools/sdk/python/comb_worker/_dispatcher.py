@@ -1,17 +1,25 @@
 """The loop of a consumer or effect: pops span partitions, each runs on its own, and steps and acks share requests.
 
 See docs/adr/0097-effects-share-requests.md for what differs for effects.
+
+The shards of a spread queue share the handlers. A pop reserves the capacity that it may fill, and the shard that holds
+the fewest batches pops first. Only a shard whose pop was empty gets a long poll. That reserves nothing, so it may
+deliver more than can start, and the excess is returned.
 """
 
 import asyncio
+import math
 import time
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from ._intake import POLL_SECONDS
 from ._messages import Json, Message
+from ._shards import MapChanged
+from ._source import Source, Steps, sources_of
 from ._subscription import (
     REJECTED_SECONDS,
     STEPS_PATH,
@@ -31,9 +39,12 @@ PREFETCH_SECONDS = 0.025
 START_SECONDS = 1
 # The longest time that acks and steps wait for others.
 ACK_SECONDS = 0.05
-
-_Steps = tuple[float, list[Json], asyncio.Future[list[Json] | None]]
-"""A deadline, the steps that a running batch is waiting for, and their results."""
+# A request to one of several shards stops holding capacity after this time.
+STALL_SECONDS = 0.5
+# The start of a worker waits this long for all shards to be prepared.
+PREPARE_SECONDS = 5
+# With a delay, a returned delivery does not count towards `maxDeliveries`.
+RETURN_SECONDS = 0.001
 
 
 def _divide(messages: list[Message]) -> list[list[Message]]:
@@ -54,51 +65,111 @@ def _divide(messages: list[Message]) -> list[list[Message]]:
     return batches
 
 
+def _max_partitions(source: Source) -> int:
+    return MAX_PARTITIONS if source.subscription.shares_leases() else 1
+
+
 class Dispatcher:
     def __init__(self, subscription: Subscription, session: Session) -> None:
         self._subscription, self._session, self._options = subscription, session, subscription.options
-        self._waiting: deque[tuple[float, Batch]] = deque()
-        self._finished: deque[tuple[float, Batch]] = deque()
-        """Like `_waiting`, with the time by which each batch must leave."""
-        self._steps: deque[_Steps] = deque()
+        self._sources: list[Source] = []
+        self._waiting: deque[tuple[float, Source, Batch]] = deque()
+        """With the time by which each batch must start or be returned."""
+        self._slots: dict[asyncio.Task[Any] | None, Batch] = {}
+        """The batches that count towards `concurrency`."""
+        self._stalled: set[Batch] = set()
+        """The batches that have started, but have given up their slots."""
+        self._resuming: deque[Callable[[], None]] = deque()
         self._renewals: dict[Lease, asyncio.Task[None]] = {}
-        self._running = self._reports = self._releases = self._step_requests = 0
+        self._releases = self._held = 0
         self._partitions = self._messages = 0
         """What is waiting, running or finished, plus the maximum that the requests in flight can deliver."""
         self._batch_seconds = 2 * PREFETCH_SECONDS
         """A moving average."""
-        self._pop_after = 0.0
-        self._poll: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
 
+    async def prepare(self) -> None:
+        """With shards it may return early, so that one that is down stops no other. `close` raises its errors."""
+        session, deployment = self._session, self._session.transport.deployment
+        while not session.stopping.is_set():
+            await self._follow_map()
+            may_skip = deployment.failing or time.monotonic() > session.started_at + PREPARE_SECONDS
+            if all(source.is_prepared for source in self._sources) or (may_skip and deployment.map.rules):
+                return
+            await self._wait(0.05)
+
     async def run(self) -> None:
-        loop, stopping = asyncio.get_running_loop(), self._session.stopping
-        self._spawn(stopping.wait())
+        stopping = self._session.stopping
+        stop = asyncio.create_task(stopping.wait())
+        stop.add_done_callback(lambda _: self._changed.set())
         try:
             while not stopping.is_set() or self._is_busy():
-                now = time.monotonic()
-                self._start_batches(now)
-                self._send_steps(now)
-                self._send_reports(now)
-                self._keep_polling(now)
-                deadlines = [batches[0][0] for batches in (self._waiting, self._steps, self._finished) if batches]
-                deadlines.append(self._pop_after if self._pop_after > now else now + POLL_SECONDS)
-                timer = loop.call_later(min(deadlines) - now, self._changed.set)
-                await self._changed.wait()
-                self._changed.clear()
-                timer.cancel()
+                await self._wait(self._dispatch(time.monotonic()) if await self._follow_map() else 0.05)
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
-            log_unrecorded([step for lease in self._renewals for batch in lease.batches for step in batch.steps])
-            if self._error:
-                raise self._error
+            stop.cancel()
+            await self.close()
+
+    async def close(self) -> None:
+        await self._cancel_tasks()
+        error, self._error = self._error, None
+        if error:
+            raise error
+
+    async def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        log_unrecorded([step for lease in self._renewals for batch in lease.batches for step in batch.steps])
+        self._renewals.clear()
+
+    async def _follow_map(self) -> bool:
+        """Starts again if the queue has got a rule. It was deleted for that, so nothing is left to report."""
+        if self._sources and not self._sources[0].session.route.is_outdated(self._session.transport.map):
+            return True
+        if self._slots:
+            return False
+        await self._cancel_tasks()
+        self._count(ended=self._held)
+        self._waiting.clear()
+        self._partitions = self._messages = self._releases = 0
+        self._sources = sources_of(self._subscription, self._session, self._await_response)
+        for source in self._sources:
+            self._spawn(source.prepare())
+        self._changed.set()
+        return False
+
+    def _dispatch(self, now: float) -> float:
+        """Starts what is due, and returns the time until the next deadline."""
+        self._start_batches(now)
+        for source in self._sources:
+            self._send_steps(source, now)
+            self._send_reports(source, now)
+        deadlines = [self._waiting[0][0] if self._waiting else now + POLL_SECONDS]
+        for source in sorted(self._sources, key=Source.priority):
+            if source.is_prepared and not source.has_tasks:
+                source.has_tasks = True
+                for work in source.subscription.tasks(source.session):
+                    self._spawn(work)
+            self._keep_polling(source, now)
+            deadlines += [batches[0][0] for batches in (source.steps, source.finished) if batches]
+            deadlines.append(source.pop_after if source.pop_after > now else math.inf)
+        return min(deadlines) - now
+
+    async def _wait(self, seconds: float) -> None:
+        timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
+        await self._changed.wait()
+        self._changed.clear()
+        timer.cancel()
+
+    @property
+    def _is_spread(self) -> bool:
+        return len(self._sources) > 1
 
     def _is_busy(self) -> bool:
-        return bool(self._waiting or self._running or self._finished or self._reports or self._releases)
+        is_reporting = any(source.finished or source.reports for source in self._sources)
+        return bool(self._waiting or self._slots or self._stalled or self._releases or is_reporting)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         self._tasks.add(task := asyncio.create_task(work))
@@ -108,31 +179,33 @@ class Dispatcher:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         self._changed.set()
-        if not task.cancelled() and (error := task.exception()):
+        if not task.cancelled() and (error := task.exception()) and not isinstance(error, MapChanged):
             self._error = self._error or error
             self._session.stopping.set()
 
     def _start_batches(self, now: float) -> None:
+        while self._resuming and len(self._slots) < self._options.concurrency:
+            self._resuming.popleft()()
         while self._waiting:
-            deadline, batch = self._waiting[0]
-            if self._running < self._options.concurrency:
-                self._running += 1
-                self._spawn(self._handle(batch))
+            deadline, source, batch = self._waiting[0]
+            if len(self._slots) < self._options.concurrency:
+                self._slots[self._spawn(self._handle(source, batch))] = batch
             elif now >= deadline or not self._session.intake.is_open:
-                batch.hand_back(batch.messages[0])
-                self._finished.append((now, batch))
+                batch.hand_back(batch.messages[0], RETURN_SECONDS if self._is_spread else 0)
+                source.finished.append((now, batch))
+                source.held -= 1
                 self._batch_seconds = START_SECONDS
             else:
                 break
             self._waiting.popleft()
 
-    async def _handle(self, batch: Batch) -> None:
+    async def _handle(self, source: Source, batch: Batch) -> None:
         started = time.monotonic()
         try:
-            await self._subscription.handle_all(self._session, batch)
+            await source.subscription.handle_all(source.session, batch)
             now = time.monotonic()
             self._batch_seconds += (min(now - started, START_SECONDS) - self._batch_seconds) / 8
-            self._finished.append((now + ACK_SECONDS, batch))
+            source.finished.append((now + ACK_SECONDS, batch))
             if batch.overdue:  # counts as another batch until it ends
                 self._partitions += 1
                 self._count(started=1)
@@ -141,85 +214,146 @@ class Dispatcher:
                 self._partitions -= 1
                 self._count(ended=1)
         finally:
-            self._running -= 1
+            source.held -= 1
+            self._slots.pop(asyncio.current_task(), None)
+            self._stalled.discard(batch)
+
+    async def _await_response(self, response: Awaitable[Any]) -> Any:
+        """A batch gives up its slot while its shard does not respond, and waits for another one before it continues."""
+        if not (batch := self._slots.get(task := asyncio.current_task())):
+            return await response
+
+        def stall() -> None:
+            self._stalled.add(self._slots.pop(task))
+            self._occupy(-1, -len(batch.messages))
+            if batch.lease.is_suspect:
+                self._session.intake.reopen(self._options.lease)
+
+        def resume() -> None:
+            if not resumed.done():  # otherwise the task was cancelled
+                self._stalled.remove(batch)
+                self._slots[task] = batch
+                self._occupy(1, len(batch.messages))
+                resumed.set_result(None)
+
+        timer, resumed = asyncio.get_running_loop().call_later(STALL_SECONDS, stall), asyncio.Future[None]()
+        try:
+            return await response
+        finally:
+            timer.cancel()
+            if batch in self._stalled and not (task and task.cancelling()):
+                self._resuming.append(resume)
+                self._changed.set()
+                await resumed
+
+    def _occupy(self, partitions: int, messages: int) -> None:
+        self._partitions += partitions
+        self._messages += messages
+        self._changed.set()
 
     def _count(self, started: int = 0, ended: int = 0) -> None:
+        self._held += started - ended
         self._subscription.batches_started += started
         self._subscription.batches_ended += ended
         self._session.intake.held += started - ended
         if self._subscription.reserves:
             self._session.intake.held_effects += started - ended
 
-    async def _share(self, steps: list[Json]) -> list[Json] | None:
+    async def _share(self, source: Source, steps: list[Json]) -> list[Json] | None:
         results = asyncio.Future[list[Json] | None]()
-        self._steps.append((time.monotonic() + ACK_SECONDS, steps, results))
+        source.steps.append((time.monotonic() + ACK_SECONDS, steps, results))
         self._changed.set()
-        return await results
+        await source.session.waiting(results)
+        return results.result()
 
-    def _send_steps(self, now: float) -> None:
-        while self._steps:
-            if self._step_requests and len(self._steps) < MAX_PARTITIONS and now < self._steps[0][0]:
+    def _send_steps(self, source: Source, now: float) -> None:
+        while steps := source.steps:
+            if source.step_requests and len(steps) < MAX_PARTITIONS and now < steps[0][0]:
                 return
-            self._step_requests += 1
-            self._spawn(self._take_steps([self._steps.popleft() for _ in range(min(len(self._steps), MAX_PARTITIONS))]))
+            source.step_requests += 1
+            self._spawn(self._take_steps(source, [steps.popleft() for _ in range(min(len(steps), MAX_PARTITIONS))]))
 
-    async def _take_steps(self, parts: list[_Steps]) -> None:
-        response = None
+    async def _take_steps(self, source: Source, parts: list[Steps]) -> None:
+        response, body = None, {"steps": [step for part in parts for step in part[1]]}
         try:
-            response = await self._session.try_once(STEPS_PATH, {"steps": [step for part in parts for step in part[1]]})
+            response = await source.session.try_once(STEPS_PATH, body)
         finally:
-            self._step_requests -= 1
+            source.step_requests -= 1
             results = iter(response["results"] if response else [])
             for _, steps, waiter in parts:
                 own = list(islice(results, len(steps)))
                 if not waiter.cancelled():
                     waiter.set_result(own or None)
 
-    def _max_partitions(self) -> int:
-        return MAX_PARTITIONS if self._subscription.shares_leases() else 1
-
-    def _capacity(self, now: float, partitions: int = 0, messages: int = 0) -> int:
+    def _capacity(self, source: Source, now: float, partitions: int = 0, messages: int = 0) -> int:
         """The partitions that a pop may take, if its request reports so many partitions and messages."""
         concurrency, batch = self._options.concurrency, self._options.batch
         is_full = self._messages - messages + batch > concurrency * batch
-        if is_full or now < self._pop_after or self._session.stopping.is_set():
+        if is_full or now < source.pop_after or self._session.stopping.is_set():
             return 0
         # A crash costs every leased effect a failure, so none is fetched ahead.
         ahead = 0 if self._subscription.reserves else int(PREFETCH_SECONDS / max(self._batch_seconds, 1e-6))
-        return max(0, min(concurrency * (1 + ahead) - self._partitions + partitions, batch, self._max_partitions()))
+        taken = max(self._partitions - partitions, source.held)  # stalled batches count only for their own shard
+        return max(0, min(concurrency * (1 + ahead) - taken, batch, _max_partitions(source)))
 
-    def _reserve(self, partitions: int, sign: int = 1) -> None:
-        if partitions:
-            self._partitions += sign * partitions
-            self._messages += sign * self._options.batch
+    def _reserve(self, source: Source, partitions: int) -> Callable[[], None]:
+        """Holds capacity for a pop, and returns the function that ends the pop."""
+        held = [(-partitions, -self._options.batch)] if partitions else []
+        self._partitions += partitions
+        self._messages += self._options.batch if partitions else 0
+        source.pops, source.popped_at = source.pops + 1, time.monotonic()
 
-    def _send_reports(self, now: float) -> None:
-        while self._finished:
-            (deadline, first), count, messages = self._finished[0], 0, 0
-            for _, batch in self._finished:
+        def release() -> None:
+            if held and source in self._sources:
+                self._occupy(*held.pop())
+
+        def end() -> None:
+            source.pops -= 1
+            release()
+            if timer:
+                timer.cancel()
+
+        timer = asyncio.get_running_loop().call_later(STALL_SECONDS, release) if self._is_spread else None
+        return end
+
+    def _may_poll(self, source: Source, now: float) -> bool:
+        is_polling = source.poll and not source.poll.done()
+        is_ready = source.is_prepared and source.reports < self._options.concurrency and now >= source.pop_after
+        return is_ready and not is_polling and not (self._is_spread and source.pops)
+
+    def _has_turn(self, source: Source, now: float) -> bool:
+        others = (other for other in self._sources if other is not source and self._may_poll(other, now))
+        return all(source.priority() <= other.priority() for other in others)
+
+    def _send_reports(self, source: Source, now: float) -> None:
+        while source.finished:
+            (deadline, first), count, messages = source.finished[0], 0, 0
+            for _, batch in source.finished:
                 count, messages = count + 1, messages + len(batch.messages)
                 # The daemon takes several failures in one request for a failed batch, and would allow extra retries.
                 has_failed = any(ack["status"] == "failed" for ack in batch.acks[-1:])
-                if is_full := has_failed or messages >= self._options.batch or count == self._max_partitions():
+                if is_full := has_failed or messages >= self._options.batch or count == _max_partitions(source):
                     break
             # A suspect may have sent its acks already, and a pop without acks would be a long poll.
-            may_pop = (
-                (first.acks or first.steps) and self._session.intake.is_open and not self._subscription.is_paused()
-            )
-            partitions = self._capacity(now, count, messages) if may_pop else 0
+            may_pop = (first.acks or first.steps) and self._session.intake.is_open and self._has_turn(source, now)
+            may_pop = may_pop and not source.subscription.is_paused()
+            partitions = self._capacity(source, now, count, messages) if may_pop else 0
             # The result of an effect never waits for another handler, which may kill the process.
-            awaits_handlers = self._waiting or (self._running and not partitions)
-            may_grow = self._reports or (awaits_handlers and not self._subscription.reserves)
+            awaits_handlers = source.held and (self._waiting or not partitions)
+            may_grow = source.reports or (awaits_handlers and not self._subscription.reserves)
             if may_grow and not is_full and now < deadline:
                 return
             self._partitions -= count
             self._messages -= messages
-            self._reports += 1
-            self._reserve(partitions)
-            self._spawn(self._report([self._finished.popleft()[1] for _ in range(count)], partitions))
+            source.reports += 1
+            batches = [source.finished.popleft()[1] for _ in range(count)]
+            end_pop = self._reserve(source, partitions) if partitions else None
+            self._spawn(self._report(source, batches, partitions, end_pop))
 
-    async def _report(self, batches: list[Batch], partitions: int) -> None:
-        subscription, session = self._subscription, self._session
+    async def _report(
+        self, source: Source, batches: list[Batch], partitions: int = 0, end_pop: Callable[[], None] | None = None
+    ) -> None:
+        subscription, session = source.subscription, source.session
         steps = [step for batch in batches for step in batch.steps]
         acks = [ack for batch in batches for ack in batch.acks]
         path = f"{subscription.pop_path()}&partitions={partitions or 1}"
@@ -228,7 +362,7 @@ class Dispatcher:
             is_shared = subscription.reserves and len(batches) > 1
             response = await (session.try_once(path, body) if is_shared else session.request("POST", path, body))
         finally:
-            self._reports -= 1
+            source.reports -= 1
         if response:
             log_rejected_steps(steps, response["steps"])
             for batch in batches:
@@ -237,18 +371,18 @@ class Dispatcher:
                     self._renewals.pop(batch.lease).cancel()
             if subscription.reserves:
                 self._releases += 1
-                self._spawn(self._release(batches, response["acks"]))
+                self._spawn(self._release(source, batches, response["acks"]))
             else:
                 self._count(ended=len(batches))
         else:
-            self._reports += len(batches)
+            source.reports += len(batches)
             for batch in batches:
-                self._spawn(self._report([batch], 0))
-        self._receive(response, partitions)
+                self._spawn(self._report(source, [batch]))
+        self._receive(source, response, end_pop)
 
-    async def _release(self, batches: list[Batch], results: list[Json]) -> None:
+    async def _release(self, source: Source, batches: list[Batch], results: list[Json]) -> None:
         """Frees the partitions of effects that no ack has released, as after an unknown outcome."""
-        subscription, session, rest = self._subscription, self._session, iter(results)
+        subscription, session, rest = source.subscription, source.session, iter(results)
         left = dict[tuple[Lease, str], Message]()
         for batch in batches:
             released = {ack["partitionId"] for ack in batch.acks if next(rest).get("leaseReleased")}
@@ -271,33 +405,39 @@ class Dispatcher:
             self._releases -= 1
             self._count(ended=len(batches))
 
-    def _keep_polling(self, now: float) -> None:
-        if self._poll and not self._poll.done():
-            if self._session.stopping.is_set():
-                self._poll.cancel()
+    def _keep_polling(self, source: Source, now: float) -> None:
+        if source.poll and self._session.stopping.is_set():
+            source.poll.cancel()
+        if not self._may_poll(source, now):
+            return
         # A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
-        elif self._reports < self._options.concurrency and (
-            partitions := min(self._capacity(now), self._options.concurrency - self._running)
-        ):
-            self._reserve(partitions)
-            self._poll = self._spawn(self._long_poll(partitions))
+        concurrency = self._options.concurrency
+        share = math.ceil(concurrency / len(self._sources))
+        if partitions := min(self._capacity(source, now), concurrency - len(self._slots), share):
+            is_idle = self._is_spread and (source.is_idle or source.subscription.is_paused())
+            end_pop = self._reserve(source, 0 if is_idle else partitions)
+            source.poll = self._spawn(self._poll(source, partitions, is_idle or not self._is_spread, end_pop))
 
-    async def _long_poll(self, partitions: int) -> None:
-        path = f"{await self._subscription.wait_to_pop()}&partitions={partitions}"
-        self._receive(await self._session.intake.poll(path), partitions)
+    async def _poll(self, source: Source, partitions: int, waits: bool, end_pop: Callable[[], None]) -> None:
+        path = f"{await source.subscription.wait_to_pop()}&partitions={partitions}"
+        path = path if waits else path.replace("&wait=true", "")
+        self._receive(source, await self._session.intake.poll(path, source.session.route), end_pop)
 
-    def _receive(self, response: Json | None, partitions: int) -> None:
-        self._reserve(partitions, -1)
+    def _receive(self, source: Source, response: Json | None, end_pop: Callable[[], None] | None) -> None:
+        if end_pop:
+            end_pop()
         if not response:
             return
         if messages := Message.parse_all(response["pop"], self._options.queue):
             lease, deadline = Lease.of(response), time.monotonic() + START_SECONDS
             batches = [Batch(each, lease=lease) for each in _divide(messages)]
             # An attempt that waits for the rate limit delays its whole request.
-            lease.batches, lease.share = set(batches), None if response.get("limited") else self._share
-            self._renewals[lease] = self._spawn(self._subscription.renew(self._session, lease))
-            self._waiting.extend((deadline, batch) for batch in batches)
-            self._partitions += len(batches)
-            self._messages += len(messages)
+            lease.batches, lease.share = set(batches), None if response.get("limited") else partial(self._share, source)
+            self._renewals[lease] = self._spawn(source.subscription.renew(source.session, lease))
+            self._waiting.extend((deadline, source, batch) for batch in batches)
+            self._occupy(len(batches), len(messages))
             self._count(started=len(batches))
-        self._pop_after = max(self._pop_after, time.monotonic() + self._subscription.check_report(response))
+            source.held += len(batches)
+        if end_pop:
+            source.is_idle = not messages
+        source.pop_after = max(source.pop_after, time.monotonic() + source.subscription.check_report(response))

@@ -6,7 +6,7 @@ import dataclasses
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from ._breaker import Breaker
 from ._calls import Call, Overdue, is_async, late_result, require_function, takes_message
@@ -14,6 +14,7 @@ from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect
 from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
+from ._pops import group_path
 from ._reconciler import INVALID_RESULT, Lookup, Reconciler
 from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
 from ._suspension import suspension
@@ -120,7 +121,7 @@ class EffectRunner(Subscription):
         if decode is not None and (not callable(decode) or inspect.iscoroutinefunction(decode)):
             raise ConfigurationError("decode is not a synchronous function; define it with `def` and (data)")
         self._effect, self._requirements, self._decode = effect, requirements, decode or (lambda data: data)
-        self._breaker = Breaker(options.queue, pause_after)
+        self._breaker, self._pause_after = Breaker(options.queue, pause_after), pause_after
         self._reconciler: Reconciler | None = None
         self._may_extend = False
 
@@ -129,6 +130,14 @@ class EffectRunner(Subscription):
         fields = {name: value for name, value in self._requirements.fields.items() if name != "attemptMaxSeconds"}
         requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, start="all", fields=fields)
         return EffectRunner(self.options.for_test(), self._effect, requirements, self._decode, 0)
+
+    def for_shard(self) -> Self:
+        runner = super().for_shard()
+        runner._breaker = Breaker(self.options.queue, self._pause_after)
+        return runner
+
+    def group_start(self) -> str:
+        return self._requirements.start or "all"
 
     def can_resolve(self, operation: Json) -> bool:
         """Whether this unknown outcome may still be resolved without an operator."""
@@ -172,7 +181,7 @@ class EffectRunner(Subscription):
 
     async def release(self, session: Session, message: Message) -> None:
         if self._can_release():
-            group = f"/api/v1/consumer-groups/{segment(self.options.group)}/queues/{segment(self.options.queue)}"
+            group = group_path(self.options.queue, self.options.group)
             with contextlib.suppress(ConfigurationError):  # a URL cannot name it
                 path = f"{group}/partitions/{segment(message.partition)}/release"
                 await session.try_once(path, {"leaseId": message.lease_id})

@@ -2,12 +2,19 @@
 
 import math
 from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from ._messages import PushResult
 
 MAX_SECONDS = 7 * 24 * 3600
 
 
 class CombError(Exception):
     """Base class of the errors that the library raises."""
+
+    results: "list[PushResult | None] | None" = None
+    """After a push, the result of each message that is known to be stored, and None for each other."""
 
 
 class ConfigurationError(CombError, ValueError):
@@ -29,6 +36,8 @@ class Rejected(CombError):
     """The request is larger than a whole backlog limit or quota."""
     _quota = ""
     """The name of the quota that is used up."""
+    _redirection: dict[str, Any] | None = None
+    """The body of a `wrong_shard` response."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(status, code, message)

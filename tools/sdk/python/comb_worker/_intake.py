@@ -9,10 +9,12 @@ import contextlib
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 from ._errors import CombError
 from ._messages import random_id
+from ._shards import Route
 from ._transport import Transport
 
 T = TypeVar("T")
@@ -43,8 +45,8 @@ async def until(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
 class Intake:
     def __init__(self, transport: Transport, stopping: asyncio.Event) -> None:
         self._transport, self._stopping = transport, stopping
-        self._polls: set[str] = set()
-        """The ids of the polls whose response has not been read."""
+        self._polls: dict[str, Route] = {}
+        """The ids and shards of the polls whose response has not been read."""
         self._closed = asyncio.Event()
         self._closed_at = self._next_suspect_at = 0.0
         self._turn = 0
@@ -58,29 +60,31 @@ class Intake:
     def is_open(self) -> bool:
         return not (self._closed.is_set() or self._stopping.is_set())
 
-    async def poll(self, path: str) -> Any:
+    async def poll(self, path: str, route: Route) -> Any:
         """Waits for messages. Returns None if a suspect interrupts it."""
         while not self.is_open:
             await asyncio.sleep(0.02)
-        self._polls.add(poll := random_id())
-        request = self._transport.request("POST", f"{path}&pollId={poll}", {}, retry_for=math.inf, wait=POLL_SECONDS)
+        self._polls[poll := random_id()] = Route(route.shard)
+        path = f"{path}&pollId={poll}"
+        request = self._transport.request("POST", path, {}, retry_for=math.inf, wait=POLL_SECONDS, route=route)
         if response := await until(self._closed, request):
-            self._polls.discard(poll)
+            self._polls.pop(poll, None)
         return response
 
     async def return_polls(self) -> None:
         """Returns the messages that were on their way to cancelled polls. If that fails, their leases expire."""
 
-        async def give_back(poll: str) -> None:
+        async def give_back(poll: str, route: Route) -> None:
+            request = partial(self._transport.request, retry_for=0, route=route)
             with contextlib.suppress(CombError, TimeoutError):
                 async with asyncio.timeout(RETURN_SECONDS):
-                    if (await self._transport.request("GET", f"/api/v1/polls/{poll}", None, retry_for=0))["leases"]:
-                        await self._transport.request("POST", f"/api/v1/polls/{poll}/return", {}, retry_for=0)
-            self._polls.discard(poll)
+                    if (await request("GET", f"/api/v1/polls/{poll}", None))["leases"]:
+                        await request("POST", f"/api/v1/polls/{poll}/return", {})
+            self._polls.pop(poll, None)
 
         if self._polls:
             await asyncio.sleep(DISCONNECT_SECONDS)
-            await asyncio.gather(*map(give_back, self._polls))
+            await asyncio.gather(*map(give_back, self._polls, self._polls.values()))
 
     @property
     def takes_suspect(self) -> bool:

@@ -22,6 +22,16 @@ def random_id() -> str:
     return f"{now[:8]}-{now[8:]}-7{str(uuid.uuid4())[15:]}"
 
 
+class GeneratedId(str):
+    """A transaction id that the caller did not choose, so that a routing key may be added to it."""
+
+    sent_as: str | None = None
+
+
+def generated_id() -> str:
+    return GeneratedId(random_id())
+
+
 def check_delay(delay: object, at: object) -> None:
     if delay is not None and at is not None:
         raise ConfigurationError("delay and at are both set; pass only one")
@@ -40,7 +50,7 @@ class Push:
     data: Any
     _: KW_ONLY
     partition: str = "Default"
-    transaction_id: str = field(default_factory=random_id)
+    transaction_id: str = field(default_factory=generated_id)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
     delay: float | timedelta | None = None
     """The time, in seconds if it is a number, after which the daemon appends the message to its queue."""

@@ -62,7 +62,7 @@ class Nodes:
     def pick(self, tried: Collection[str]) -> str:
         """The current URL, or the next one that was not tried."""
         start = self.urls.index(self.current)
-        return next(url for url in self.urls[start:] + self.urls if url not in tried)
+        return next((url for url in self.urls[start:] + self.urls if url not in tried), self.current)
 
     def failed(self, url: str) -> None:
         if len(self.urls) > 1:

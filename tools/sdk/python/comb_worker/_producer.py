@@ -9,15 +9,18 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
-from ._delays import MAX_OPERATIONS, TIMERS_PATH, explain, is_delayed, push_operation
+from ._delays import MAX_OPERATIONS, TIMERS_PATH, delayed_result, explain, is_delayed, push_operation
 from ._errors import CombError, Rejected, Unavailable
-from ._messages import Json, Push
+from ._messages import Json, Push, PushResult
 from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
+from ._shards import MapChanged, Route, ShardMap
 from ._tracing import with_context
 from ._transport import CONNECT_SECONDS, RESPONSE_SECONDS, Transport, encode
 
 # A resend that meets a full queue keeps its turn for this long, which limits the rate of such requests.
 REST_SECONDS = 0.05
+
+Stored = PushResult | CombError
 
 
 def may_concern_headers(error: Rejected) -> bool:
@@ -34,6 +37,26 @@ def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
             item["headers"] = with_context(each, context)
         items.append(item)
     return encode(items)[1:-1]
+
+
+def _result(push: Push, item: Json) -> PushResult:
+    if is_delayed(push):
+        return delayed_result(push, item)
+    duplicate, differs = item["status"] == "duplicate", item.get("payloadDiffers", False)
+    used = item.get("partition") or push.partition or "Default"
+    return PushResult(item["message_id"], item["transaction_id"], item["offset"], duplicate, differs, partition=used)
+
+
+def _divide(pushes: list[Push], plan: ShardMap) -> dict[tuple[int, bool], dict[int, Push]]:
+    """The messages with their indexes, by shard and by whether their ids chose it."""
+    if not plan.rules:
+        return {(0, False): dict(enumerate(pushes))}
+    parts: dict[tuple[int, bool], dict[int, Push]] = {}
+    for index, push in enumerate(pushes):
+        rule = plan.rule(push.queue)
+        place = rule.owner(push.partition, push.transaction_id), rule.routes_by_id(push.partition)
+        parts.setdefault(place, {})[index] = rule.with_routed_id(push)
+    return parts
 
 
 class Producer(ABC):
@@ -54,12 +77,39 @@ class Producer(ABC):
     @abstractmethod
     async def _submit(self, entry: Entry, token: str | None, alone: bool) -> Outcome: ...
 
-    async def store(self, pushes: list[Push], context: Mapping[str, str]) -> list[Json]:
-        """Stores the messages of one call, with the trace context `context`."""
+    async def store(self, pushes: list[Push], context: Mapping[str, str], earlier: Entry | None = None) -> list[Stored]:
+        """Stores the messages of one call, with the trace context `context`. Each shard's part is sent on its own.
+
+        `earlier` is the call as it was routed with an outdated map. The parts take its position in their partitions.
+        """
+        parts, entries = _divide(pushes, plan := self._transport.map), list[Entry]()
+        messages = [list(part.values()) for part in parts.values()]
+        encoded = [_items(each, context) for each in messages]
+        resend_until = earlier.resend_until if earlier else time.monotonic() + self._retry_for
+        try:
+            with self._lock:
+                for (shard, by_id), own, items in zip(parts, messages, encoded, strict=True):
+                    # Messages that are routed by their ids have no order, and must not wait for another shard.
+                    ids = [(it.queue, f"Default-{shard}" if by_id else it.partition, it.transaction_id) for it in own]
+                    entries.append(entry := self._schedule.add(ids, items, resend_until, None if by_id else earlier))
+                    entry.shard, entry.plan = shard, plan
+                if earlier:
+                    self._schedule.remove(earlier)
+            works = [self._store_part(entry, own, context) for entry, own in zip(entries, messages, strict=True)]
+            outcomes = await self._transport.gather(works)
+        except BaseException:
+            with self._lock:
+                for entry in entries:
+                    entry.resend_until = 0
+                    self._schedule.remove(entry)
+            raise
+        stored: dict[int, Stored] = {}
+        for part, outcome in zip(parts.values(), outcomes, strict=True):
+            stored.update(zip(part, outcome if isinstance(outcome, list) else [outcome] * len(part), strict=True))
+        return [stored[index] for index in range(len(pushes))]
+
+    async def _store_part(self, entry: Entry, pushes: list[Push], context: Mapping[str, str]) -> list[Stored]:
         transport, failures = self._transport, 0
-        ids, items = [(each.queue, each.partition, each.transaction_id) for each in pushes], _items(pushes, context)
-        with self._lock:
-            entry = self._schedule.add(ids, items, time.monotonic() + self._retry_for)
         try:
             while True:
                 try:
@@ -67,7 +117,9 @@ class Producer(ABC):
                     outcome = await self._submit(entry, await transport.token(), failures > 0)
                     if isinstance(outcome, Exception):
                         raise outcome
-                    return outcome
+                    return list(map(_result, pushes, outcome))
+                except MapChanged:
+                    return await self.store(pushes, context, entry)
                 except CombError as error:
                     if context and isinstance(error, Rejected) and may_concern_headers(error):
                         # Tracing must not fail a push that is valid without it.
@@ -76,7 +128,7 @@ class Producer(ABC):
                     never_fits = isinstance(error, Rejected) and error._never_fits
                     if never_fits or not transport.may_resend(error) or time.monotonic() >= entry.resend_until:
                         raise
-                    transport.warn(error)
+                    transport.warn(error, entry.shard)
                 failures += 1
                 await transport.back_off(failures)
         finally:
@@ -85,13 +137,14 @@ class Producer(ABC):
 
     def _check(self, entry: Entry) -> None:
         """Lets a waiting call pass a slow request. Ends it when a request of its own would have timed out."""
-        limit = entry.resend_until + (CONNECT_SECONDS + RESPONSE_SECONDS) * len(self._transport.nodes.urls)
+        urls = entry.plan.urls[entry.shard] or self._transport.deployment.configured.urls
+        limit = entry.resend_until + (CONNECT_SECONDS + RESPONSE_SECONDS) * len(urls)
         with self._lock:
             if time.monotonic() < limit:
                 self._schedule.offer(entry)
             else:
                 self._schedule.remove(entry)
-                self._notify(entry, Unavailable(f"no response from {self._transport.nodes.current}: timed out"))
+                self._notify(entry, Unavailable(f"no response from {', '.join(urls)}: timed out"))
 
     async def _send(self, channel: Channel) -> None:
         with self._lock:
@@ -101,12 +154,16 @@ class Producer(ABC):
             if request.entries:
                 path, name = (TIMERS_PATH, "operations") if self._delayed else ("/api/v1/push", "items")
                 body = (f'{{"{name}":[' + ",".join([entry.items for entry in request.entries]) + "]}").encode()
-                results = await self._transport.send("POST", path, body, retry_for=0, token=channel.token)
+                oldest = min((entry.plan for entry in request.entries), key=lambda plan: plan.version)
+                route = Route(channel.shard, oldest, {partition.key[0] for partition in request.partitions})
+                results = await self._transport.send("POST", path, body, retry_for=0, route=route, token=channel.token)
                 if self._delayed:
                     results = results["results"]
                 if not isinstance(results, list) or len(results) != request.messages:
                     raise Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb")
                 outcome = results
+        except MapChanged as change:
+            outcome = change
         except CombError as error:
             outcome = explain(error) if self._delayed else error
             if isinstance(error, Rejected) and error.status == 429 and request.is_early_resend():

@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from ._consumer import Consumer, Handler
 from ._errors import ConfigurationError, Rejected
 from ._messages import Json, Push
+from ._shards import routing_key
 from ._subscription import Options, Session
 from ._transport import encode, log, segment
 
@@ -52,6 +53,8 @@ class ScheduledConsumer(Consumer):
         return copy
 
     async def prepare(self, session: Session) -> None:
+        if session.route.shard != session.transport.map.rule(self.options.queue).shard(routing_key(self._name, "Default")):
+            return
         # A test only validates the schedule, so that its outcome does not depend on the time of day.
         path = self._schedule_path + ("?dryRun=true" if self._is_test else "")
         try:

@@ -2,13 +2,15 @@
 
 A call is sent after the earlier calls for its partitions have ended, or in the same request as they are.
 
-The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send at a time, which bounds
-the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
+The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send to a shard at a time,
+which bounds the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot
+starve another.
 """
 
 import bisect
 import copy
 import itertools
+import operator
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable
@@ -16,6 +18,7 @@ from dataclasses import dataclass, field
 
 from ._errors import CombError, Rejected
 from ._messages import Json
+from ._shards import NO_MAP, MapChanged, ShardMap
 
 MAX_MESSAGES = 1000
 MAX_BYTES = 512 * 1024
@@ -28,13 +31,13 @@ SLOW_SECONDS = 1
 Outcome = list[Json] | Exception
 Identity = tuple[str, str, str]
 """The queue, partition and transaction id of a message."""
-Line = tuple[str, bool]
-"""A queue, or "" for several, and whether the calls are resends."""
+Line = tuple[str, bool, int]
+"""A queue, or "" for several, whether the calls are resends, and the shard."""
 
 
 @dataclass(eq=False, slots=True)
 class Entry:
-    """One call of `push` or `push_many`."""
+    """One call of `push` or `push_many`, or its part for one shard."""
 
     ids: list[Identity]
     items: str
@@ -45,6 +48,8 @@ class Entry:
     channel: "Channel | None" = None
     """None unless the caller is waiting for an outcome."""
     is_sent: bool = False
+    shard: int = 0
+    plan: ShardMap = NO_MAP
 
 
 @dataclass(eq=False, slots=True)
@@ -61,6 +66,7 @@ class Channel:
     """Calls that may share a request."""
 
     token: str | None
+    shard: int
     line: Line | None = None
     """Where it waits for a turn. The channel in which calls start needs none."""
     ready: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
@@ -87,9 +93,13 @@ class Request:
         return bool(self.channel.line and self.channel.line[1]) and time.monotonic() < self.entries[0].resend_until
 
 
+_number = operator.attrgetter("number")
+
+
 def _concerns_all(error: Exception) -> bool:
     if isinstance(error, Rejected):
-        return error.status >= 500 and error.code not in ("encryption_key_missing", "storage_full")
+        is_outage = error.status >= 500 or error.code == "wrong_shard"
+        return is_outage and error.code not in ("encryption_key_missing", "storage_full")
     return True
 
 
@@ -103,30 +113,32 @@ class Schedule:
         """`start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller."""
         self._start, self._notify, self._max_messages = start, notify, max_messages or MAX_MESSAGES
         self._partitions: dict[tuple[str, str], Partition] = {}
-        self._shared: dict[str | None, Channel] = {}
+        self._shared: dict[tuple[str | None, int], Channel] = {}
         self._numbers = itertools.count()
         self._turns: set[Channel] = set()
         self._lines: OrderedDict[Line, OrderedDict[Channel, None]] = OrderedDict()
 
-    def add(self, ids: list[Identity], items: str, resend_until: float) -> Entry:
-        """Gives a call its position, which it keeps across resends until `remove`."""
-        entry = Entry(ids, items, resend_until, next(self._numbers), [])
-        for queue, name, _ in set(ids):
-            if (partition := self._partitions.get(key := (queue, name))) is None:
+    def add(self, ids: list[Identity], items: str, resend_until: float, replaces: Entry | None = None) -> Entry:
+        """Gives a call its position, which it keeps across resends until `remove`.
+
+        A part of an unsent call can take the position of that call, which must then be removed.
+        """
+        entry = Entry(ids, items, resend_until, replaces.number if replaces else next(self._numbers), [])
+        for key in {each[:2] for each in ids}:
+            if (partition := self._partitions.get(key)) is None:
                 partition = self._partitions[key] = Partition(key, [])
-            elif partition.entries[-1] is entry:
-                continue
-            partition.entries.append(entry)
+            bisect.insort(partition.entries, entry, key=_number)
             entry.partitions.append(partition)
         return entry
 
     def submit(self, entry: Entry, token: str | None, alone: bool) -> None:
         if alone:
-            entry.channel = Channel(token, (entry.ids[0][0], True))
+            entry.channel = Channel(token, entry.shard, (entry.ids[0][0], True, entry.shard))
         else:
             if len(self._shared) > MAX_TOKENS:
                 self._shared.clear()
-            entry.channel = self._shared.get(token) or self._shared.setdefault(token, Channel(token))
+            key = token, entry.shard
+            entry.channel = self._shared.get(key) or self._shared.setdefault(key, Channel(*key))
         self.offer(entry)
 
     def remove(self, entry: Entry) -> None:
@@ -142,7 +154,7 @@ class Schedule:
     def _unlink(self, entry: Entry) -> list[Partition]:
         partitions, entry.partitions = entry.partitions, []
         for each in partitions:
-            del each.entries[bisect.bisect_left(each.entries, entry.number, key=lambda other: other.number)]
+            del each.entries[bisect.bisect_left(each.entries, entry.number, key=_number)]
         return partitions
 
     def _advance(self, partition: Partition) -> None:
@@ -171,16 +183,19 @@ class Schedule:
             if not waiting:
                 del self._lines[channel.line]
         self._turns.discard(channel)
-        while self._lines and len(self._turns) < MAX_TURNS:
-            line, waiting = self._lines.popitem(last=False)
+        while self._has_turn(channel.shard) and (line := next((x for x in self._lines if x[2] == channel.shard), None)):
+            waiting = self._lines.pop(line)
             following, _ = waiting.popitem(last=False)
             if waiting:
                 self._lines[line] = waiting
             self._wake(following)
 
+    def _has_turn(self, shard: int) -> bool:
+        return sum(channel.shard == shard for channel in self._turns) < MAX_TURNS
+
     def _wake(self, channel: Channel) -> None:
         if channel.line and channel.ready and channel not in self._turns:
-            if len(self._turns) >= MAX_TURNS:
+            if not self._has_turn(channel.shard):
                 self._lines.setdefault(channel.line, OrderedDict())[channel] = None
                 return
             self._turns.add(channel)
@@ -237,13 +252,15 @@ class Schedule:
     def _split(self, request: Request, error: Exception) -> None:
         """Sends each half again, so that a call fails only for its own reasons. Queues are separated first."""
         count, queues = len(request.entries), sorted({entry.ids[0][0] for entry in request.entries})
-        line = (queues[0] if len(queues) == 1 else "", False)
-        halves = Channel(request.channel.token, line), Channel(request.channel.token, line)
+        token, shard = request.channel.token, request.channel.shard
+        line = (queues[0] if len(queues) == 1 else "", False, shard)
+        halves = Channel(token, shard, line), Channel(token, shard, line)
+        is_final = count == 1 or isinstance(error, MapChanged)
         for index, entry in enumerate(request.entries):
             entry.is_sent = False
             if not entry.channel:
                 self._unlink(entry)
-            elif count == 1 or (_concerns_all(error) and time.monotonic() >= entry.resend_until):
+            elif is_final or (_concerns_all(error) and time.monotonic() >= entry.resend_until):
                 entry.channel = None
                 self._notify(entry, copy.copy(error) if count > 1 and isinstance(error, CombError) else error)
             elif len(queues) > 1:

@@ -2,21 +2,23 @@
 
 import asyncio
 import contextlib
+import copy
 import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from ._calls import Call, Overdue, call, late_result
-from ._client import pop_query
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
 from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
 from ._messages import Json, Message, ack_item
+from ._pops import pop_query
+from ._shards import Route
 from ._threads import Threads
 from ._tracing import handling
-from ._transport import Transport, is_transient, log, segment
+from ._transport import SHARD_0, Transport, is_transient, log, segment
 
 T = TypeVar("T")
 
@@ -37,7 +39,7 @@ class SimulatedCrash(BaseException):
 
 @dataclass(frozen=True)
 class Session:
-    """One run of a worker."""
+    """One run of a worker. A subscription has a copy for each of its shards."""
 
     transport: Transport
     stopping: asyncio.Event
@@ -46,6 +48,9 @@ class Session:
     threads: Threads = field(default_factory=Threads)
     aborted: asyncio.Future[CombError] = field(default_factory=asyncio.Future)
     started_at: float = field(default_factory=time.monotonic)
+    route: Route = SHARD_0
+    waiting: Callable[[Awaitable[Any]], Awaitable[Any]] = field(default_factory=lambda: lambda response: response)
+    """Wraps the wait for a response, so that an unavailable shard does not keep a handler's slot."""
 
     def abort(self, error: CombError) -> None:
         """Makes the worker raise this error without waiting for its handlers."""
@@ -77,12 +82,12 @@ class Session:
             return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
-        return await self.transport.request(method, path, body, retry_for=math.inf)
+        return await self.waiting(self.transport.request(method, path, body, retry_for=math.inf, route=self.route))
 
     async def try_once(self, path: str, body: Json) -> Any:
         """Posts a request for which the caller has a fallback. Returns None if it fails."""
         with contextlib.suppress(CombError):
-            return await self.transport.request("POST", path, body, retry_for=0)
+            return await self.transport.request("POST", path, body, retry_for=0, route=self.route)
 
     async def steps(self, steps: list[Json]) -> list[Json]:
         return list((await self.request("POST", STEPS_PATH, {"steps": steps}))["results"])
@@ -146,7 +151,8 @@ class Lease:
         if time.monotonic() < self.permitted_until:
             return True
         try:
-            permit = await session.until_stopped(session.request("GET", f"/api/v1/lease/{self.id}/permit"))
+            request = session.request("GET", f"/api/v1/lease/{self.id}/permit")
+            permit = await session.waiting(session.until_stopped(request))
         except Rejected:  # an older node has become the leader, or the report will meet the same rejection
             permit = {"granted": True}
         if permit:
@@ -207,8 +213,15 @@ class Subscription(ABC):
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         """Processes a message and adds its outcome to the batch. Returns whether the next message may follow."""
 
+    def for_shard(self) -> Self:
+        """A copy that is prepared separately."""
+        return copy.copy(self)
+
+    def group_start(self) -> str:
+        return self.options.start
+
     async def prepare(self, session: Session) -> None:  # noqa: B027
-        """Runs before the first pop."""
+        """Runs before the first pop from a shard."""
 
     def reported(self, batch: Batch) -> None:  # noqa: B027
         """Runs when the outcomes of a batch are durable."""
@@ -256,7 +269,7 @@ class Subscription(ABC):
             log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
         if error := response.get("popError"):
             rejection = Rejected(error["status"], error["code"], error["error"])
-            if not is_transient(rejection.status):
+            if not (is_transient(rejection.status) or rejection.code in ("queue_not_configured", "wrong_shard")):
                 raise rejection
             log.warning("cannot pop from %r: %s", self.options.queue, rejection)
             return 1

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import json
 import logging
 import os
@@ -9,9 +10,10 @@ import random
 import ssl
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from decimal import Decimal
-from typing import Any, ClassVar
+from functools import partial
+from typing import Any, ClassVar, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -19,14 +21,22 @@ from yarl import URL
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
 from ._nodes import Nodes
+from ._shards import NO_MAP, Deployment, MapChanged, Route, ShardMap
+from ._spread import create_queue
 
 log = logging.getLogger("comb_worker")
 
+T = TypeVar("T")
+Headers = dict[str, str]
 Token = str | Callable[[], str | Awaitable[str]]
 
 # The daemon responds within 25 seconds, even if its storage stalls.
 RESPONSE_SECONDS = 30
 CONNECT_SECONDS = 3
+# The timeout at a shard that the caller can do without.
+BRIEF_RESPONSE_SECONDS = 5
+MAP_PATH = "/api/v1/shards"
+SHARD_0 = Route()
 
 # The start and the end of a path, and a field that each of its successful responses has.
 EXPECTED_FIELDS = [
@@ -70,6 +80,7 @@ def _rejection(status: int, body: bytes) -> Rejected:
         rejection = Rejected(status, error.get("code", "error"), message)
         rejection._never_fits = rejection.code in ("backlog_full", "quota_exceeded") and bool(error.get("oversized"))
         rejection._quota = error.get("quota", "")
+        rejection._redirection = error if rejection.code == "wrong_shard" else None
         return rejection
     except (ValueError, KeyError, TypeError):
         return Rejected(status, "error", f"unexpected response {body[:100]!r}; check that the URL leads to Comb")
@@ -102,45 +113,85 @@ def is_transient(status: int) -> bool:
     return status in (408, 429) or status >= 500
 
 
+def is_outage(error: CombError) -> bool:
+    """Whether another node, or a newer map, may help."""
+    return error.status >= 500 or bool(error._redirection) if isinstance(error, Rejected) else True
+
+
+async def outcome_of(work: Awaitable[T]) -> T | CombError:
+    try:
+        return await work
+    except CombError as error:
+        return error
+
+
 class Transport(ABC):
-    default_redirect: ClassVar[Nodes | None] = None
+    default_redirect: ClassVar[Deployment | None] = None
     """A test's daemon, for all transports without URLs of their own."""
 
     def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
         self._is_default = urls is None
         if urls is None:
             urls = os.environ.get("COMB_URL") or "http://127.0.0.1:6632"
-        self._nodes = Nodes(urls.split(",") if isinstance(urls, str) else urls, tls)
-        self.redirect: Nodes | None = None
+        self._deployment = Deployment(urls.split(",") if isinstance(urls, str) else urls, tls)
+        self.redirect: Deployment | None = None
         """A test's daemon, for this transport."""
         self._token = token
         self._next_warning = 0.0
         self._has_reached_comb = False
 
     @property
-    def nodes(self) -> Nodes:
-        return self.redirect or (self.default_redirect if self._is_default else None) or self._nodes
+    def deployment(self) -> Deployment:
+        return self.redirect or (self.default_redirect if self._is_default else None) or self._deployment
+
+    @property
+    def map(self) -> ShardMap:
+        return self.deployment.map
 
     @property
     def has_token(self) -> bool:
         return self._token is not None
 
     async def close(self) -> None:
-        self._nodes.close()
+        self._deployment.close()
 
     @abstractmethod
     async def _sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
     async def _exchange(
-        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
     ) -> tuple[int, bytes]:
         """Sends a request once, and returns the status and the body."""
 
-    async def request(self, method: str, path: str, body: object, *, retry_for: float, wait: float = 0) -> Any:
-        """Sends a request, and resends it for `retry_for` seconds. Each URL is tried at least once."""
+    @abstractmethod
+    async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]: ...
+
+    async def gather(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T | CombError]:
+        """Runs requests independently, and returns the result or the error of each."""
+        if len(works) == 1:
+            return [await outcome_of(works[0])]
+        try:
+            return await self._concurrently([outcome_of(work) for work in works])
+        finally:
+            for work in works:
+                if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+                    work.close()
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: object,
+        *,
+        retry_for: float,
+        wait: float = 0,
+        route: Route = SHARD_0,
+        token: str | None = None,
+    ) -> Any:
+        """Sends a request, and resends it for `retry_for` seconds. Each URL of its shard is tried at least once."""
         data = None if body is None else encode(body).encode()
-        return await self.send(method, path, data, retry_for=retry_for, wait=wait)
+        return await self.send(method, path, data, retry_for=retry_for, wait=wait, route=route, token=token)
 
     async def send(
         self,
@@ -150,39 +201,91 @@ class Transport(ABC):
         *,
         retry_for: float,
         wait: float = 0,
+        route: Route = SHARD_0,
         token: str | None = None,
         on_doubt: Callable[[CombError], None] | None = None,
     ) -> Any:
-        """`request` with an encoded body, and optionally with a token that the caller has obtained.
+        """`request` with an encoded body. `token` is one that the caller has obtained.
 
         `on_doubt` receives each failure after which the request may have been committed.
         """
-        nodes, deadline, rounds, tried = self.nodes, time.monotonic() + retry_for, 0, set[str]()
-        while not nodes.is_chosen:
-            nodes.watch()
-            await self._sleep(0.002)
+        deployment, deadline, rounds, tried = self.deployment, time.monotonic() + retry_for, 0, set[str]()
+        timeout = BRIEF_RESPONSE_SECONDS if route.is_brief else wait + RESPONSE_SECONDS
         while True:
-            base = nodes.pick(tried)
+            if route.is_outdated(known := deployment.map):
+                raise MapChanged
+            shard = deployment.home if route.shard is None else route.shard
+            shard = shard if shard < len(known.ids) else 0  # it responds with a newer map
+            nodes = deployment.nodes(known, shard)
+            while not nodes.is_chosen:
+                nodes.watch()
+                await self._sleep(0.002)
+            base, headers = nodes.pick(tried), {"Comb-Shard": known.header(shard)}
+            if path.startswith(("/health", MAP_PATH)):
+                headers.clear()
             try:
-                return await self._send(method, base, path, data, wait, await self.token() if token is None else token)
+                send = partial(self._send, method, nodes, base, path, data, headers, timeout, token)
+                response = await self._with_queues(send, route, token)
+                deployment.failing.discard(shard)
+                return response
             except (Rejected, Unavailable) as error:
-                if isinstance(error, Unavailable) or error.status >= 500:
+                if redirection := isinstance(error, Rejected) and error._redirection:
+                    deployment.adopt(redirection)
+                    if deployment.map is not known:
+                        tried = set()
+                        continue
+                    if route.follows and "owner" in redirection:
+                        raise
+                if is_outage(error):
                     nodes.failed(base)
-                    if on_doubt:
+                    if on_doubt and not redirection:
                         on_doubt(error)
                 tried.add(base)
-                if len(tried) == len(nodes.urls):
+                if tried.issuperset(nodes.urls):
                     rounds, tried = rounds + 1, set()
+                    if is_outage(error) and known is not NO_MAP:
+                        deployment.failing.add(shard)
+                        await self._refresh(deployment, shard, token)
+                if deployment.map is not known:
+                    tried = set()
+                    continue
                 if not self.may_resend(error) or (rounds and time.monotonic() >= deadline):
                     raise
-                self.warn(error)
+                self.warn(error, shard)
             if not tried:
                 await self.back_off(rounds)
 
-    def warn(self, error: CombError) -> None:
+    async def _with_queues(self, send: Callable[[], Awaitable[T]], route: Route, token: str | None) -> T:
+        """Creates the spread queues that the shard lacks."""
+        try:
+            return await send()
+        except Rejected as error:
+            if error.code != "queue_not_configured" or not route.queues:
+                raise
+            try:
+                for queue in route.queues:
+                    await create_queue(self, queue, token)
+            except Rejected as refusal:
+                raise (error if refusal.status == 403 else refusal) from None
+        try:
+            return await send()
+        except Rejected as error:
+            if error.code == "queue_not_configured":  # the shard was skipped as unavailable
+                raise Unavailable(str(error)) from None
+            raise
+
+    async def _refresh(self, deployment: Deployment, shard: int, token: str | None) -> None:
+        """Asks other nodes for the map, because an unavailable shard may have moved."""
+
+        async def ask(url: str) -> None:
+            deployment.adopt(await self._send("GET", Nodes([url], None), url, MAP_PATH, None, {}, 1, token))
+
+        await self.gather([ask(url) for url in deployment.informants(shard)])
+
+    def warn(self, error: CombError, shard: int | None = None) -> None:
         if time.monotonic() >= self._next_warning:
             self._next_warning = time.monotonic() + 5
-            log.warning("%s; retrying", error)
+            log.warning("%s%s; retrying", f"shard {shard}: " if self.map.rules and shard is not None else "", error)
 
     async def back_off(self, rounds: int) -> None:
         await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
@@ -190,7 +293,7 @@ class Transport(ABC):
     def may_resend(self, error: CombError) -> bool:
         if not isinstance(error, Rejected):
             return isinstance(error, Unavailable)
-        return is_transient(error.status) or (error.status == 401 and callable(self._token))
+        return is_transient(error.status) or is_outage(error) or (error.status == 401 and callable(self._token))
 
     def _with_timeout(self, token: Awaitable[str]) -> Awaitable[str]:
         return token
@@ -208,9 +311,21 @@ class Transport(ABC):
             raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
         return token
 
-    async def _send(self, method: str, base: str, path: str, data: bytes | None, wait: float, token: str | None) -> Any:
-        headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
-        status, body = await self._exchange(method, base, path, data, headers, wait + RESPONSE_SECONDS)
+    async def _send(
+        self,
+        method: str,
+        nodes: Nodes,
+        base: str,
+        path: str,
+        data: bytes | None,
+        headers: Headers,
+        timeout: float,
+        token: str | None,
+    ) -> Any:
+        headers = headers | {"Content-Type": "application/json"}
+        if (token := await self.token() if token is None else token) is not None:
+            headers["Authorization"] = f"Bearer {token}"
+        status, body = await self._exchange(method, nodes, base, path, data, headers, timeout)
         try:
             document = None if status == 204 else _parse(body)
             is_comb = _is_from_comb(path, status, document)
@@ -224,8 +339,8 @@ class Transport(ABC):
             raise Unavailable(f"the response from {base} is not Comb's: HTTP {status} {body[:100]!r}")
         raise _rejection(status, body)
 
-    def _failure(self, base: str, error: Exception) -> CombError:
-        if isinstance(error, ssl.SSLCertVerificationError) and len(self.nodes.urls) == 1:
+    def _failure(self, nodes: Nodes, base: str, error: Exception) -> CombError:
+        if isinstance(error, ssl.SSLCertVerificationError) and len(nodes.urls) == 1:
             return ConfigurationError(
                 f"cannot verify the certificate of {base}: {getattr(error, 'certificate_error', error)}; "
                 "check the host name, and pass ca_file or set COMB_CA_CERT"
@@ -275,13 +390,21 @@ class AsyncTransport(Transport):
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        tasks = [asyncio.create_task(work) for work in works]
+        try:
+            return await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+
     async def _with_timeout(self, token: Awaitable[str]) -> str:
         """A push that waits for its token delays the later ones for its partition."""
         async with asyncio.timeout(RESPONSE_SECONDS):
             return await token
 
     async def _exchange(
-        self, method: str, base: str, path: str, data: bytes | None, headers: dict[str, str], timeout: float
+        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
     ) -> tuple[int, bytes]:
         session, loop, url = await self._session(), asyncio.get_running_loop(), URL(base + path, encoded=True)
         limits = aiohttp.ClientTimeout(total=timeout, connect=CONNECT_SECONDS)
@@ -292,11 +415,11 @@ class AsyncTransport(Transport):
 
         try:
             async with asyncio.timeout(None) as scope:
-                with self.nodes.request_to(base, lambda: loop.call_soon_threadsafe(abandon)):
+                with nodes.request_to(base, lambda: loop.call_soon_threadsafe(abandon)):
                     async with session.request(
                         method, url, data=data, headers=headers, timeout=limits, allow_redirects=False
                     ) as response:
                         return response.status, await response.read()
         except (aiohttp.ClientError, OSError) as error:
             # Not chained: aiohttp's errors hold the request headers, including the token.
-            raise self._failure(base, error) from None
+            raise self._failure(nodes, base, error) from None

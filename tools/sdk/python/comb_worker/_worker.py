@@ -212,14 +212,14 @@ class Worker:
     async def run(self, *, signals: bool = True) -> None:
         """Runs until `stop`, SIGINT or SIGTERM. Waits out daemon outages, and raises errors that a retry cannot fix."""
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
-            async with self._session() as session:
-                await self._serve(session)
+            async with self._session() as (session, dispatchers):
+                await self._serve(session, dispatchers)
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Runs in the background during an `async with` block. An error of the worker interrupts the block."""
-        async with self._session() as session:
-            serving = asyncio.create_task(self._serve(session))
+        async with self._session() as (session, dispatchers):
+            serving = asyncio.create_task(self._serve(session, dispatchers))
             try:
                 async with asyncio.timeout(None) as block:
 
@@ -235,7 +235,7 @@ class Worker:
                 await serving
 
     @contextlib.asynccontextmanager
-    async def _session(self) -> AsyncIterator[Session]:
+    async def _session(self) -> AsyncIterator[tuple[Session, list[Dispatcher]]]:
         if self._loop:
             raise ConfigurationError("the worker is already running; raise concurrency to process more partitions")
         if not self._subscriptions:
@@ -243,22 +243,26 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         transport = self.client._transport
         session = Session(transport, self._stopping, Intake(transport, self._stopping), self._intercept)
+        dispatchers = [Dispatcher(each, session) for each in self._subscriptions]
         try:
-            for subscription in self._subscriptions:
-                await session.until_stopped(subscription.prepare(session))
-            with report_blocked_loop():
-                yield session
+            async with contextlib.AsyncExitStack() as cleanup:
+                for dispatcher in dispatchers:
+                    cleanup.push_async_callback(dispatcher.close)
+                    await dispatcher.prepare()
+                if session.stopping.is_set():
+                    await cleanup.aclose()
+                with report_blocked_loop():
+                    yield session, dispatchers
         finally:
             session.threads.close()
             self._loop, self._stopping = None, asyncio.Event()
             if self._owns_client:
                 await self.client.close()
 
-    async def _serve(self, session: Session) -> None:
+    async def _serve(self, session: Session, dispatchers: list[Dispatcher]) -> None:
         if session.stopping.is_set():
             return
-        tasks = [asyncio.create_task(Dispatcher(each, session).run()) for each in self._subscriptions]
-        tasks += [asyncio.create_task(work) for each in self._subscriptions for work in each.tasks(session)]
+        tasks = [asyncio.create_task(dispatcher.run()) for dispatcher in dispatchers]
         session.aborted.add_done_callback(lambda _: [task.cancel() for task in tasks])
         try:
             # If one task fails, the others still finish and report their calls.

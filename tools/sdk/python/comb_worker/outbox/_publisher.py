@@ -8,10 +8,12 @@ the table are those of the current receipt, and a batch that another relay has o
 import contextlib
 import time
 from collections.abc import Sequence
+from typing import Any
 
 from .._errors import Rejected, Unavailable
 from .._messages import Json
 from .._producer import may_concern_headers
+from .._shards import Route, ShardMap
 from .._transport import Transport, log, segment
 from . import _timers
 from ._sql import SET_ASIDE
@@ -19,8 +21,6 @@ from ._table import Row, Table
 
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
-# While other rows are ready, they get this multiple of the time that a failed retry took.
-READY_SHARE = 20
 # Limits the timer keys that one transaction cancels, so that it fits a daemon with small files.
 PAGE_BYTES = 1 << 15
 NEVER_SECONDS = 50 * 365 * 24 * 3600
@@ -28,11 +28,11 @@ NEVER_SECONDS = 50 * 365 * 24 * 3600
 _INVALID_ROW = (ValueError, TypeError, RecursionError, OverflowError)
 
 
-class _Overtaken(Exception):
+class Overtaken(Exception):
     """The receipt has changed since the batch was read."""
 
 
-class _Pauses:
+class Pauses:
     """Queues that are left alone for a moment, so that a full one is not tried once for each of its partitions."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ def _concerns_only_the_row(error: Exception) -> bool:
     """Whether the daemon may accept other rows for the same queue."""
     if not isinstance(error, Rejected):
         return isinstance(error, _INVALID_ROW)
-    if error.status in (200, 400, 409, 413) or error.code in ("timers_quota_exceeded", "timer_horizon_exceeded"):
+    if error.status in (200, 400, 409, 413, 422) or error.code in ("timers_quota_exceeded", "timer_horizon_exceeded"):
         return True
     return error._never_fits or error._quota == "partitions"
 
@@ -90,53 +90,35 @@ def _without_repeats(checked: list[tuple[Row, Json]]) -> list[Row]:
 
 
 class Publisher:
-    def __init__(self, table: Table, transport: Transport, namespace: str, batch: int) -> None:
-        self._table, self._transport, self._namespace = table, transport, namespace
-        self._batch = self._limit = batch
-        self._key = ""
-        self._version: int | None = None
-        """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
-        # Separate, so that neither retries nor new rows can starve the other.
-        self._paused_retries, self._paused_rows = _Pauses(), _Pauses()
-        self._retry_at = 0.0
-        self.overtaken = False
-        """The last step found that another relay is active."""
+    """Publishes to one shard, which has a receipt of its own."""
 
-    async def step(self) -> bool:
-        """Publishes one batch and retries one rejected row. Returns false if there was neither."""
-        self.overtaken = False
-        try:
-            if self._version is None:
-                await self._recover()
-            if rows := await self._table.ready(self._limit, self._paused_rows.current()):
-                # Halving finds the row that the daemon rejects, or the size that it accepts.
-                stored = await self._publish(rows, self._paused_rows)
-                self._limit = min(2 * self._limit, self._batch) if stored else max(1, len(rows) // 2)
-            if (started := time.monotonic()) < self._retry_at and rows:
-                return True
-            due = await self._table.due(self._paused_retries.current())
-            if not (due and await self._publish(due, self._paused_retries)):
-                self._retry_at = started + min(READY_SHARE * (time.monotonic() - started), MAX_RETRY_SECONDS)
-            return bool(due or rows)
-        except _Overtaken:
-            self._version, self.overtaken = None, True
-            return True
-        except BaseException:
-            self._version = None
-            raise
+    def __init__(self, table: Table, transport: Transport, namespace: str, plan: ShardMap, shard: int) -> None:
+        self._table, self._transport, self._namespace = table, transport, namespace
+        self._plan, self._shard, self._key = plan, shard, ""
+        self.version: int | None = None
+        """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
+        self.pauses = Pauses()
+        """The queues that take no new rows."""
+
+    async def _request(self, method: str, path: str, body: object = None, rows: Sequence[Row] = ()) -> Any:
+        route = Route(self._shard, self._plan, {row.queue for row in rows})
+        return await self._transport.request(method, f"/api/v1/{path}", body, retry_for=0, route=route)
 
     async def _receipt(self) -> tuple[int, list[tuple[int, str]]]:
-        path = f"/api/v1/kv/{self._namespace}/{segment(self._key)}"
-        entry = await self._transport.request("GET", path, None, retry_for=0)
+        entry = await self._request("GET", f"kv/{self._namespace}/{segment(self._key)}")
         return (entry["version"], entry["value"]["rows"]) if entry["found"] else (0, [])
 
-    async def _recover(self) -> None:
+    async def recover(self, tests_writes: bool) -> None:
         self._key = await self._table.identity()
+        if self._shard or self._plan.rule(self._namespace).shards[0]:
+            self._key = f"comb-shard-{self._shard}:{self._key}"
         version, published = await self._receipt()
         await self._table.delete(published)
-        self._version = version
+        self.version = version
+        if tests_writes:
+            await self._commit([], [])
 
-    async def _publish(self, rows: list[Row], pauses: _Pauses) -> bool:
+    async def publish(self, rows: list[Row], pauses: Pauses) -> bool:
         """Returns false if the rows failed, and fewer might succeed."""
         try:
             rows = await self._table.mark_cancelled(rows)
@@ -151,8 +133,8 @@ class Publisher:
                 await self._push(await self._settle_duplicates(rows))
         except (Rejected, Unavailable, *_INVALID_ROW) as error:
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
-            if (await self._receipt())[0] != self._version:
-                raise _Overtaken from None
+            if (await self._receipt())[0] != self.version:
+                raise Overtaken from None
             if delayed := _rejected_together(rows, error):
                 await self._commit([], [])
                 await self._table.reject(delayed, _reason(error), 1)
@@ -186,20 +168,21 @@ class Publisher:
         """
         prefix = segment(f"push:{row.transaction_id.replace('%', '%25').replace(':', '%3A')}:")
         limit = 1 + PAGE_BYTES // (len(prefix) + 256)
-        path = f"/api/v1/timers/{segment(row.queue)}?limit={limit}&prefix={prefix}"
-        page = await self._transport.request("GET", path, None, retry_for=0)
+        page = await self._request("GET", f"timers/{segment(row.queue)}?limit={limit}&prefix={prefix}")
         operations = ({"op": "withdraw", "partition": timer["partition"]} for timer in page["rows"])
         named = [row._replace(**_timers.columns(row.transaction_id, each)) for each in operations]
         await self._commit(named, [] if page["nextAfter"] else [row])
+        if page["nextAfter"] and row.stays:  # the last shard would delete the row
+            await self._cancel_each(row)
 
-    async def _post(self, route: str, items: list[Json]) -> list[Json]:
-        return list(await self._transport.request("POST", f"/api/v1/{route}", {"items": items}, retry_for=0))
+    async def _post(self, path: str, items: list[Json], rows: Sequence[Row] = ()) -> list[Json]:
+        return list(await self._request("POST", path, {"items": items}, rows))
 
     async def _check(self, rows: list[Row]) -> list[Json]:
         """Asks the daemon which rows it already has. A single row is checked only after it failed as a duplicate."""
         items = [row._replace(trace_context=None).item() for row in rows]
         try:
-            return await self._post("push/check", items)
+            return await self._post("push/check", items, rows)
         except Rejected as error:
             if error.code != "no_such_route":
                 raise
@@ -236,12 +219,14 @@ class Publisher:
 
     async def _keeps_order(self, row: Row) -> bool:
         """Whether later rows of its partition must wait for it. In doubt they do, until its next retry."""
+        if self._plan.rule(row.queue).routes_by_id(row.partition):
+            return False
         if row.partition == "Default":
             with contextlib.suppress(Rejected):
                 return bool((await self._post("push/check", [{"queue": row.queue, "payload": 0}]))[0]["keepsOrder"])
         return True
 
-    async def _settle(self, row: Row, error: Exception, pauses: _Pauses) -> None:
+    async def _settle(self, row: Row, error: Exception, pauses: Pauses) -> None:
         """Handles a row that failed on its own."""
         # This raises if the cause is not the row. Otherwise it fences a request that is still in flight.
         await self._commit([], [])
@@ -263,23 +248,24 @@ class Publisher:
 
     async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:
         """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
-        keys = [(row.id, row.token) for row in finished]
+        keys = [(row.id, row.token) for row in finished if not row.stays]
         receipt = {"op": "put", "ns": self._namespace, "key": self._key, "value": {"rows": keys}, "forever": True}
         items = [row.item() for row in pushed if not row.is_timer]
         timers = [row.timer() for row in pushed if row.is_timer and not row.cancelled]
         body = {
             "operations": [{"type": "push", "items": items}] if items else [],
-            "kv": [receipt | {"expect": self._version, "required": True}],
+            "kv": [receipt | {"expect": self.version, "required": True}],
             "timers": timers,
+            **({"shardLocal": True} if self._plan.version else {}),
         }
-        response = await self._transport.request("POST", "/api/v1/transaction", body, retry_for=0)
+        response = await self._request("POST", "transaction", body, pushed)
         if not response["success"]:
             if response["reason"] == "kv_precondition":
-                raise _Overtaken
+                raise Overtaken
             raise Rejected(200, response["reason"], response["error"])
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]
-        self._version = stored["version"]
+        self.version = stored["version"]
         outcomes = zip(timers, results, strict=True)
         repeats = [timer for timer, result in outcomes if result["status"] == "duplicate" or result.get("duplicate")]
         if names := [(timer["queue"], timer["txn"]) for timer in repeats]:

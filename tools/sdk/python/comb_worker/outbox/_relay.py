@@ -1,4 +1,4 @@
-"""Starts and stops the publisher, and waits out outages."""
+"""Starts and stops the publishing, and waits out outages."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ from .._errors import ConfigurationError, Rejected, Unavailable, check_seconds
 from .._signals import stop_on_signals
 from .._transport import log
 from ._connect import opener
-from ._publisher import Publisher
+from ._distributor import Distributor
 from ._sql import DEFAULT_TABLE, check_table
 from ._table import DatabaseFailure, Table
 
@@ -68,9 +68,9 @@ class Relay:
     async def run(self, *, signals: bool = True) -> None:
         """Runs until `stop`, SIGINT or SIGTERM. Waits out outages, and raises errors that a retry cannot fix."""
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
-            async with self._publisher() as publisher:
+            async with self._distributor() as distributor:
                 log.info("relaying the outbox %s", self._table)
-                serving = asyncio.create_task(self._serve(publisher))
+                serving = asyncio.create_task(self._serve(distributor))
                 serving.add_done_callback(lambda _: self.stop())
                 try:
                     await self._stopping.wait()
@@ -87,17 +87,19 @@ class Relay:
 
     async def drain(self) -> None:
         """Publishes until no row is ready, for tests and scheduled jobs. Rejected rows remain, and an outage raises."""
-        async with self._publisher() as publisher:
-            while await publisher.step():
+        async with self._distributor() as distributor:
+            while await distributor.step():
                 pass
+            for _, error in distributor.outages.values():
+                raise error
 
     @contextlib.asynccontextmanager
-    async def _publisher(self) -> AsyncIterator[Publisher]:
+    async def _distributor(self) -> AsyncIterator[Distributor]:
         if self._running:
             raise ConfigurationError("the relay is already running; create another Relay")
         self._running, table = True, Table(self._opener, self._table)
         try:
-            yield Publisher(table, self.client._transport, self._namespace, self._batch)
+            yield Distributor(table, self.client._transport, self._namespace, self._batch)
         except Rejected as error:
             if error.code != "forbidden":
                 raise
@@ -116,12 +118,12 @@ class Relay:
             return False
         return not self.client._transport.may_resend(error)
 
-    async def _serve(self, publisher: Publisher) -> None:
+    async def _serve(self, distributor: Distributor) -> None:
         backoff = next_warning = 0.0
         while not self._stopping.is_set():
             started = time.monotonic()
             try:
-                busy, backoff = await publisher.step(), 0
+                busy, backoff = await distributor.step(), 0
             except (DatabaseFailure, Rejected, Unavailable) as error:
                 if self._is_permanent(error):
                     raise
@@ -130,7 +132,7 @@ class Relay:
                     log.warning("%s; the relay is retrying", error)
                 delay = backoff = min(2 * backoff or 0.05, MAX_BACKOFF_SECONDS)
             else:
-                if busy and not publisher.overtaken:
+                if busy and not distributor.overtaken:
                     continue
                 # A poll reads all blocked rows, which must not keep the database busy.
                 rest = min(3 * (time.monotonic() - started), MAX_BACKOFF_SECONDS)

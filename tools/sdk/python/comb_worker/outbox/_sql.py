@@ -10,7 +10,7 @@ DEFAULT_TABLE = "comb_outbox"
 BATCH_BYTES = 1 << 20
 # The start of the `error` of a rejected row that later rows need not wait for.
 SET_ASIDE = "set aside"
-_ROW = "id, token, queue, partition_key, transaction_id, payload, headers, trace_context, rejections"
+_ROW = "id, token, queue, partition_key, transaction_id, payload, headers, trace_context, rejections, error"
 
 
 def check_table(table: str) -> None:
@@ -144,11 +144,12 @@ class Statements:
         chosen = f"= ANY (ARRAY({ids}))" if self._postgres else f"IN ({ids})"
         return f"SELECT {self._row} FROM {self._table} WHERE id {chosen} ORDER BY id"
 
-    def due(self, paused_queues: int) -> str:
-        """The rejected row whose retry is most overdue."""
+    def due(self, paused_queues: int, marks: int = 0) -> str:
+        """The rejected row whose retry is most overdue, unless its error is one of the given marks."""
+        unmarked = f"AND error NOT IN ({_parameters('mark', marks)})" if marks else ""
         return (
             f"SELECT {self._row} FROM {self._table} WHERE id = ("
-            f"SELECT id FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} "
+            f"SELECT id FROM {self._table} WHERE error IS NOT NULL AND {self._unpaused(paused_queues)} {unmarked} "
             f"AND (retry_at IS NULL OR retry_at <= {self._now}) ORDER BY retry_at, id LIMIT 1)"
         )
 
@@ -169,6 +170,9 @@ class Statements:
             f"UPDATE {self._table} SET error = :error, rejections = rejections + 1, retry_at = {later} "
             f"WHERE {_chosen(ids)}"
         )
+
+    def release(self, marks: int) -> str:
+        return f"UPDATE {self._table} SET error = NULL, retry_at = NULL WHERE error IN ({_parameters('mark', marks)})"
 
     def delete(self, ids: list[int]) -> str:
         return f"DELETE FROM {self._table} WHERE {_chosen(ids)} AND {self._durably}"

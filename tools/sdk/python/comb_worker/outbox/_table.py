@@ -33,10 +33,13 @@ class Row(NamedTuple):
     headers: str | None
     trace_context: str | None
     rejections: int
+    error: str | None
     age: float
     """Seconds since the row was added, by the database's clock."""
     cancelled: bool = False
     """A later row cancels this delayed message, so it is deleted without being sent."""
+    stays: bool = False
+    """This cancellation has yet to reach another shard, so it is not deleted."""
 
     @property
     def is_timer(self) -> bool:
@@ -46,6 +49,17 @@ class Row(NamedTuple):
     @property
     def identity(self) -> tuple[str, str, str]:
         return self.queue, self.partition, self.transaction_id
+
+    @property
+    def target(self) -> str | None:
+        """The partition of its message. None in a cancellation for all partitions."""
+        if not self.is_timer:
+            return self.partition
+        try:
+            partition = _operation(self.headers).get("partition")
+        except (ValueError, TypeError, RecursionError):  # it was edited by hand, and will be rejected
+            partition = ""
+        return None if partition is None and not self.payload else str(partition or "Default")
 
     @property
     def pause_key(self) -> str:
@@ -106,8 +120,13 @@ class Table:
         found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
         return [Row(*row) for row in found]
 
-    async def due(self, paused: Collection[str]) -> list[Row]:
-        return [Row(*row) for row in await self._execute(lambda sql: sql.due(len(paused)), _numbered("queue", paused))]
+    async def due(self, paused: Collection[str], marks: Collection[str]) -> list[Row]:
+        values = {**_numbered("queue", paused), **_numbered("mark", marks)}
+        return [Row(*row) for row in await self._execute(lambda sql: sql.due(len(paused), len(marks)), values)]
+
+    async def release(self, marks: Collection[str]) -> None:
+        """Makes the rows with these errors ready again."""
+        await self._execute(lambda sql: sql.release(len(marks)), _numbered("mark", marks))
 
     async def mark_cancelled(self, rows: list[Row]) -> list[Row]:
         """Looks beyond the batch, because an overdue message would be delivered before its cancellation arrives."""

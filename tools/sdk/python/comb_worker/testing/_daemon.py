@@ -19,7 +19,7 @@ from .._blocking import BlockingClient, _complete
 from .._client import File
 from .._errors import CombError, ConfigurationError, Unavailable
 from .._messages import Json
-from .._nodes import Nodes
+from .._shards import Deployment
 from .._transport import Transport
 from .._worker import Worker
 from ._faults import Fault
@@ -113,7 +113,7 @@ class Daemon:
         """Sets COMB_URL, and redirects the clients that were already created without a URL."""
         with (
             mock.patch.dict(os.environ, COMB_URL=self.url),
-            mock.patch.object(Transport, "default_redirect", Nodes([self.url], None)),
+            mock.patch.object(Transport, "default_redirect", Deployment([self.url], None)),
         ):
             yield
 

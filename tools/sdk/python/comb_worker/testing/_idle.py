@@ -10,7 +10,7 @@ from .._client import Client
 from .._effect import EffectRunner
 from .._errors import CombError, Rejected, check_seconds
 from .._messages import Json, seconds_between
-from .._nodes import Nodes
+from .._shards import Deployment
 from .._subscription import Subscription
 from .._transport import segment
 from .._worker import Worker
@@ -105,7 +105,7 @@ async def run_until_idle(
     transport, left = original.client._transport, list[str]()
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(setattr, transport, "redirect", transport.redirect)
-        transport.redirect = Nodes([url], None)
+        transport.redirect = Deployment([url], None)
         try:
             async with worker.running():
                 left = await _wait_until_idle(worker, timeout, call_timeout)

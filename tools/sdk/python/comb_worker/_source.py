@@ -1,0 +1,70 @@
+"""One shard of a subscription. Without shards, a subscription has a single source."""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ._messages import Json
+from ._pops import group_path
+from ._shards import Route
+from ._spread import Registration
+from ._subscription import Batch, Session, Subscription
+
+Steps = tuple[float, list[Json], asyncio.Future[list[Json] | None]]
+"""A deadline, the steps that a running batch is waiting for, and their results."""
+
+
+@dataclass(eq=False)
+class Source:
+    subscription: Subscription
+    session: Session
+    register: Callable[[Route], Awaitable[None]]
+    finished: deque[tuple[float, Batch]] = field(default_factory=deque)
+    """The batches to report, with the time by which each must leave."""
+    steps: deque[Steps] = field(default_factory=deque)
+    reports: int = 0
+    step_requests: int = 0
+    pops: int = 0
+    """The requests in flight that may deliver messages."""
+    poll: asyncio.Task[None] | None = None
+    pop_after: float = 0
+    held: int = 0
+    """The batches that are waiting or running."""
+    popped_at: float = 0
+    is_prepared: bool = False
+    is_idle: bool = False
+    """Its latest pop was empty."""
+    has_tasks: bool = False
+
+    async def prepare(self) -> None:
+        await self.register(self.session.route)
+        await self.subscription.prepare(self.session)
+        self.is_prepared = True
+
+    def priority(self) -> tuple[int, float]:
+        """The source with the lowest value gets free capacity first."""
+        return self.held, self.popped_at
+
+
+def sources_of(
+    subscription: Subscription, session: Session, waiting: Callable[[Awaitable[Any]], Awaitable[Any]]
+) -> list[Source]:
+    queue, group, plan = subscription.options.queue, subscription.options.group, session.transport.map
+    routes, lock = [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards], asyncio.Lock()
+    registration = None
+    if len(routes) > 1:
+        session = replace(session, waiting=waiting)
+        if group:
+            registration = Registration(session.transport, group_path(queue, group), subscription.group_start())
+
+    async def register(route: Route) -> None:
+        if registration:
+            async with lock:
+                await registration.agree(routes, math.inf)
+            await registration.register(route, math.inf)
+
+    copies = [subscription, *(subscription.for_shard() for _ in routes[1:])]
+    return [Source(copy, replace(session, route=route), register) for copy, route in zip(copies, routes, strict=True)]

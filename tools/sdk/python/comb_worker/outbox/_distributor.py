@@ -1,0 +1,153 @@
+"""Reads batches from the table, and gives each shard's rows to its publisher. Without shards there is one publisher.
+
+SQL cannot tell a row's shard. So a row that cannot be published now is marked like a rejected one, which takes it and
+its partition out of the following batches. The marks of an unavailable shard are removed together when it returns.
+"""
+
+import time
+
+from .._errors import CombError
+from .._shards import MapChanged, ShardMap
+from .._transport import Transport
+from ._publisher import MAX_RETRY_SECONDS, PAUSE_SECONDS, Overtaken, Pauses, Publisher
+from ._sql import SET_ASIDE
+from ._table import Row, Table
+
+# While other rows are ready, they get this multiple of the time that a failed retry took.
+READY_SHARE = 20
+
+
+def _marks(shard: int) -> list[str]:
+    """The `error` of a row that waits for this shard: with the rest of its partition, or alone."""
+    return [f"waiting for shard {shard}", f"{SET_ASIDE}: waiting for shard {shard}"]
+
+
+def _owners(plan: ShardMap, row: Row) -> list[int]:
+    """Only a cancellation without a partition can have several."""
+    rule, partition = plan.rule(row.queue), row.target
+    return sorted(rule.shards) if partition is None else [rule.owner(partition, row.transaction_id)]
+
+
+def _independent(plan: ShardMap, rows: list[Row]) -> list[Row]:
+    """Leaves the rows for a later batch that must see the outcome of an earlier row of this one."""
+    chosen, firsts, closed = [], dict[object, Row](), set[object]()
+    for row in rows:
+        # Within one transaction, the daemon merges an immediate and a delayed message without comparing their data.
+        if row.payload and firsts.setdefault((row.queue, row.target, row.transaction_id), row).is_timer != row.is_timer:
+            break
+        if row.is_timer:
+            # A cancellation for several shards may be repeated on some, so no other row with its id goes with it.
+            is_first = firsts.setdefault(row.identity, row) is row
+            if len(_owners(plan, row)) > 1:
+                closed.add(row.identity)
+            if row.identity in closed and not is_first:
+                continue
+        chosen.append(row)
+    return chosen
+
+
+class Distributor:
+    def __init__(self, table: Table, transport: Transport, namespace: str, batch: int) -> None:
+        self._table, self._transport, self._namespace = table, transport, namespace
+        self._batch = self._limit = batch
+        self._plan: ShardMap | None = None
+        self._publishers: dict[int, Publisher] = {}
+        # Separate from those for new rows, so that neither can starve the other.
+        self._paused_retries = Pauses()
+        self._retry_at = 0.0
+        self.outages: dict[int, tuple[float, CombError]] = {}
+        """The unavailable shards, with the time of the next try and the latest error."""
+        self.overtaken = False
+        """The last step found that another relay is active."""
+
+    async def step(self) -> bool:
+        """Publishes one batch and retries one rejected row. Returns false if there was neither."""
+        self.overtaken = False
+        try:
+            return await self._step(self._transport.map)
+        except BaseException as error:
+            for publisher in self._publishers.values():
+                publisher.version = None
+            self.overtaken = isinstance(error, Overtaken)
+            if isinstance(error, Overtaken | MapChanged):
+                return True
+            raise
+
+    async def _step(self, plan: ShardMap) -> bool:
+        if plan is not self._plan:
+            shards = sorted({0}.union(*(rule.shards for rule in plan.rules.values())))
+            self._plan = plan
+            self._publishers = {n: Publisher(self._table, self._transport, self._namespace, plan, n) for n in shards}
+        # Every receipt is recovered before the rows are read.
+        for shard, publisher in self._publishers.items():
+            if publisher.version is None and self.outages.get(shard, [0])[0] <= time.monotonic():
+                await self._recover(shard)
+        keys = (key for publisher in self._publishers.values() for key in publisher.pauses.current())
+        if rows := await self._table.ready(self._limit, [key for key in keys if not plan.rule(key[1:]).is_spread]):
+            # Halving finds the row that the daemon rejects, or the size that it accepts.
+            stored = await self._publish(plan, _independent(plan, rows), None)
+            self._limit = min(2 * self._limit, self._batch) if stored else max(1, len(rows) // 2)
+        if (started := time.monotonic()) < self._retry_at and rows:
+            return True
+        waiting = [mark for shard in self.outages for mark in _marks(shard)]
+        due = await self._table.due(self._paused_retries.current(), waiting)
+        if due and (marks := next((each for each in map(_marks, self._publishers) if due[0].error in each), None)):
+            await self._table.release(marks)  # those of another relay, or of an earlier run
+        elif not (due and await self._publish(plan, due, self._paused_retries)):
+            self._retry_at = started + min(READY_SHARE * (time.monotonic() - started), MAX_RETRY_SECONDS)
+        return bool(due or rows)
+
+    async def _recover(self, shard: int) -> None:
+        started = time.monotonic()
+        try:
+            await self._publishers[shard].recover(tests_writes=shard in self.outages)
+        except CombError as error:
+            self._suspend(shard, error, READY_SHARE * (time.monotonic() - started))
+        else:
+            if self.outages.pop(shard, None):
+                await self._table.release(_marks(shard))
+
+    def _suspend(self, shard: int, error: CombError, seconds: float = 0) -> None:
+        """Leaves a shard alone for a while. Raises the error if it concerns more than that shard."""
+        if len(self._publishers) == 1 or not self._transport.may_resend(error):
+            raise error
+        self._transport.warn(error, shard)
+        self._publishers[shard].version = None
+        self.outages[shard] = time.monotonic() + min(max(seconds, PAUSE_SECONDS), MAX_RETRY_SECONDS), error
+
+    async def _publish(self, plan: ShardMap, rows: list[Row], retries: Pauses | None) -> bool:
+        """Returns false if some rows failed, and fewer might succeed."""
+        parts, unfinished, stored = dict[int, list[Row]](), set[int](), True
+        for row in rows:
+            for shard in _owners(plan, row):
+                parts.setdefault(shard, []).append(row)
+        for shard, part in sorted(parts.items()):
+            publisher, own = self._publishers[shard], list[Row]()
+            paused = [] if retries else publisher.pauses.current()
+            if held := [row for row in part if row.pause_key in paused]:
+                await self._hold(plan, held, f"shard {shard} has rejected an earlier row of this queue", PAUSE_SECONDS)
+                unfinished.update(row.id for row in held)
+            for row in part:
+                if row.pause_key not in paused:
+                    stays = row.target is None and (row.id in unfinished or shard != _owners(plan, row)[-1])
+                    own.append(row._replace(stays=True) if stays else row)
+            try:
+                if not own or (shard not in self.outages and await publisher.publish(own, retries or publisher.pauses)):
+                    continue
+            except CombError as error:
+                self._suspend(shard, error)
+            unfinished.update(row.id for row in own)
+            if shard in self.outages:
+                await self._hold(plan, own, _marks(shard)[0], 0)
+            else:
+                stored = False
+        return stored
+
+    async def _hold(self, plan: ShardMap, rows: list[Row], reason: str, seconds: int) -> None:
+        """Marks only the first row of a partition, because a marked row can be retried before those that it blocks."""
+        alone = [row for row in rows if not row.is_timer and plan.rule(row.queue).routes_by_id(row.partition)]
+        ids = {row.id for row in alone}
+        firsts = {(row.queue, row.partition): row for row in reversed(rows) if row.id not in ids}
+        for marked, error in ((list(firsts.values()), reason), (alone, f"{SET_ASIDE}: {reason}")):
+            if marked:
+                await self._table.reject(marked, error, seconds)
