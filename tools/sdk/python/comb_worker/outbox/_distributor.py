@@ -5,6 +5,7 @@ its partition out of the following batches. The marks of an unavailable shard ar
 """
 
 import time
+from collections.abc import Sequence
 
 from .._errors import CombError
 from .._shards import MapChanged, ShardMap
@@ -22,10 +23,10 @@ def _marks(shard: int) -> list[str]:
     return [f"waiting for shard {shard}", f"{SET_ASIDE}: waiting for shard {shard}"]
 
 
-def _owners(plan: ShardMap, row: Row) -> list[int]:
+def _owners(plan: ShardMap, row: Row) -> Sequence[int]:
     """Only a cancellation without a partition can have several."""
     rule, partition = plan.rule(row.queue), row.target
-    return sorted(rule.shards) if partition is None else [rule.owner(partition, row.transaction_id)]
+    return rule.shards if partition is None else [rule.owner(partition, row.transaction_id)]
 
 
 def _independent(plan: ShardMap, rows: list[Row]) -> list[Row]:
@@ -117,30 +118,27 @@ class Distributor:
 
     async def _publish(self, plan: ShardMap, rows: list[Row], retries: Pauses | None) -> bool:
         """Returns false if some rows failed, and fewer might succeed."""
-        parts, unfinished, stored = dict[int, list[Row]](), set[int](), True
+        parts, stored = dict[int, list[Row]](), True
+        # The shards that each row has yet to reach. Only the last one deletes it.
+        missing = {row.id: set(_owners(plan, row)) for row in rows}
         for row in rows:
-            for shard in _owners(plan, row):
+            for shard in missing[row.id]:
                 parts.setdefault(shard, []).append(row)
-        for shard, part in sorted(parts.items()):
-            publisher, own = self._publishers[shard], list[Row]()
+        for shard, part in parts.items():
+            publisher = self._publishers[shard]
             paused = [] if retries else publisher.pauses.current()
             if held := [row for row in part if row.pause_key in paused]:
                 await self._hold(plan, held, f"shard {shard} has rejected an earlier row of this queue", PAUSE_SECONDS)
-                unfinished.update(row.id for row in held)
-            for row in part:
-                if row.pause_key not in paused:
-                    stays = row.target is None and (row.id in unfinished or shard != _owners(plan, row)[-1])
-                    own.append(row._replace(stays=True) if stays else row)
+            own = [row._replace(stays=len(missing[row.id]) > 1) for row in part if row.pause_key not in paused]
             try:
-                if not own or (shard not in self.outages and await publisher.publish(own, retries or publisher.pauses)):
-                    continue
+                if own and shard not in self.outages:
+                    stored &= await publisher.publish(own, retries or publisher.pauses)
+                    for applied in publisher.applied:
+                        missing[applied].remove(shard)
             except CombError as error:
                 self._suspend(shard, error)
-            unfinished.update(row.id for row in own)
             if shard in self.outages:
                 await self._hold(plan, own, _marks(shard)[0], 0)
-            else:
-                stored = False
         return stored
 
     async def _hold(self, plan: ShardMap, rows: list[Row], reason: str, seconds: int) -> None:

@@ -99,6 +99,8 @@ class Publisher:
         """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
         self.pauses = Pauses()
         """The queues that take no new rows."""
+        self.applied: set[int] = set()
+        """The rows with `stays` that the latest `publish` has applied."""
 
     async def _request(self, method: str, path: str, body: object = None, rows: Sequence[Row] = ()) -> Any:
         route = Route(self._shard, self._plan, {row.queue for row in rows})
@@ -120,6 +122,7 @@ class Publisher:
 
     async def publish(self, rows: list[Row], pauses: Pauses) -> bool:
         """Returns false if the rows failed, and fewer might succeed."""
+        self.applied.clear()
         try:
             rows = await self._table.mark_cancelled(rows)
             identities = [row.identity for row in rows if not row.is_timer]
@@ -172,8 +175,6 @@ class Publisher:
         operations = ({"op": "withdraw", "partition": timer["partition"]} for timer in page["rows"])
         named = [row._replace(**_timers.columns(row.transaction_id, each)) for each in operations]
         await self._commit(named, [] if page["nextAfter"] else [row])
-        if page["nextAfter"] and row.stays:  # the last shard would delete the row
-            await self._cancel_each(row)
 
     async def _post(self, path: str, items: list[Json], rows: Sequence[Row] = ()) -> list[Json]:
         return list(await self._request("POST", path, {"items": items}, rows))
@@ -263,6 +264,7 @@ class Publisher:
             if response["reason"] == "kv_precondition":
                 raise Overtaken
             raise Rejected(200, response["reason"], response["error"])
+        self.applied.update(row.id for row in finished if row.stays)
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]
         self.version = stored["version"]
