@@ -7,7 +7,7 @@ The rates compare four shards with one daemon that has no map, under the same lo
 of 10 ms periods in which the least throttled daemon used up its quota; if it is low, the quota was not the limit.
 
 `down` compares the rate of three shards before and after the fourth is killed, while its producers keep retrying.
-`disks` gives each daemon an ext4 file system of 64 MiB, and counts the messages that are stored before the first 507.
+`disks` gives each daemon an ext4 file system of 64 MiB, stops the load at the first 507, and counts the stored messages.
 """
 
 import json
@@ -57,7 +57,7 @@ TITLES = {
     "batches": "four shards against one: pushes in batches of 100, msg/s",
     "single": "four shards against one: single pushes from 10,000 tasks, msg/s",
     "consume": f"four shards against one: a consumer with a concurrency of {CONSUMERS}, msg/s",
-    "disks": "four small disks against one: messages before the first 507",
+    "disks": "four small disks against one: messages stored until the first 507",
     "down": "three shards while the fourth is down, against before: single pushes, msg/s",
 }
 
@@ -155,9 +155,10 @@ def capacity(options: Options, count: int, _: int) -> Json:
         disks = [Options(**vars(options) | {"data": stack.enter_context(small_disk(options))}) for _ in range(count)]
         join(daemons := [stack.enter_context(running(disk, SMALL_FILES)) for disk in disks])
         report = json.loads(start_load(daemons[0], "fill", BATCH_TASKS).communicate()[0] or "{}")
-        if not (report.get("full") and report["messages"]):
+        if not report.get("full"):
             raise daemons[0].failure(f"the load did not fill a disk: {report}")
-        return {"value": report["messages"]}
+        queues = [each.call("GET", "/api/v1/resources/queues")["queues"][0] for each in daemons]
+        return {"value": sum(queue["messages"]["total"] for queue in queues)}
 
 
 def measure(options: Options, name: str) -> list[Json]:

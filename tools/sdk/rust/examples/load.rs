@@ -19,11 +19,10 @@ const PARTITIONS: usize = 10_000;
 static MESSAGES: AtomicU64 = AtomicU64::new(0);
 static IS_FULL: AtomicBool = AtomicBool::new(false);
 
-/// What is stored after the first 507 does not count.
 async fn spread(client: &Client, partitions: &[String], data: &str, fills: bool) -> Result<usize, Error> {
     let messages = Vec::from_iter(partitions.iter().map(|name| Push::new("load", data).partition(name)));
     let error = match client.push_many(&messages).await {
-        Ok(results) => return Ok(if IS_FULL.load(Relaxed) { 0 } else { results.len() }),
+        Ok(results) => return Ok(results.len()),
         Err(Error::Partial { cause, .. }) => *cause,
         Err(error) => error,
     };

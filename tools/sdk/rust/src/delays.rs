@@ -59,7 +59,7 @@ pub(crate) fn explain(error: Error) -> Error {
 
 pub(crate) async fn withdraw(
     transport: &Transport,
-    retry_for: Duration,
+    budget: Duration,
     queue: &str,
     id: &str,
     partition: Option<&str>,
@@ -71,15 +71,27 @@ pub(crate) async fn withdraw(
         Some(partition) => vec![map.owner_of_message(queue, partition, id)],
         None => map.shards_of(queue).to_vec(),
     };
-    let mut is_cancelled = false;
-    for (_, response) in transport.ask_each(shards, &request, retry_for, |_| false).await {
-        let TimerResults { results } = response.map_err(explain)?;
-        is_cancelled |= results.iter().any(|result| result.status == "cancelled");
+    // The first round has no resends, so that a shard that is down does not delay a message that another one has.
+    let mut failure = None;
+    for retry_for in [Duration::ZERO, budget] {
+        failure = None;
+        for (_, response) in transport.ask_each(shards, &request, retry_for, |_| false).await {
+            match response {
+                Ok(TimerResults { results }) if results.iter().any(|each| each.status == "cancelled") => {
+                    return Ok(true);
+                }
+                response => failure = failure.or(response.err()),
+            }
+        }
+        if retry_for == budget || !failure.as_ref().is_some_and(|error| transport.may_resend(error)) {
+            break;
+        }
     }
-    if request.is_in_doubt.load(Ordering::Relaxed) && !is_cancelled {
-        return Err(Error::Unavailable(format!(
+    match failure {
+        Some(error) => Err(explain(error)),
+        None if request.is_in_doubt.load(Ordering::Relaxed) => Err(Error::Unavailable(format!(
             "{id:?} is not pending, but a request without a response may have cancelled it"
-        )));
+        ))),
+        None => Ok(false),
     }
-    Ok(is_cancelled)
 }
