@@ -10,6 +10,7 @@ from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
 pytest.register_assert_rewrite("producers", "recurring")
+pytest_plugins = ["outboxes"]
 
 LIBRARIES = ["python", "rust", "typescript"]
 # Synchronous Python differs only in how it calls handlers and sends the client's requests.
@@ -23,6 +24,7 @@ SLOWEST = re.compile("test_kills|test_tutorial|a_failover|containment")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--orders", type=int, default=120, help="number of orders in the kill test")
+    parser.addoption("--outage", type=float, default=3, help="seconds for which a shard of the shop is down")
     parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
     parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults")
     parser.addoption("--language", action="append", choices=LANGUAGES, help="test only this library; repeatable")
@@ -60,7 +62,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         # Each process that runs one of these needs a PostgreSQL server of its own.
         if parameters(item).get("dialect") == "postgresql" or item.path.stem == "test_tutorial":
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+            item.add_marker(pytest.mark.xdist_group(item.path.stem.split("_")[1]))
 
 
 @pytest.fixture(scope="session")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from shop import SMALL_FILES, Process, exit_status, kill, until
+from shop import QUEUE, SMALL_FILES, Process, exit_status, kill, until
 
 Table = dict[str, Any]
 
@@ -108,6 +108,31 @@ class Shard:
         """The numbers of messages, by queue and state."""
         return {each["name"]: each["messages"] for each in (await self.request("GET", "resources/queues"))["queues"]}
 
+    async def operations(self, queue: str) -> list[Table]:
+        found = {}
+        for settled in ("false", "true"):
+            after: str | None = ""
+            while after is not None:
+                page = await self.request("GET", f"operations?queue={queue}&settled={settled}{after}")
+                found |= {each["id"]: each for each in page["operations"]}
+                after = page["next"] and f"&after={page['next']}"
+        return list(found.values())
+
+    async def leader(self) -> Node:
+        """Waits until all nodes of the cluster are ready."""
+
+        async def find() -> Node | None:
+            roles = {}
+            with contextlib.suppress(aiohttp.ClientError):
+                for node in self.nodes:
+                    async with self._deployment.http.get(f"{node.url}/health", raise_for_status=True) as response:
+                        roles[(await response.json())["raft"]["role"]] = node
+                return roles.get("leader")
+            return None
+
+        leader: Node = await until(find)
+        return leader
+
     async def grow(self) -> None:
         """Adds a new node to the cluster."""
         (node := Node(self._deployment, member=True)).start()
@@ -116,12 +141,11 @@ class Shard:
 
     async def shrink(self) -> None:
         """Removes the cluster's oldest node."""
-        node = self.nodes.pop(0)
-        await self._change_members("remove", node.peer, "--yes")
-        node.kill()
+        await self._change_members("remove", self.nodes[0].peer, "--yes")
+        self.nodes.pop(0).kill()
 
     async def _change_members(self, *arguments: str) -> None:
-        await self.request("GET", "shards")  # waits for a leader
+        await self.leader()
         await self._deployment.combctl("cluster", *arguments, f"--url={self.nodes[-1].url}")
 
 
@@ -181,3 +205,36 @@ class Deployment:
 async def deployment_in(directory: Path) -> AsyncIterator[Deployment]:
     async with contextlib.AsyncExitStack() as cleanup:
         yield Deployment(directory, cleanup, await cleanup.enter_async_context(aiohttp.ClientSession()))
+
+
+async def configure(*shards: Shard, queue: str = QUEUE, **options: object) -> None:
+    for shard in shards:
+        await shard.request("POST", "configure", {"queue": queue, "options": options})
+
+
+async def push(deployment: Deployment, *orders: str, queue: str = QUEUE) -> None:
+    """Pushes each order to the partition with its name."""
+    for order in orders:
+        item = {"queue": queue, "partition": order, "transactionId": order, "payload": {"id": order}}
+        await deployment.shards[owner(order)].request("POST", "push", {"items": [item]})
+
+
+async def stored(shard: Shard, partition: str, queue: str = QUEUE) -> list[Table]:
+    entry = {"queue": queue, "partition": partition, "offset": 0}
+    return list((await shard.request("POST", "fetch", {"entries": [entry]}))["entries"][0]["records"])
+
+
+async def stored_ids(shard: Shard, partition: str, queue: str = QUEUE) -> list[str]:
+    return [record["payload"]["id"] for record in await stored(shard, partition, queue)]
+
+
+async def totals(*shards: Shard, queue: str = QUEUE) -> list[int]:
+    return [(await shard.counts()).get(queue, {"total": 0})["total"] for shard in shards]
+
+
+async def drained(*shards: Shard) -> None:
+    async def is_drained() -> bool:
+        counts = [each for shard in shards for each in (await shard.counts()).values()]
+        return not any(each["pending"] or each["processing"] for each in counts)
+
+    await until(is_drained)

@@ -11,7 +11,7 @@ import pytest
 import trustme
 from doubles import LOST_REQUEST, LOST_RESPONSE, Behaviour
 from producers import start_producer
-from shards import Deployment, Node, Shard, Table, deployment_in, names, owner
+from shards import Deployment, Node, Shard, Table, configure, deployment_in, drained, names, owner, push, stored, stored_ids, totals
 from shop import CONTRACT, GROUP, QUEUE, Process, Shop, exit_status, kill, until
 
 AUTO = "orders-auto"
@@ -35,39 +35,6 @@ async def deployment(shop: Shop, empty: Deployment) -> Deployment:
     empty.add_daemon()
     await empty.publish(*RULES)
     return empty
-
-
-async def configure(*shards: Shard, queue: str = QUEUE, **options: object) -> None:
-    for shard in shards:
-        await shard.request("POST", "configure", {"queue": queue, "options": options})
-
-
-async def push(deployment: Deployment, *orders: str, queue: str = QUEUE) -> None:
-    """Pushes each order to the partition with its name."""
-    for order in orders:
-        item = {"queue": queue, "partition": order, "transactionId": order, "payload": {"id": order}}
-        await deployment.shards[owner(order)].request("POST", "push", {"items": [item]})
-
-
-async def stored(shard: Shard, partition: str, queue: str = QUEUE) -> list[Table]:
-    entry = {"queue": queue, "partition": partition, "offset": 0}
-    return list((await shard.request("POST", "fetch", {"entries": [entry]}))["entries"][0]["records"])
-
-
-async def stored_ids(shard: Shard, partition: str, queue: str = QUEUE) -> list[str]:
-    return [record["payload"]["id"] for record in await stored(shard, partition, queue)]
-
-
-async def totals(*shards: Shard, queue: str = QUEUE) -> list[int]:
-    return [(await shard.counts()).get(queue, {"total": 0})["total"] for shard in shards]
-
-
-async def drained(*shards: Shard) -> None:
-    async def is_drained() -> bool:
-        counts = [each for shard in shards for each in (await shard.counts()).values()]
-        return not any(each["pending"] or each["processing"] for each in counts)
-
-    await until(is_drained)
 
 
 async def called(shop: Shop, *orders: str) -> None:

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ import pytest
 from comb_worker import outbox
 from comb_worker.testing import Daemon
 from databases import Postgres, programs
+from shards import Deployment, Shard, deployment_in, owner, stored_ids
 from shop import Process, kill, until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -59,16 +60,20 @@ class Site:
 
     def __init__(self, directory: Path, postgres: Postgres, resources: contextlib.ExitStack) -> None:
         self.directory, self._resources = directory, resources
-        self.comb = resources.enter_context(Daemon())
         self.database = postgres.url(postgres.create_database())
+        self.commands = dict(COMMANDS)
         self.processes: dict[str, Process] = {}
         self.env = os.environ | {
-            "COMB_URL": self.comb.url,
             "DATABASE_URL": self.database,
             "PROVIDER_URL": f"http://127.0.0.1:{self.reserve_port()}",
             "SHOP_PORT": self.reserve_port(),
             "PYTHONPATH": os.pathsep.join(map(str, [directory, EXAMPLE, Path(outbox.__file__).parents[2]])),
         }
+
+    def start_daemon(self) -> Daemon:
+        daemon = self._resources.enter_context(Daemon())
+        self.env["COMB_URL"] = daemon.url
+        return daemon
 
     def reserve_port(self) -> str:
         held = self._resources.enter_context(socket.socket())
@@ -78,7 +83,7 @@ class Site:
 
     def start(self, name: str, *flags: str) -> None:
         with (self.directory / f"{name}.log").open("ab") as log:
-            command = [sys.executable, *COMMANDS[name], *flags]
+            command = [sys.executable, *self.commands[name], *flags]
             self.processes[name] = subprocess.Popen(command, cwd=self.directory, env=self.env, stdout=log, stderr=log)
         self._resources.callback(kill, self.processes[name])
 
@@ -150,6 +155,7 @@ def run_commands(site: Site, script: str) -> str:
 
 async def test_an_order_is_one_trace(site: Site) -> None:
     (site.directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    site.start_daemon()
     site.start("provider")
     site.start("web")
     await site.place({"id": "1", "email": "a@example.com", "cents": 5})
@@ -170,79 +176,181 @@ async def test_an_order_is_one_trace(site: Site) -> None:
     }
 
 
-async def test_the_shop_survives_random_kills(
-    site: Site, postgres: Postgres, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
-) -> None:
-    count, rng = max(16, pytestconfig.getoption("orders") // 4), random.Random(pytestconfig.getoption("seed"))
-    orders = [{"id": str(n), "email": f"{n % 24}@example.com", "cents": rng.randrange(1, 90000)} for n in range(count)]
-    declined = orders[3::5]
-    for order in declined:
-        order["cents"] += 90000
-    site.env["REMINDER_SECONDS"] = "2"
-    everything, kills, started = [*COMMANDS, "combd", "postgres"], Counter[str](), time.monotonic()
-    stride, victims = min(25, count // len(everything)), list[str]()
+class Run:
+    """Orders, of which a fifth is declined, with a provider that loses requests and responses."""
 
-    def start(name: str) -> None:
-        faults = ["--lose-requests=0.02", "--lose-responses=0.05", f"--seed={rng.randrange(10**6)}"]
-        site.start(name, *(faults if name == "provider" else []))
+    def __init__(self, site: Site, count: int, seed: int) -> None:
+        self._site, self.rng, self._started = site, (rng := random.Random(seed)), time.monotonic()
+        self.orders = [
+            {"id": str(n), "email": f"{n % 24}@example.com", "cents": rng.randrange(1, 90000)} for n in range(count)
+        ]
+        self.declined = self.orders[3::5]
+        for order in self.declined:
+            order["cents"] += 90000
+        self.kills = Counter[str]()
+        site.env["REMINDER_SECONDS"] = "2"
 
-    async def place(some: list[dict[str, Any]]) -> None:
+    def start(self, name: str) -> None:
+        """Starts or replaces a process."""
+        if process := self._site.processes.get(name):
+            kill(process)
+        faults = ["--lose-requests=0.02", "--lose-responses=0.05", f"--seed={self.rng.randrange(10**6)}"]
+        self._site.start(name, *(faults if name == "provider" else []))
+
+    async def open(self) -> None:
+        self.start("web")
+        await self._site.place(self.orders[0])  # the tables exist now
+        for name in COMMANDS:
+            if name != "web":
+                self.start(name)
+
+    async def place(self, some: list[dict[str, Any]]) -> None:
         for order in [*some, some[0]]:  # the first is submitted twice
-            await site.place(order)
+            await self._site.place(order)
 
-    async def reaches(condition: str) -> None:
+    async def reaches(self, condition: str) -> None:
+        site = self._site
         async with asyncio.timeout(240), await psycopg.AsyncConnection.connect(site.database, autocommit=True) as db:
             while await (await db.execute(f"SELECT {condition} FROM orders")).fetchone() != (True,):
                 assert [name for name, process in site.processes.items() if process.poll() is not None] == []
                 await asyncio.sleep(0.02)
 
-    def is_settled() -> bool:
-        timers = site.comb.client.request("GET", "/api/v1/resources/timers")["queues"]
-        queues = site.comb.client.request("GET", "/api/v1/resources/queues")["queues"]
-        busy = any(queue["messages"]["pending"] or queue["messages"]["processing"] for queue in queues)
-        busy = busy or bool(timers)
-        return not busy and not site.comb.client.request("GET", "/api/v1/operations?settled=false")["operations"]
+    async def check_books(self, *shards: Shard) -> str:
+        """Waits for all work, compares the provider, the database and the ledgers, and returns a summary."""
 
-    start("web")
-    await site.place(orders[0])  # the tables exist now
-    for name in COMMANDS:
-        if name != "web":
-            start(name)
+        async def rows(path: str, name: str) -> list[dict[str, Any]]:
+            return [row for shard in shards for row in (await shard.request("GET", path))[name]]
+
+        async def is_settled() -> bool:
+            timers, queues = await rows("resources/timers", "queues"), await rows("resources/queues", "queues")
+            busy = timers or any(queue["messages"]["pending"] or queue["messages"]["processing"] for queue in queues)
+            return not busy and not await rows("operations?settled=false", "operations")
+
+        await self.reaches("bool_and(paid <> (cancelled IS NOT NULL)) AND NOT EXISTS (SELECT FROM comb_outbox)")
+        await until(is_settled, 240)
+        charges, mails, declined = await self._site.books("charges"), await self._site.books("mails"), self.declined
+        assert [charge["order"] for charge in charges] == [order for order in self.orders if order["cents"] <= 90000]
+        paid = [charge["order"] | {"charge": charge["id"]} for charge in charges]
+        assert [mail["order"] for mail in mails if "reminder" not in mail["order"]] == paid
+        reminders = [mail["order"] for mail in mails if "reminder" in mail["order"]]
+        assert reminders == [order | {"reminder": True} for order in paid]
+        with psycopg.connect(self._site.database, row_factory=psycopg.rows.dict_row) as db:
+            query = "SELECT id, email, cents{} FROM orders WHERE {} ORDER BY id::int"
+            assert db.execute(query.format(", charge", "paid")).fetchall() == paid
+            assert db.execute(query.format("", "NOT paid")).fetchall() == declined
+        totals = Counter(orders=len(self.orders), seconds=round(time.monotonic() - self._started))
+        for queue, entries, failed in (("orders", charges, len(declined)), ("receipts", mails, 0)):
+            operations = [each for shard in shards for each in await shard.operations(queue)]
+            ledger = [each for each in operations if each["verdict"] != "failed"]
+            results = {each["providerKey"]: (each["verdict"], each["evidence"]["resultId"]) for each in ledger}
+            assert results == {entry["key"]: ("complete", entry["id"]) for entry in entries}
+            dead_letters = sum([(await shard.counts())[queue]["deadLetter"] for shard in shards])
+            assert (len(ledger), len(operations) - len(ledger), dead_letters) == (len(entries), failed, failed)
+            totals["reconciled"] += sum("decidedBy" in each for each in ledger)
+        return json.dumps({**totals, "kills": self.kills}, sort_keys=True)
+
+
+@pytest.fixture
+async def deployment(tmp_path: Path) -> AsyncIterator[Deployment]:
+    async with deployment_in(tmp_path) as deployment:
+        yield deployment
+
+
+async def test_the_shop_survives_random_kills(
+    deployment: Deployment,
+    site: Site,
+    postgres: Postgres,
+    pytestconfig: pytest.Config,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    run = Run(site, count := max(16, pytestconfig.getoption("orders") // 4), pytestconfig.getoption("seed"))
+    everything, victims = [*COMMANDS, "combd", "postgres"], list[str]()
+    stride, comb = min(25, count // len(everything)), deployment.add_daemon()
+    site.env["COMB_URL"] = comb.url
+    await run.open()
     # Kills follow progress instead of time, so that they hit running work on a machine of any speed.
     for first in range(0, count, stride):
-        await reaches(f"count(charge) + count(cancelled) > {first - stride} AND count(charge) > 0")
-        placing = asyncio.create_task(place(orders[first : first + stride]))
-        await reaches(f"count(*) >= {min(count, first + rng.randint(stride // 3, stride))}")
-        victims = victims or rng.sample(everything, len(everything))
-        kills[victim := victims.pop()] += 1
+        await run.reaches(f"count(charge) + count(cancelled) > {first - stride} AND count(charge) > 0")
+        placing = asyncio.create_task(run.place(run.orders[first : first + stride]))
+        await run.reaches(f"count(*) >= {min(count, first + run.rng.randint(stride // 3, stride))}")
+        victims = victims or run.rng.sample(everything, len(everything))
+        run.kills[victim := victims.pop()] += 1
         if victim == "combd":
-            await asyncio.to_thread(site.comb.restart)
+            comb.start()
         elif victim == "postgres":
             postgres.kill()
             await asyncio.to_thread(postgres.start)
         else:
-            kill(site.processes[victim])
-            start(victim)
+            run.start(victim)
         await placing
-        await site.place(orders[0])  # a restarted web server needs the database until it is ready
-    await reaches("bool_and(paid <> (cancelled IS NOT NULL)) AND NOT EXISTS (SELECT FROM comb_outbox)")
-    await until(is_settled, 240)
-
-    assert set(kills) == set(everything)
-    charges, mails = await site.books("charges"), await site.books("mails")
-    assert [charge["order"] for charge in charges] == [order for order in orders if order not in declined]
-    paid = [charge["order"] | {"charge": charge["id"]} for charge in charges]
-    assert [mail["order"] for mail in mails if "reminder" not in mail["order"]] == paid
-    assert [mail["order"] for mail in mails if "reminder" in mail["order"]] == [it | {"reminder": True} for it in paid]
-    with psycopg.connect(site.database, row_factory=psycopg.rows.dict_row) as db:
-        assert db.execute("SELECT id, email, cents, charge FROM orders WHERE paid ORDER BY id::int").fetchall() == paid
-        assert db.execute("SELECT id, email, cents FROM orders WHERE NOT paid ORDER BY id::int").fetchall() == declined
-    totals = Counter(orders=count, seconds=round(time.monotonic() - started))
-    for queue, entries, failed in (("orders", charges, len(declined)), ("receipts", mails, 0)):
-        ledger = [each for each in site.comb.operations(queue) if each["verdict"] != "failed"]
-        results = {each["providerKey"]: (each["verdict"], each["evidence"]["resultId"]) for each in ledger}
-        assert results == {entry["key"]: ("complete", entry["id"]) for entry in entries}
-        assert len(site.comb.dead_letters(queue)) == len(site.comb.operations(queue)) - len(ledger) == failed
-        totals["reconciled"] += sum("decidedBy" in each for each in ledger)
+        await site.place(run.orders[0])  # a restarted web server needs the database until it is ready
+    assert set(run.kills) == set(everything)
+    summary = await run.check_books(comb)
     with capsys.disabled():
-        print(f"\nshop: {json.dumps({**totals, 'kills': kills}, sort_keys=True)}")
+        print(f"\nshop: {summary}")
+
+
+async def test_the_shop_runs_on_two_shards(
+    deployment: Deployment, site: Site, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code = (EXAMPLE / "shop.py").read_text()
+    assert code.count('partition=order["email"]') == 2
+    # The test's directory comes first in PYTHONPATH.
+    (site.directory / "shop.py").write_text(code.replace('partition=order["email"]', 'partition=order["id"]'))
+    site.commands["web"] = [str(site.directory / "shop.py")]
+    shards = [await deployment.add_cluster(), await deployment.add_cluster()]
+    await deployment.publish({"prefix": "orders"}, {"prefix": "receipts", "autoPartitions": True})
+    site.env["COMB_URL"] = shards[0].url
+    run = Run(site, count := max(32, pytestconfig.getoption("orders")), pytestconfig.getoption("seed"))
+    everything, victims = ["worker 1", "worker 2", "relay 1", "shard 0", "shard 1"], list[str]()
+    stride = min(100, count // 7)
+    strides = range(0, count, stride)
+
+    async def outage(orders: list[dict[str, Any]]) -> None:
+        """The orders of shard 0 are finished while shard 1 is down."""
+        shards[1].kill()
+        ends_at = time.monotonic() + pytestconfig.getoption("outage")
+        await run.place(orders)
+        ids = ", ".join(f"'{order['id']}'" for order in orders if owner(order["id"]) == 0)
+        await run.reaches(f"bool_and(paid OR cancelled IS NOT NULL OR id NOT IN ({ids}))")
+        await until(lambda: time.monotonic() >= ends_at, pytestconfig.getoption("outage") + 1)
+        shards[1].start()
+
+    async def move() -> None:
+        """Only the map tells the shop about the new nodes, after all that it knows are gone."""
+        for _ in range(3):
+            await shards[1].grow()
+            await shards[1].shrink()
+        await deployment.publish()
+
+    await run.open()
+    for turn, first in enumerate(strides):
+        await run.reaches(f"count(charge) + count(cancelled) > {first - stride} AND count(charge) > 0")
+        orders = run.orders[first : first + stride]
+        if turn == len(strides) // 3:
+            await outage(orders)
+            continue
+        placing = asyncio.create_task(run.place(orders))
+        await run.reaches(f"count(*) >= {min(count, first + run.rng.randint(stride // 3, stride))}")
+        if turn == 2 * len(strides) // 3:
+            await move()
+        else:
+            victims = victims or run.rng.sample(everything, len(everything))
+            run.kills[victim := victims.pop()] += 1
+            if victim in COMMANDS:
+                run.start(victim)
+            else:
+                (await shards[int(victim[-1])].leader()).start()
+        await placing
+    assert set(run.kills) == set(everything)
+    summary = await run.check_books(*shards)
+
+    # Each order is alone in its partition, on its own shard, and its charge precedes its receipt.
+    for order in run.orders:
+        shard, is_paid = shards[owner(order["id"])], order["cents"] <= 90000
+        assert await stored_ids(shard, order["id"], "orders") == [order["id"]]
+        assert await stored_ids(shard, order["id"], "receipts") == [order["id"]] * is_paid
+    for mail in await site.books("mails"):
+        assert int(mail["order"]["charge"].removeprefix("charge-")) < int(mail["id"].removeprefix("mail-"))
+    with capsys.disabled():
+        print(f"\nshop on two shards: {summary}")

@@ -1,0 +1,162 @@
+"""Rows of the outbox that are duplicates, or that the daemon rejects."""
+
+import json
+from collections import Counter
+from typing import Any
+
+import pytest
+from aiohttp import web
+from comb_worker import Push, Unavailable, outbox
+from comb_worker.testing import Daemon
+from doubles import proxy_to, serve
+from shop import until
+from outboxes import Database, configure, each_language, each_relay, running, take
+
+
+@each_language
+async def test_repeated_transaction_ids_are_deduplicated(
+    db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.push("q", "pushed", transaction_id="c")
+    for name in "abcdade":
+        db.add(name, transaction_id=name)
+    await relay().drain()
+    assert (take(comb), db.counts()) == (["pushed", *"abde"], (0, 0))
+    assert "'q','c'" in caplog.text.replace('"', "'").replace(" ", "")
+
+
+@each_language
+async def test_duplicates_take_few_requests(db: Database, comb: Daemon, relay: Any) -> None:
+    configure(comb, dedupWindowSeconds=3600, autoPartitions=8)
+    comb.client.push_many(Push("q", "first", transaction_id=str(number)) for number in range(0, 200, 2))
+    with db.transaction() as connection:
+        for number in range(400):
+            outbox.add(connection, "q", number, transaction_id=str(number // 2))
+    async with proxy_to(comb.url) as proxy:
+        await relay(proxy.url).drain()
+    stored = Counter(each for number in range(8) for each in take(comb, f"Default-{number}"))
+    assert stored == Counter(["first"] * 100 + list(range(2, 400, 4)))
+    assert proxy.writes <= 6 and db.counts() == (0, 0)
+
+
+@each_language
+async def test_duplicates_with_a_daemon_that_cannot_check_pushes(db: Database, comb: Daemon, relay: Any) -> None:
+    async def outdated(request: web.BaseRequest) -> web.Response:
+        if request.path.endswith("/push/check"):
+            return web.json_response({"code": "no_such_route", "error": "not found"}, status=404)
+        return await proxy.handle(request)
+
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.request("PUT", "/api/v1/contracts/q/billing", {})
+    comb.client.push("q", 1, transaction_id="stored")
+    db.add(1, 2, transaction_id="stored")
+    db.add(3)
+    async with proxy_to(comb.url) as proxy, serve(outdated) as url:
+        await relay(url).drain()
+    assert (take(comb), db.counts()) == ([1, 3], (1, 1))
+
+
+@each_language
+async def test_equal_ids_stay_separate_without_deduplication(db: Database, comb: Daemon, relay: Any) -> None:
+    db.add(1, 1, 2, transaction_id="same")
+    db.add(3)
+    await relay().drain()
+    assert take(comb) == [1, 1, 2, 3]
+
+
+@each_relay
+async def test_a_reused_id_with_other_data_is_kept_and_blocks_nothing(
+    db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    configure(comb, dedupWindowSeconds=3600)
+    comb.client.request("PUT", "/api/v1/contracts/q/billing", {})
+    comb.client.push("q", 10, transaction_id="stored")
+    db.add(10, 11, transaction_id="stored")
+    db.add(20, 21, 20, transaction_id="new")
+    await relay().drain()
+    db.add(30)
+    await relay().drain()
+    assert (take(comb), db.counts(), caplog.text.count("payload_differs")) == ([10, 20, 30], (2, 2), 2)
+    assert len(db.sql("SELECT 1 FROM comb_outbox WHERE error LIKE '%payload_differs%' AND retry_at > '2070-01-01'")) == 2
+    db.sql("UPDATE comb_outbox SET transaction_id = token, retry_at = NULL")
+    await relay().drain()
+    assert (take(comb), db.counts()) == ([11, 21], (0, 0))
+
+
+@each_relay
+async def test_a_rejected_row_for_automatic_partitions_blocks_nothing(db: Database, comb: Daemon, relay: Any) -> None:
+    # The queue does not exist yet.
+    options = {"autoPartitions": 2, "maxBacklog": {"bytes": 100_000}}
+    comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["auto"], "options": options})
+    db.add("x" * 300_000, "x" * 200_000, json.loads("[" * 200 + "]" * 200), *range(300), queue="auto")
+    db.add("x" * 300_000, "waits", queue="auto", partition="named")
+    db.add("x" * 300_000, "waits")
+    await relay().drain()
+    assert sorted(take(comb, "Default-0", "auto") + take(comb, "Default-1", "auto")) == list(range(300))
+    assert db.counts() == (7, 5)
+    db.sql("UPDATE comb_outbox SET payload = '0', retry_at = NULL WHERE error IS NOT NULL")
+    await relay().drain()
+    assert (take(comb, "named", "auto"), take(comb), db.counts()) == ([0, "waits"], [0, "waits"], (0, 0))
+
+
+@each_language
+async def test_a_partition_quota_does_not_delay_existing_partitions(db: Database, comb: Daemon, relay: Any) -> None:
+    comb.client.push("q", 1)
+    comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["q"], "quotas": {"partitions": 1}})
+    for partition in ("a", "b", "c", "Default"):
+        db.add(2, partition=partition)
+    await relay().drain()
+    assert (take(comb), db.counts()) == ([1, 2], (3, 3))
+
+
+@each_relay
+async def test_a_rejected_row_blocks_only_its_partition(
+    db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    invalid = {"large": "x" * 300_000, "huge": "x" * 5_000_000, "deep": json.loads("[" * 200 + "]" * 200), "edited": 7}
+    for partition, payload in invalid.items():
+        db.add(1, payload, 3, partition=partition)
+    db.sql("UPDATE comb_outbox SET payload = '{' WHERE payload = '7'")
+    db.add(*(fit_separately := [letter * 200_000 for letter in "abc"]))
+    async with running(relay()):
+        await until(lambda: db.counts() == (8, 4))
+        assert take(comb) == fit_separately
+        assert [take(comb, partition) for partition in invalid] == [[1]] * 4
+        assert "limits.atomic_group_bytes" in caplog.text and "blocks the partition 'deep'" in caplog.text
+        db.sql("DELETE FROM comb_outbox WHERE error IS NOT NULL AND partition_key = 'huge'")
+        db.sql("UPDATE comb_outbox SET payload = '2' WHERE error IS NOT NULL")
+        await db.emptied()
+    assert [take(comb, partition) for partition in invalid] == [[2, 3], [3], [2, 3], [2, 3]]
+
+
+@each_relay
+async def test_a_full_queue_does_not_delay_others(db: Database, comb: Daemon, relay: Any) -> None:
+    configure(comb, "full", maxBacklog={"messages": 3})
+    with db.transaction() as connection:
+        for number in range(600):
+            outbox.add(connection, "full", number, partition=str(number % 200))
+    db.add("other")
+    async with running(relay()):
+        assert await until(lambda: take(comb)) == ["other"]
+        errors = db.sql("SELECT error FROM comb_outbox WHERE error IS NOT NULL")
+        assert len(errors) < 100 and "backlog_full" in errors[0][0]
+        configure(comb, "full", maxBacklog={"messages": 1000})
+        await db.emptied()
+    assert take(comb, "3", "full") == [3, 203, 403]
+
+
+@each_language
+async def test_an_outage_rejects_no_row(db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
+    db.add(1)
+    async with running(relay()):
+        await db.emptied()
+        comb.kill()
+        db.add(2)
+        await until(lambda: "retrying" in caplog.text)
+        with pytest.raises(Unavailable):
+            await relay().drain()
+        assert db.counts() == (1, 0)
+        comb.restart()
+        await db.emptied()
+    assert take(comb) == [1, 2]
