@@ -10,19 +10,21 @@ from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
 pytest.register_assert_rewrite("producers", "recurring")
+pytest_plugins = ["outboxes"]
 
 LIBRARIES = ["python", "rust", "typescript"]
 # Synchronous Python differs only in how it calls handlers and sends the client's requests.
 SYNCHRONOUS = re.compile(
     "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
     "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
-    "|cancelled_by_its_id|is_cancelled_before"
+    "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push"
 )
 SLOWEST = re.compile("test_kills|test_tutorial|a_failover|containment")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--orders", type=int, default=120, help="number of orders in the kill test")
+    parser.addoption("--outage", type=float, default=3, help="seconds for which a shard of the shop is down")
     parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
     parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults")
     parser.addoption("--language", action="append", choices=LANGUAGES, help="test only this library; repeatable")
@@ -60,7 +62,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         # Each process that runs one of these needs a PostgreSQL server of its own.
         if parameters(item).get("dialect") == "postgresql" or item.path.stem == "test_tutorial":
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+            item.add_marker(pytest.mark.xdist_group(item.path.stem.split("_")[1]))
 
 
 @pytest.fixture(scope="session")

@@ -1,5 +1,6 @@
 //! Delayed messages, which the daemon keeps as timers until they are due.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -9,7 +10,8 @@ use serde_json::json;
 
 use crate::error::Error;
 use crate::message::PushResult;
-use crate::transport::Transport;
+use crate::shards::Map;
+use crate::transport::{Outgoing, Transport};
 
 pub(crate) const TIMERS_PATH: &str = "/api/v1/timers";
 pub(crate) const MAX_OPERATIONS: usize = 256;
@@ -57,20 +59,39 @@ pub(crate) fn explain(error: Error) -> Error {
 
 pub(crate) async fn withdraw(
     transport: &Transport,
-    retry_for: Duration,
+    budget: Duration,
     queue: &str,
     id: &str,
     partition: Option<&str>,
 ) -> Result<bool, Error> {
     let operation = json!({"op": "withdraw", "queue": queue, "txn": id, "partition": partition});
-    let (body, mut is_in_doubt) = (json!({"operations": [operation]}).to_string().into_bytes(), false);
-    let sent = transport.send(Method::POST, TIMERS_PATH, body, retry_for, None, &mut is_in_doubt);
-    let TimerResults { results } = sent.await.map_err(explain)?;
-    let is_cancelled = results.iter().any(|result| result.status == "cancelled");
-    if is_in_doubt && !is_cancelled {
-        return Err(Error::Unavailable(format!(
-            "{id:?} is not pending, but a request without a response may have cancelled it"
-        )));
+    let body = json!({"operations": [operation]}).to_string().into_bytes();
+    let request = Outgoing::new(Method::POST, TIMERS_PATH, body, None);
+    let shards = |map: &Map| match partition {
+        Some(partition) => vec![map.owner_of_message(queue, partition, id)],
+        None => map.shards_of(queue).to_vec(),
+    };
+    // The first round has no resends, so that a shard that is down does not delay a message that another one has.
+    let mut failure = None;
+    for retry_for in [Duration::ZERO, budget] {
+        failure = None;
+        for (_, response) in transport.ask_each(shards, &request, retry_for, |_| false).await {
+            match response {
+                Ok(TimerResults { results }) if results.iter().any(|each| each.status == "cancelled") => {
+                    return Ok(true);
+                }
+                response => failure = failure.or(response.err()),
+            }
+        }
+        if retry_for == budget || !failure.as_ref().is_some_and(|error| transport.may_resend(error)) {
+            break;
+        }
     }
-    Ok(is_cancelled)
+    match failure {
+        Some(error) => Err(explain(error)),
+        None if request.is_in_doubt.load(Ordering::Relaxed) => Err(Error::Unavailable(format!(
+            "{id:?} is not pending, but a request without a response may have cancelled it"
+        ))),
+        None => Ok(false),
+    }
 }

@@ -1,6 +1,7 @@
 //! What consumers and effects share: handling a batch and renewing its lease.
 
 use std::collections::HashSet;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Barrier, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,7 +20,9 @@ use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
 use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
-use crate::transport::{Rejection, Transport, escape, segment};
+use crate::pool::Lender;
+use crate::router::{Placement, Target};
+use crate::transport::{Outgoing, Rejection, Transport, encode, escape, segment};
 
 const POLL_MS: u32 = 20_000;
 /// Without a rate limit, messages may start for this long after their pop or a permit.
@@ -88,6 +91,7 @@ impl Options {
 }
 
 /// A queue, a consumer group and their options.
+#[derive(Clone)]
 pub(crate) struct Subscription {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -118,10 +122,15 @@ impl Subscription {
     }
 }
 
-/// One run of a worker.
+/// One run of a worker, as a subscription sees it on one shard.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
+    pub(crate) placement: Arc<Placement>,
+    /// Set in a running batch of a spread queue.
+    pub(crate) lender: Option<Arc<Lender>>,
+    /// Waits for all subscriptions.
+    pub(crate) prepared: Arc<Barrier>,
     pub(crate) stopping: watch::Receiver<bool>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) started_at: Instant,
@@ -135,7 +144,43 @@ impl Session {
         path: &str,
         body: impl Serialize,
     ) -> Result<T, Error> {
-        self.transport.request(method, path, body, Duration::MAX).await
+        self.try_request(method, path, body, Duration::MAX).await
+    }
+
+    pub(crate) async fn try_request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Serialize,
+        retry_for: Duration,
+    ) -> Result<T, Error> {
+        let request = Outgoing::new(method, path, encode(body)?, None);
+        let sent = pin!(self.transport.send(Target::Queue(&self.placement), &request, retry_for));
+        let error = match self.await_shard(sent).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        // The pool then cancels this task, and starts again on the queue's new shards.
+        if error.is_rerouted() { std::future::pending().await } else { Err(error) }
+    }
+
+    async fn await_shard<F: Future>(&self, request: Pin<&mut F>) -> F::Output {
+        match &self.lender {
+            Some(lender) => lender.lend_during(request).await,
+            None => request.await,
+        }
+    }
+
+    /// Keeps a worker with an invalid handler from taking any message. With shards, one that is down must not delay the others.
+    pub(crate) async fn await_others(&self) {
+        tokio::select! {
+            biased;
+            () = self.transport.router.until(|map| !map.rules.is_empty()) => {}
+            _ = self.prepared.wait() => {}
+        }
+        if let Some(test) = &self.test {
+            test.has_started.store(true, Ordering::SeqCst);
+        }
     }
 
     /// Sends an ack-and-pop request.
@@ -150,7 +195,19 @@ impl Session {
         retry_for: Duration,
     ) -> Result<Response, Error> {
         let hold = Some(self.intake.hold());
-        Ok(Response { hold, ..self.transport.request(Method::POST, path, body, retry_for).await? })
+        let mut response = Response { hold, ..self.try_request(Method::POST, path, body, retry_for).await? };
+        response.failure = match response.pop_error.take().map(Error::from) {
+            Some(error) if error.lacks_queue() => {
+                let Placement { queue, shard, .. } = &*self.placement;
+                self.transport
+                    .create_queue(queue, *shard, None)
+                    .await
+                    .err()
+                    .map(|cause| error.or_cause(cause))
+            }
+            failure => failure,
+        };
+        Ok(response)
     }
 
     pub(crate) fn takes_messages(&self) -> bool {
@@ -172,7 +229,7 @@ impl Session {
         }
         let body = json!({"steps": steps});
         let Results { results } =
-            self.transport.request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
+            self.try_request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
         Ok(results)
     }
 
@@ -260,7 +317,8 @@ impl Batch {
 
     /// Sends the steps now instead of with the acks.
     pub(crate) async fn flush(&mut self, session: &Session) -> Result<Vec<Verdict>, Error> {
-        let results = match self.send_shared().await {
+        let shared = session.await_shard(pin!(self.send_shared())).await;
+        let results = match shared {
             Some(results) => results,
             None => session.steps(&self.steps).await?,
         };
@@ -353,6 +411,9 @@ pub(crate) struct Response {
     pub(crate) acks: Vec<Verdict>,
     pop: Option<Popped>,
     pop_error: Option<Rejection>,
+    /// What is left of `pop_error` after a missing queue is created.
+    #[serde(skip)]
+    failure: Option<Error>,
     #[serde(default)]
     alone: bool,
     pub(crate) limited: Option<bool>,
@@ -377,7 +438,7 @@ impl Response {
                 pause = REJECTED_DELAY;
             }
         }
-        if let Some(error) = self.pop_error.take().map(Error::from) {
+        if let Some(error) = self.failure.take() {
             if !error.is_transient() {
                 return Err(error);
             }
@@ -394,9 +455,9 @@ struct Popped {
 }
 
 /// Delays the next poll while the subscription is paused, and returns its path.
-pub(crate) async fn wait_to_pop(handler: &impl Handler, path: &str) -> String {
+pub(crate) async fn wait_to_pop(handler: &impl Handler, shard: u8, path: &str) -> String {
     if let Some(breaker) = handler.breaker()
-        && let Some(partition) = breaker.wait().await
+        && let Some(partition) = breaker.wait(shard).await
     {
         return partition_path(path, &partition);
     }
@@ -547,8 +608,8 @@ impl Lease {
         message: &Delivery,
         heartbeats: Vec<watch::Sender<Option<Step>>>,
     ) -> Lease {
-        let renewal =
-            renew(session.clone(), message.lease_id.clone(), subscription.options.lease, heartbeats);
+        let session = Session { lender: None, ..session.clone() };
+        let renewal = renew(session, message.lease_id.clone(), subscription.options.lease, heartbeats);
         Lease {
             renewal: tokio::spawn(renewal).abort_handle(),
             is_suspect: popped.alone,
