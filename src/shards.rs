@@ -146,11 +146,11 @@ impl Rule {
         self.shards.len() > 1
     }
 
-    /// The shard of a routing key. Each shard has a contiguous range of slots, and the first one also has what has no key.
+    /// The shard of a routing key. The shards take the slots in turn, and the first one also has what has no key.
     #[must_use]
     pub fn shard(&self, key: Option<&str>) -> u8 {
         let slot = key.map_or(0, |key| crc32fast::hash(key.as_bytes()) as usize % SLOTS);
-        self.shards.get(slot * self.shards.len() / SLOTS).copied().unwrap_or(0)
+        self.shards.get(slot % self.shards.len().max(1)).copied().unwrap_or(0)
     }
 
     /// The routing key of a message.
@@ -263,4 +263,29 @@ fn is_base_url(text: &str) -> bool {
     rest.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', ':']) && !rest.ends_with('/'))
         && text.len() <= TEXT_BYTES_MAX
         && text.bytes().all(is_plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spread(count: u8) -> Rule {
+        Rule { prefix: "orders".into(), shards: (0..count).collect(), auto_partitions: false }
+    }
+
+    #[test]
+    fn the_mapping_is_stable() {
+        let keys = ["c9", "order-4711", "Default", "é客"];
+        assert_eq!(keys.map(|key| spread(64).shard(Some(key))), [19, 15, 3, 49]);
+        assert_eq!(["a{c9}b{x}", "{}{c9}", "{c9", "{{c9}}"].map(routing_key), ["c9", "{}{c9}", "{c9", "{c9"]);
+    }
+
+    #[test]
+    fn a_few_numbered_partitions_use_every_shard() {
+        for (prefix, count) in [("", 2), ("p", 2), ("p", 4), ("partition-", 3), ("partition-", 4)] {
+            let used: BTreeSet<u8> =
+                (0..16).map(|number| spread(count).shard(Some(&format!("{prefix}{number}")))).collect();
+            assert_eq!(used.len(), usize::from(count), "{prefix}");
+        }
+    }
 }

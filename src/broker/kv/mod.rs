@@ -23,7 +23,7 @@ use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, namespace_of};
 use crate::format::row::Space;
-use crate::shards::tag;
+use crate::shards::{shard_in_key, tag};
 use crate::types::{WallTime, enum_table};
 
 /// The namespace of lock permits. No scoped token may use it.
@@ -92,9 +92,12 @@ pub(in crate::broker) fn list(ops: &[Op], parts: &mut Parts<'_>) {
         let keys = if let Action::GetMany(keys) = &op.action { keys } else { std::slice::from_ref(&op.key) };
         for key in keys {
             match (key.0.split_once('\0').unwrap_or_default(), &op.action) {
-                ((LOCK_NAMESPACE, _), Action::GetPrefix { .. }) => {}
+                // A listing of a whole namespace shows what this shard has.
+                ((LOCK_NAMESPACE, _) | (_, ""), Action::GetPrefix { .. }) => {}
                 ((LOCK_NAMESPACE, name), _) => parts.lock(name.split('#').next().unwrap_or_default()),
-                ((namespace, prefix), Action::GetPrefix { .. }) if tag(prefix).is_none() => {
+                ((namespace, prefix), Action::GetPrefix { .. })
+                    if tag(prefix).is_none() && shard_in_key(prefix).is_none() =>
+                {
                     parts.shared(namespace)
                 }
                 ((namespace, name), _) => parts.key(namespace, name),

@@ -9,7 +9,7 @@ async fn contract(api: &Api, queue: &str) -> Answer {
 #[tokio::test]
 async fn one_order_cannot_reach_two_ledgers() {
     let Deployment { shards: [zero, one], .. } = &Deployment::start().await;
-    for (api, partition) in [(zero, "eu"), (one, "us")] {
+    for (api, partition) in [(zero, "eu"), (one, "ca")] {
         ok(contract(api, "orders").await);
         rejected(push(api, "orders", partition, "4711").await, 422, "cross_shard");
         let timer = json!({"op": "push", "queue": "orders", "partition": partition, "txn": "4711", "data": 1, "delayMs": 1});
@@ -18,9 +18,9 @@ async fn one_order_cannot_reach_two_ledgers() {
             ok(push(api, "orders", partition, id).await);
         }
     }
-    rejected(push(zero, "orders", "Default", "us").await, 422, "cross_shard");
+    rejected(push(one, "orders", "Default", "eu").await, 422, "cross_shard");
     ok(contract(one, "jobs").await);
-    ok(push(one, "jobs", "Default", "us").await);
+    ok(push(one, "jobs", "Default", "ca").await);
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn a_contract_is_rejected_if_its_keys_would_not_determine_the_shard() {
 #[tokio::test]
 async fn a_replayed_dead_letter_keeps_its_routing_key() {
     let Deployment { shards: [_, one], .. } = &Deployment::start().await;
-    ok(push(one, "jobs", "", "us").await);
+    ok(push(one, "jobs", "", "ca").await);
     let mut ack = lease(one, "jobs").await;
     ack["status"] = json!("dlq");
     ok(one.post("/api/v1/ack", &ack).await);

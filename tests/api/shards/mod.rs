@@ -1,4 +1,4 @@
-//! Deployments of two daemons. With two shards, the routing key `eu` belongs to shard 0, and `us` and `c9` to shard 1.
+//! Deployments of two daemons. With two shards, the routing key `eu` belongs to shard 0, and `ca`, `c9` and `Default` to shard 1.
 
 mod evidence;
 mod map;

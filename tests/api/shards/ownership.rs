@@ -17,29 +17,29 @@ fn put(namespace: &str, key: &str) -> Value {
 #[tokio::test]
 async fn a_misdirected_request_names_the_owner_and_changes_nothing() {
     let Deployment { shards: [zero, one], .. } = &Deployment::start().await;
-    let mixed = json!({"items": [message("orders", "eu", "1"), message("orders", "us", "2")]});
+    let mixed = json!({"items": [message("orders", "eu", "1"), message("orders", "ca", "2")]});
     let error = rejected(zero.post("/api/v1/push", &mixed).await, 421, "wrong_shard");
     assert_eq!(error["owner"], json!({"shard": 1, "urls": [one.daemon.url()]}));
     assert_eq!(zero.get("/api/v1/pop/queue/orders").await.status, 204);
 
     let operations = |operation: Value| json!({"operations": [operation]});
-    let import = json!({"queue": "orders", "partition": "us", "transactionId": "1", "payload": 1,
+    let import = json!({"queue": "orders", "partition": "ca", "transactionId": "1", "payload": 1,
         "messageId": "0193aaaa-0000-7000-8000-000000000001"});
     for (path, body) in [
-        ("push", json!({"items": [message("orders", "eu-{us}", "1")]})),
+        ("push", json!({"items": [message("orders", "eu-{ca}", "1")]})),
         ("push", json!({"items": [message("jobs", "", "c9")]})),
         ("push", json!({"items": [message("one.a", "eu", "1")]})),
         ("push/check", mixed),
         ("import", import),
         ("configure", json!({"queue": "one.b"})),
-        ("kv", operations(put("orders", "{us}k"))),
+        ("kv", operations(put("orders", "{ca}k"))),
         ("kv", operations(put("plain", "comb-shard-1:k"))),
         ("kv", operations(put("queen-locks", "one#0"))),
-        ("locks", operations(json!({"op": "acquire", "name": "orders{us}", "ttlSeconds": 5}))),
+        ("locks", operations(json!({"op": "acquire", "name": "orders{ca}", "ttlSeconds": 5}))),
         (
             "timers",
             operations(
-                json!({"op": "push", "queue": "orders", "partition": "us", "txn": "1", "data": 1, "delayMs": 1}),
+                json!({"op": "push", "queue": "orders", "partition": "ca", "txn": "1", "data": 1, "delayMs": 1}),
             ),
         ),
         ("ephemeral/push", json!({"queue": "one.c", "messages": [{"payload": 1}]})),
@@ -53,10 +53,10 @@ async fn a_misdirected_request_names_the_owner_and_changes_nothing() {
     }
     for path in [
         "pop/queue/one",
-        "pop/queue/orders/partition/us",
+        "pop/queue/orders/partition/ca",
         "dlq?queue=one",
-        "kv/orders/%7Bus%7Dk",
-        "timers/orders/us",
+        "kv/orders/%7Bca%7Dk",
+        "timers/orders/ca",
     ] {
         misdirected(zero.get(&format!("/api/v1/{path}")).await, 1);
     }
@@ -89,7 +89,7 @@ async fn an_ack_or_an_extension_that_reaches_another_shard_is_rejected() {
     ok(push(zero, "orders", "eu", "1").await);
     one.daemon.kill();
     one.daemon.restart();
-    ok(push(one, "orders", "us", "1").await);
+    ok(push(one, "orders", "ca", "1").await);
     let acks = [lease(zero, "orders").await, lease(one, "orders").await];
     assert_eq!(acks.each_ref().map(|ack| &ack["partitionId"]), ["1", "281474976710657"]);
     for (owner, other, ack) in [(0, one, &acks[0]), (1, zero, &acks[1])] {
@@ -104,12 +104,12 @@ async fn an_ack_or_an_extension_that_reaches_another_shard_is_rejected() {
 #[tokio::test]
 async fn a_transaction_fails_if_its_names_only_happen_to_share_a_shard() {
     let Deployment { shards: [zero, one], .. } = &Deployment::start().await;
-    ok(push(one, "orders", "us", "first").await);
+    ok(push(one, "orders", "ca", "first").await);
     let ack = lease(one, "orders").await;
-    let (us, c9) = (message("orders", "us", "1"), message("orders", "c9", "2"));
+    let (ca, c9) = (message("orders", "ca", "1"), message("orders", "c9", "2"));
     for body in [
-        json!({"operations": [pushes(&[us.clone(), c9.clone()])]}),
-        json!({"operations": [pushes(&[us.clone(), message("one", "us", "3")])]}),
+        json!({"operations": [pushes(&[ca.clone(), c9.clone()])]}),
+        json!({"operations": [pushes(&[ca.clone(), message("one", "ca", "3")])]}),
         json!({"operations": [pushes(&[message("one", "p", "3"), message("plain", "p", "4")])]}),
         json!({"operations": [ack, pushes(std::slice::from_ref(&c9))]}),
         json!({"operations": [ack], "kv": [put("orders", "{c9}k")]}),
@@ -123,10 +123,10 @@ async fn a_transaction_fails_if_its_names_only_happen_to_share_a_shard() {
             "{result}"
         );
     }
-    let tagged = json!({"operations": [ack, pushes(&[message("jobs", "invoices-{us}", "1")])], "kv": [put("orders", "{us}k")]});
+    let tagged = json!({"operations": [ack, pushes(&[message("jobs", "invoices-{ca}", "1")])], "kv": [put("orders", "{ca}k")]});
     assert_eq!(transact(one, tagged).await["success"], true);
 
-    let split = json!({"shardLocal": true, "operations": [pushes(&[us, c9])], "kv": [put("outbox", "comb-shard-1:k")]});
+    let split = json!({"shardLocal": true, "operations": [pushes(&[ca, c9])], "kv": [put("outbox", "comb-shard-1:k")]});
     misdirected(zero.post("/api/v1/transaction", &split).await, 1);
     assert_eq!(transact(one, split).await["success"], true);
 }
@@ -155,14 +155,14 @@ async fn a_timer_or_a_schedule_cannot_move_to_another_shard() {
             "txn": "1", "delayMs": 600_000, "payload": "MQ=="}]})
     };
     ok(zero.post("/api/v1/timers", &timer("{eu}remind", "eu")).await);
-    rejected(one.post("/api/v1/timers", &timer("{eu}remind", "us")).await, 422, "cross_shard");
+    rejected(one.post("/api/v1/timers", &timer("{eu}remind", "ca")).await, 422, "cross_shard");
     misdirected(one.delete("/api/v1/timers/orders/%7Beu%7Dremind").await, 0);
 
     let schedule = |partition: &str| json!({"everySeconds": 3600, "partition": partition});
-    ok(zero.put("/api/v1/schedules/orders/nightly", &schedule("Default")).await);
-    rejected(one.put("/api/v1/schedules/orders/nightly", &schedule("us")).await, 422, "cross_shard");
-    ok(one.put("/api/v1/schedules/orders/%7Bus%7Dnightly", &schedule("us")).await);
-    misdirected(one.get("/api/v1/schedules/orders/nightly").await, 0);
+    ok(one.put("/api/v1/schedules/orders/nightly", &schedule("Default")).await);
+    rejected(zero.put("/api/v1/schedules/orders/nightly", &schedule("eu")).await, 422, "cross_shard");
+    ok(zero.put("/api/v1/schedules/orders/%7Beu%7Dnightly", &schedule("eu")).await);
+    misdirected(zero.get("/api/v1/schedules/orders/nightly").await, 1);
 }
 
 #[tokio::test]
@@ -185,9 +185,9 @@ async fn a_group_that_reaches_a_shard_late_starts_at_the_same_time_there() {
     let register = async |api: &Api, body: Value| {
         ok(api.post("/api/v1/consumer-groups/g/queues/orders/register", &body).await)
     };
-    ok(push(one, "orders", "us", "before").await);
+    ok(push(one, "orders", "ca", "before").await);
     let start = register(zero, json!({"start": "new"})).await;
-    ok(push(one, "orders", "us", "after").await);
+    ok(push(one, "orders", "ca", "after").await);
     assert_eq!(register(one, json!({})).await, json!({"start": null}));
     assert_eq!(register(one, start.clone()).await, start);
     assert_eq!(register(one, json!({"start": "all"})).await, start);
@@ -198,7 +198,7 @@ async fn a_group_that_reaches_a_shard_late_starts_at_the_same_time_there() {
 async fn a_shard_without_a_consumer_reports_it() {
     let Deployment { shards: [zero, one], .. } = &Deployment::start().await;
     ok(push(zero, "orders", "eu", "1").await);
-    ok(push(one, "orders", "us", "1").await);
+    ok(push(one, "orders", "ca", "1").await);
     lease(zero, "orders").await;
     testkit::problems::expect(one, "no_consumer").await;
 }

@@ -9,4 +9,4 @@ done
 COMB_URL="$(jq -r '.shards[1].url' trial.json)"
 block try-it 2
 expect 'orders +on the shards 0, 1, 2, 3'
-holds orders '{"total": 5}' --partition us
+holds orders '{"total": 5}' --partition ca

@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,6 +14,7 @@ use crate::error::Error;
 use crate::nodes::Nodes;
 use crate::shards::Map;
 
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The part of a queue that one shard has.
@@ -108,8 +110,35 @@ impl Router {
     }
 
     /// Adopts the map in a response if it is newer. Returns the owner that it names, unless its map is out of date.
-    pub(crate) fn learn(&self, body: &[u8]) -> Option<u8> {
-        let Description { shard, map, active, owner } = serde_json::from_slice(body).ok()?;
+    ///
+    /// A shard that was replaced can be started again by mistake, so the first map is compared with those of the others.
+    pub(crate) async fn learn(&self, body: &[u8], token: Option<&str>) -> Option<u8> {
+        let (mut first, known): (Description, _) = (serde_json::from_slice(body).ok()?, self.routes());
+        if known.map.version == 0 && first.map.shards.len() > 1 {
+            let Description { shard, map, .. } = serde_json::from_slice(body).ok()?;
+            let routes = self.connect(map, shard, &known);
+            let others = routes.links.iter().enumerate().filter(|(number, _)| *number != usize::from(shard));
+            let urls = others.filter_map(|(_, link)| link.as_ref().ok()).flat_map(|link| link.nodes.urls());
+            for other in
+                join_all(urls.map(|url| self.ask(url, token, CONFIRM_TIMEOUT))).await.into_iter().flatten()
+            {
+                let is_same = other.active != Some(false) && other.map.deployment == first.map.deployment;
+                if is_same && other.map.version > first.map.version {
+                    (first.map, first.owner) = (other.map, None);
+                }
+            }
+        }
+        self.adopt(first)
+    }
+
+    async fn ask(&self, url: &str, token: Option<&str>, timeout: Duration) -> Option<Description> {
+        let request = self.http.get(format!("{url}/api/v1/shards")).timeout(timeout);
+        let response =
+            token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth).send().await.ok()?;
+        serde_json::from_slice(&response.bytes().await.ok()?).ok()
+    }
+
+    fn adopt(&self, Description { shard, map, active, owner }: Description) -> Option<u8> {
         let mut is_current = false;
         self.routes.send_if_modified(|routes| {
             let (known, is_first) = (&routes.map, routes.map.version == 0);
@@ -160,11 +189,11 @@ impl Router {
         }
         *next = now + REFRESH_INTERVAL;
         for nodes in self.all_nodes(&routes) {
-            let url = format!("{}/api/v1/shards", nodes.url(fastrand::usize(..nodes.count())));
-            let request = self.http.get(url).timeout(2 * REFRESH_INTERVAL);
-            let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);
-            let router = Arc::clone(self);
-            tokio::spawn(async move { router.learn(&request.send().await.ok()?.bytes().await.ok()?) });
+            let url = nodes.url(fastrand::usize(..nodes.count())).to_owned();
+            let (router, token) = (Arc::clone(self), token.map(str::to_owned));
+            tokio::spawn(async move {
+                router.adopt(router.ask(&url, token.as_deref(), 2 * REFRESH_INTERVAL).await?)
+            });
         }
     }
 }

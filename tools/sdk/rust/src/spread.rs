@@ -85,7 +85,9 @@ impl Transport {
         let exists = |preview: &Value| preview.get("exists") == Some(&Value::Bool(true));
         let source = previews.iter().flatten().find(|preview| exists(preview));
         let is_new = source.is_none();
-        if let Some(options) = source.and_then(|preview| preview.get("own")) {
+        if let Some(mut options) = source.and_then(|preview| preview.get("own")?.as_object().cloned()) {
+            // Otherwise the copied `retryDelay` would turn it on.
+            options.entry("retryDelayEnforced").or_insert(false.into());
             body = json!({"queue": queue, "options": options});
         }
         for (each, preview) in shards.into_iter().zip(previews) {

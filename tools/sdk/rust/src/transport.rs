@@ -308,7 +308,7 @@ impl Transport {
         }
         let result = tokio::select! {
             biased;
-            result = self.exchange(base, nodes.count() == 1, path, request.body(body.clone()), owner) => result,
+            result = self.exchange(base, nodes.count() == 1, path, request.body(body.clone()), (token, owner)) => result,
             () = nodes.replaced(node, token) => {
                 Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
             }
@@ -326,7 +326,7 @@ impl Transport {
         is_only_node: bool,
         path: &str,
         request: RequestBuilder,
-        owner: &mut Option<u8>,
+        (token, owner): (Option<&str>, &mut Option<u8>),
     ) -> Result<T, Error> {
         let failed = |error| match root_cause(&error) {
             cause if is_only_node && cause.contains("invalid peer certificate") => {
@@ -341,7 +341,7 @@ impl Transport {
         let body = response.bytes().await.map_err(failed)?;
         let body: &[u8] = if status == 204 { b"null" } else { &body };
         if status == 421 {
-            *owner = self.router.learn(body);
+            *owner = self.router.learn(body, token).await;
         }
         let parsed = match status {
             ..300 => serde_json::from_slice(body).map(Ok),
