@@ -310,3 +310,9 @@ export interface Storage {
   remote: { segments: number; bytes: number; cacheBytes: number } | null;
   commitLatency: { upToMs: number | null; count: number }[];
 }
+
+export interface Sharding {
+  shard: number | null;
+  active: boolean;
+  map: { shards: { urls: string[] }[] } | null;
+}

@@ -33,6 +33,7 @@ import { links, navigate, params, useRoute } from "../router";
 import { useIdentity, usePermissions } from "../session";
 import { Shortcuts } from "./keyboard";
 import { SECTIONS } from "./sections";
+import { ShardNotice } from "./shards";
 import { ThemePicker } from "./theme";
 
 function page(section: string, item: string, summary: Resource<Summary>) {
@@ -201,6 +202,7 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
               </div>
             </header>
             <main ref={main} tabIndex={-1}>
+              <ShardNotice />
               {section !== "/" && <ProblemNotices only={isOutage} />}
               {health.data && !health.error && <Recovery health={health.data} />}
               {page(section, item, summary)}
