@@ -30,6 +30,9 @@ function positionOf(probe: number, searching: boolean): number {
   return [100, 50, 0][probe] ?? (probe % 2 ? 100 : Math.floor(Math.random() * 100));
 }
 
+/** Automatic partitions have the same names on every shard. */
+type Place = { shard: number; partition: string };
+
 /** Opens after `limit` operations in a row had an unknown outcome. While it is open, one probe runs at a time. */
 export class Breaker {
   // One message that keeps failing says nothing about the others, so each operation counts once.
@@ -46,7 +49,7 @@ export class Breaker {
   #repeatAt = 0;
   #popAt = 0;
   #stayUntil = 0;
-  #followed = "";
+  #followed: Place = { shard: 0, partition: "" };
   #depth = 0;
   #spare = 0;
   #followsNext = false;
@@ -68,36 +71,40 @@ export class Breaker {
     return this.isOpen || now() < this.#stayUntil ? this.#position : 0;
   }
 
+  #follows({ shard, partition }: Place): boolean {
+    return shard === this.#followed.shard && partition === this.#followed.partition;
+  }
+
   #blocks(until: number): boolean {
     return this.isOpen && (this.#probing || now() < until);
   }
 
   /** Returns when a message may be popped, with the partition if the probe needs a certain one. */
-  async wait(): Promise<string | undefined> {
+  async wait(shard: number): Promise<string | undefined> {
     while (this.#blocks(Math.max(this.#probeAt, this.#popAt))) await this.session.sleep(0.1);
-    const follows = this.#followsNext;
-    this.#followsNext = false;
+    const follows = this.#followsNext && shard === this.#followed.shard;
+    if (follows) this.#followsNext = false;
     const isQuick = !follows && this.#searching && now() < this.#probeAt + this.#delay;
     this.#popAt = now() + (isQuick ? SEARCH_SECONDS : Math.max(1, this.#delay / MAX_PROBE_SECONDS));
-    return follows ? this.#followed : undefined;
+    return follows ? this.#followed.partition : undefined;
   }
 
   /** The delay for a repeat that is in the way of the search. It grows, so that the search gets past all. */
-  deferral(operation: string, partition: string): number | undefined {
+  deferral(operation: string, place: Place): number | undefined {
     if (!this.isOpen || !this.#failed.has(operation)) return undefined;
     this.#position = 100; // from there, the daemon looks furthest for a new message
     if (!this.#depth || now() >= this.#defersUntil) return undefined;
-    if (partition === this.#followed) [this.#followsNext, this.#popAt] = [true, now()];
+    if (this.#follows(place)) [this.#followsNext, this.#popAt] = [true, now()];
     return Math.min(1 + now() - this.#followedAt, MAX_BACKOFF_SECONDS);
   }
 
   /** Runs `attempt` if the handler may be called, and returns undefined otherwise. */
-  admit(operation: string, partition: string, attempt: () => Promise<boolean>): Promise<boolean> | undefined {
+  admit(operation: string, place: Place, attempt: () => Promise<boolean>): Promise<boolean> | undefined {
     if (!this.isOpen) return attempt();
     // Repeats wait longer, because each uses up a failure budget.
     if (this.#blocks(this.#failed.has(operation) ? this.#repeatAt : this.#probeAt)) {
       // Another probe came in between.
-      if (this.#depth && partition === this.#followed && !this.#failed.has(operation)) this.#followsNext = true;
+      if (this.#depth && this.#follows(place) && !this.#failed.has(operation)) this.#followsNext = true;
       return undefined;
     }
     this.#probing = true;
@@ -114,7 +121,7 @@ export class Breaker {
     this.#followsNext = false;
   }
 
-  unknown(operation: string, partition: string, resolvesItself: boolean): void {
+  unknown(operation: string, place: Place, resolvesItself: boolean): void {
     const wasOpen = this.isOpen;
     const isNew = !this.#failed.has(operation);
     if (isNew) {
@@ -129,12 +136,12 @@ export class Breaker {
     if (!wasOpen && this.#tolerance > 1) [this.#probes, this.#delay] = [FIRST_PROBES, 1];
     const { depth, width } = resolvesItself ? SEARCH_FACTORS : MANUAL_SEARCH_FACTORS;
     if (this.#probes === FIRST_PROBES && isNew) {
-      this.#followed = partition;
+      this.#followed = place;
       this.#depth = depth * this.limit;
       this.#followedAt = now();
       this.#probes++;
     }
-    if (this.#depth && partition === this.#followed && isNew) {
+    if (this.#depth && this.#follows(place) && isNew) {
       this.#defersUntil = now() + DEFER_SECONDS;
       this.#depth--;
       this.#followsNext = true;

@@ -5,13 +5,16 @@ import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
 import { isDelayed, MAX_OPERATIONS, withdraw } from "./delays.js";
-import { ConfigurationError } from "./errors.js";
+import { CombError, ConfigurationError, hasCode, withResults } from "./errors.js";
 import { uuid7 } from "./ids.js";
 import { type Json, stringify } from "./json.js";
 import { type Logger, show } from "./log.js";
-import { ackItem, parseMessages, query } from "./messages.js";
-import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Pop, Push, PushResult } from "./messages.js";
+import { ackItem } from "./messages.js";
+import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Push, PushResult } from "./messages.js";
+import { Popper } from "./popper.js";
 import { type Encoded, Producer } from "./producer.js";
+import { type KnownMap, shardOfId } from "./shards.js";
+import { search } from "./spread.js";
 import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
@@ -51,14 +54,6 @@ export interface PopOptions extends Abortable {
   reserve?: boolean;
 }
 
-export function popQuery(
-  { group = "", batch = 1, waitSeconds, leaseSeconds = 0, reserve = false }: PopOptions,
-  start = "all",
-): string {
-  const wait = waitSeconds ? { wait: true, timeout: Math.ceil(waitSeconds * 1000) } : {};
-  return query({ consumerGroup: group, batch, leaseSeconds, reserve, subscriptionMode: start, ...wait });
-}
-
 /** @internal */
 export const PUSH_CHECKS = {
   queue: is.required(is.name),
@@ -74,13 +69,14 @@ export const PUSH_CHECKS = {
   at: is.rule("a valid Date", (value) => types.isDate(value) && !Number.isNaN(value.getTime())),
 };
 
-/** A connection pool for one daemon or cluster. Idle connections do not keep the process alive. */
+/** A connection pool for a daemon, a cluster or a deployment of shards. Idle connections do not keep the process alive. */
 export class Client {
   /** @internal */
   readonly transport: Transport;
   readonly #retryFor: number;
   readonly #producer: Producer;
   readonly #delayedProducer: Producer;
+  readonly #popper: Popper;
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -99,11 +95,12 @@ export class Client {
     this.#retryFor = options.retryForSeconds ?? 30;
     this.#producer = new Producer(this.transport, this.#retryFor, false);
     this.#delayedProducer = new Producer(this.transport, this.#retryFor, true);
+    this.#popper = new Popper(this.transport, this.#retryFor);
   }
 
-  /** The URL in use: the leader's, if one is known. */
+  /** The configured URL in use: the leader's, if one is known. */
   get url(): string {
-    return this.transport.nodes.current;
+    return this.transport.deployment.configured.current;
   }
 
   /** Closes the connections. A later request opens new ones. */
@@ -111,7 +108,11 @@ export class Client {
     this.transport.connections.close();
   }
 
-  /** Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend. */
+  /**
+   * Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend.
+   *
+   * With shards it goes to shard 0, and from there to the shard that owns its names.
+   */
   async request<T = unknown>(method: string, path: string, body?: unknown, options: Abortable = {}): Promise<T> {
     checkOptions(options, { signal: is.signal });
     if (!/^\/[!-~]*$/.test(path))
@@ -127,7 +128,8 @@ export class Client {
   /**
    * Stores messages with one request. Those for the same partition are stored atomically and in order.
    *
-   * Delayed messages follow in requests of their own, so after an error a part may be stored.
+   * Delayed messages follow in requests of their own, and each shard gets its own. After an error a part may
+   * therefore be stored, which the error's `results` shows.
    */
   async pushMany(messages: Iterable<Push>, options: Abortable = {}): Promise<PushResult[]> {
     checkOptions(options, { signal: is.signal });
@@ -138,7 +140,7 @@ export class Client {
         throw new ConfigurationError("delaySeconds and at are both set; pass only one");
       // A copy, because the caller may change its objects as soon as this function returns its promise.
       const copies = { data: stringify(data), headers: { ...headers }, at: at && new Date(at) };
-      return { queue, partition, transactionId, delaySeconds, ...copies };
+      return { queue, partition, transactionId, hasGeneratedId: !push.transactionId, delaySeconds, ...copies };
     });
     if (!pushes.length) return [];
     return sending(
@@ -149,17 +151,16 @@ export class Client {
   }
 
   async #store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
-    const delayed = pushes.filter(isDelayed);
-    if (!delayed.length) return this.#producer.store(pushes, context, signal);
-    // The immediate messages go first, to keep their position among concurrent calls.
-    const immediate = pushes.filter((push) => !isDelayed(push));
-    const stored = immediate.length ? await this.#producer.store(immediate, context, signal) : [];
-    const timers: PushResult[] = [];
-    while (delayed.length)
-      timers.push(...(await this.#delayedProducer.store(delayed.splice(0, MAX_OPERATIONS), context, signal)));
-    stored.reverse();
-    timers.reverse();
-    return pushes.map((push) => (isDelayed(push) ? timers : stored).pop()!);
+    const [immediate, delayed] = [pushes.filter((push) => !isDelayed(push)), pushes.filter(isDelayed)];
+    try {
+      // The immediate messages go first, to keep their position among concurrent calls.
+      if (immediate.length) await this.#producer.store(immediate, context, signal);
+      while (delayed.length) await this.#delayedProducer.store(delayed.splice(0, MAX_OPERATIONS), context, signal);
+    } catch (error) {
+      const results = pushes.map(({ result }) => result);
+      throw error instanceof CombError && results.some(Boolean) ? withResults(error, results) : error;
+    }
+    return pushes.map(({ result }) => result!);
   }
 
   /**
@@ -188,9 +189,7 @@ export class Client {
       reserve: is.flag,
       signal: is.signal,
     });
-    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}`;
-    const limits = { retryFor: this.#retryFor, wait: options.waitSeconds, signal: options.signal };
-    const messages = parseMessages(await this.transport.request<Pop>("GET", path, null, limits), queue);
+    const messages = await this.#popper.pop(queue, options);
     // Callers build their own acks from `transactionId`.
     return messages.map((each) => ({ ...each, transactionId: each.ackId })) as Message<T>[];
   }
@@ -202,13 +201,32 @@ export class Client {
     { error, ...options }: Abortable & { error?: string } = {},
   ): Promise<AckResult> {
     const body = { consumerGroup: message.group, ...ackItem(message, status, error) };
-    const [result] = await this.request<[AckResult]>("POST", "/api/v1/ack", body, options);
+    checkOptions(options, { signal: is.signal });
+    const limits = { ...options, retryFor: this.#retryFor, route: () => shardOfId(message.partitionId) };
+    const [result] = await this.transport.request<[AckResult]>("POST", "/api/v1/ack", body, limits);
     return { success: result.success, error: result.error };
+  }
+
+  /** The key of an operation does not reveal its shard, so the request goes to all. */
+  async #toOperation<T>(method: string, path: string, body: unknown, options: Abortable = {}): Promise<T> {
+    checkOptions(options, { signal: is.signal });
+    const all = (map: KnownMap) => [...(map?.shards.keys() ?? [0])];
+    let absence: unknown;
+    const found = await search(this.transport, all, options.signal, (target) =>
+      this.transport
+        .request<T>(method, `/api/v1/operations/${path}`, body, { ...target, retryFor: this.#retryFor })
+        .catch((error: unknown) => {
+          if (!hasCode(error, "no_such_operation")) throw error;
+          return void (absence = error);
+        }),
+    );
+    if (found === undefined) throw absence;
+    return found;
   }
 
   /** Applies a step such as `reconcile` to the operation with this provider key, and returns the operation. */
   async step(key: string, step: string, fields: Json = {}, options?: Abortable): Promise<Operation> {
-    return this.request("POST", `/api/v1/operations/${segment(key)}/${segment(step)}`, fields, options);
+    return this.#toOperation("POST", `${segment(key)}/${segment(step)}`, fields, options);
   }
 
   /** Takes over an operation that a worker has handed off, for 60 seconds by default. */
@@ -218,11 +236,11 @@ export class Client {
 
   /** The record of the operation with this provider key. */
   async operation(key: string, options?: Abortable): Promise<Operation> {
-    return this.request("GET", `/api/v1/operations/${segment(key)}`, null, options);
+    return this.#toOperation("GET", segment(key), null, options);
   }
 
   /** The proof that an operation is complete, or what is missing. */
   async statement(key: string, options?: Abortable): Promise<Json & { complete: boolean }> {
-    return this.request("GET", `/api/v1/operations/${segment(key)}/statement`, null, options);
+    return this.#toOperation("GET", `${segment(key)}/statement`, null, options);
   }
 }

@@ -1,21 +1,16 @@
 /** At-least-once consumption without a contract. */
 
 import { RunningCall } from "./calls.js";
-import { Dispatcher } from "./dispatcher.js";
 import { ConfigurationError, Failure } from "./errors.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
 import { type Message } from "./messages.js";
 import { type ConsumerOptions } from "./options.js";
-import { rethrowInterruption, type Run } from "./session.js";
-import { type Batch, Subscription } from "./subscription.js";
+import { rethrowInterruption } from "./session.js";
+import { type Batch, type Source, Subscription } from "./subscription.js";
 
 export class Consumer extends Subscription<ConsumerOptions> {
-  constructor(run: Run, queue: string, options: ConsumerOptions) {
-    super(run, queue, options, false);
-  }
-
-  override start(): void {
-    this.run.spawn(new Dispatcher(this, this.run).serve());
+  constructor(source: Source, options: ConsumerOptions) {
+    super(source, options, false);
   }
 
   protected async handle(batch: Batch, message: Message): Promise<boolean> {
@@ -26,7 +21,7 @@ export class Consumer extends Subscription<ConsumerOptions> {
     }
     const decoded = this.decodeOrDeadLetter(batch, message);
     if (!decoded) return false;
-    if (!(await this.mayStart(batch.lease))) {
+    if (!(await this.mayStart(batch))) {
       batch.handBack(message);
       return false;
     }

@@ -1,9 +1,11 @@
 /** Delayed messages, which the daemon keeps as timers until they are due. */
 
-import { Rejected, Unavailable } from "./errors.js";
+import { hasCode, Rejected, Unavailable } from "./errors.js";
 import { type Json } from "./json.js";
 import { show } from "./log.js";
 import type { Push, PushResult } from "./messages.js";
+import { type KnownMap, ownerOfMessage, shardsOf } from "./shards.js";
+import { search } from "./spread.js";
 import { type Transport } from "./transport.js";
 
 export const TIMERS_PATH = "/api/v1/timers";
@@ -49,15 +51,21 @@ export async function withdraw(
   message: { queue: string; txn: string; partition?: string },
   limits: { retryFor: number; signal?: AbortSignal },
 ): Promise<boolean> {
+  const { queue, txn: transactionId, partition } = message;
+  const select = (map: KnownMap) =>
+    partition === undefined ? shardsOf(map, queue) : [ownerOfMessage(map, { queue, partition, transactionId })];
   let isInDoubt = false;
+  const onDoubt = () => (isInDoubt = true);
   const body = { operations: [{ op: "withdraw", ...message }] };
-  const { results } = await transport
-    .request<{ results: [TimerResult] }>("POST", TIMERS_PATH, body, { ...limits, onDoubt: () => (isInDoubt = true) })
-    .catch(explain);
-  const cancelled = results[0].status === "cancelled";
+  const cancelled = await search(transport, select, limits.signal, (target) =>
+    transport.request<{ results: [TimerResult] }>("POST", TIMERS_PATH, body, { ...limits, ...target, onDoubt }).then(
+      ({ results }) => results[0].status === "cancelled" || undefined,
+      (error: unknown) => (hasCode(error, "queue_not_configured") ? undefined : explain(error)),
+    ),
+  );
   if (isInDoubt && !cancelled)
     throw new Unavailable(
       `${show(message.txn)} is not pending, but a request without a response may have cancelled it`,
     );
-  return cancelled;
+  return cancelled ?? false;
 }

@@ -1,14 +1,19 @@
 /**
  * The loop of a consumer or effect: pops span partitions, each runs on its own, and steps and acks share requests.
  *
+ * The shards of a queue share one capacity. A pop reserves what it may deliver, but only for a limited time, so that
+ * an idle or unavailable shard holds none. If it delivers later, its partitions start soon or go back to the queue.
+ * Free capacity goes to the shard that holds the least.
+ *
  * See docs/adr/0097-effects-share-requests.md for what differs for effects.
  */
 
 import { setImmediate } from "node:timers/promises";
+import { hasCode, Rerouted } from "./errors.js";
 import { type Message, parseMessages, type Step, type StepResult } from "./messages.js";
 import { type Run, STEPS_PATH } from "./session.js";
 import { Batch, type Lease, REJECTED_SECONDS, type Report, type Subscription } from "./subscription.js";
-import { Latch, now, onAbort } from "./time.js";
+import { Job, Latch, now, onAbort } from "./time.js";
 
 // The daemon's default limit.
 const MAX_PARTITIONS = 64;
@@ -18,8 +23,59 @@ const PREFETCH_SECONDS = 0.025;
 const START_SECONDS = 1;
 // The longest time that acks and steps wait for others.
 const ACK_SECONDS = 0.05;
+// With several shards, a poll holds its capacity for this long, and any other request for STALL_SECONDS.
+const IDLE_SECONDS = 0.05;
+const STALL_SECONDS = 1;
+
+/** The work and the requests of one shard. */
+class Part {
+  readonly finished: Held[] = [];
+  readonly steps: Steps[] = [];
+  readonly active = { handlers: 0, steps: 0, reports: 0, releases: 0, polls: 0 };
+  /** Its share of the dispatcher's partitions. */
+  partitions = 0;
+  /** The handlers that have given up their capacity to wait for this shard. */
+  stalled = 0;
+  popAfter = 0;
+  poppedAt = 0;
+  /** It had to return messages, so its next poll keeps its capacity for longer. */
+  hasReturned = false;
+  /** A new rule has moved the queue. */
+  isRetired = false;
+
+  constructor(readonly subscription: Subscription) {}
+
+  get isBusy(): boolean {
+    return this.finished.length > 0 || Object.values(this.active).some(Boolean);
+  }
+
+  get maxPartitions(): number {
+    return this.subscription.sharesLeases() ? MAX_PARTITIONS : 1;
+  }
+
+  mayPop(time: number): boolean {
+    return time >= this.popAfter && !this.stalled && !this.isRetired;
+  }
+
+  mayPoll(time: number): boolean {
+    return this.mayPop(time) && !this.active.polls && this.active.reports < this.subscription.concurrency;
+  }
+}
+
+/** Sorts the shard first that should get free capacity. */
+function byNeed(a: Part, b: Pick<Part, "partitions" | "poppedAt">): number {
+  return a.partitions - b.partitions || a.poppedAt - b.poppedAt;
+}
+
+/** The capacity for what a pop may deliver. */
+interface Reservation {
+  part: Part;
+  partitions: number;
+  deadline: number;
+}
 
 interface Held {
+  part: Part;
   batch: Batch;
   messages: Message[];
   /** When it must leave the list that it is in. */
@@ -52,38 +108,70 @@ function divide(messages: Message[]): Message[][] {
 }
 
 export class Dispatcher {
+  readonly #parts: Part[] = [];
+  readonly #joining: Subscription[] = [];
   readonly #waiting: Held[] = [];
-  readonly #finished: Held[] = [];
-  readonly #steps: Steps[] = [];
+  /** The stalled handlers that have their response, and need capacity again. */
+  readonly #resuming: Latch[] = [];
+  readonly #reservations = new Set<Reservation>();
   readonly #leases = new Set<Lease>();
-  readonly #active = { handlers: 0, steps: 0, reports: 0, releases: 0, polls: 0 };
-  // What is waiting, running or finished, plus the maximum that the requests in flight can deliver.
+  /** The handlers that count towards `concurrency`. */
+  #running = 0;
+  // What is waiting, running or finished, plus the reservations.
   #partitions = 0;
   #messages = 0;
   /** A moving average. */
   #batchSeconds = 2 * PREFETCH_SECONDS;
-  #popAfter = 0;
   #changed = new Latch();
 
+  /** `subscribe` passes a subscription for each shard of the queue to `add`, when it is ready. */
   constructor(
-    private readonly subscription: Subscription,
     private readonly run: Run,
+    private readonly subscribe: (add: (subscription: Subscription) => void) => Promise<void>,
   ) {}
+
+  get subscriptions(): Subscription[] {
+    return [...this.#parts.filter((part) => !part.isRetired).map((part) => part.subscription), ...this.#joining];
+  }
+
+  /** The number of shards of the queue, including those that are not ready. */
+  get #shards(): number {
+    return this.#parts.at(-1)?.subscription.source.shards ?? 1;
+  }
+
+  get #isSpread(): boolean {
+    return this.#shards > 1;
+  }
+
+  join(): Promise<void> {
+    return this.subscribe((subscription) => {
+      this.#joining.push(subscription);
+      this.#changed.set();
+    });
+  }
 
   async serve(): Promise<void> {
     const { run } = this;
-    const isBusy = () => this.#waiting.length || this.#finished.length || Object.values(this.#active).some(Boolean);
     onAbort(run.background.signal, () => this.#changed.set());
     try {
-      while (!run.isStopping || isBusy()) {
+      while (!run.isStopping || this.#waiting.length || this.#parts.some((part) => part.isBusy)) {
         const time = now();
         this.#changed = new Latch();
+        for (const subscription of this.#joining.splice(0)) {
+          this.#parts.push(new Part(subscription));
+          subscription.start?.();
+        }
+        const expiring = () => (this.#isSpread ? [...this.#reservations] : []);
+        for (const reservation of expiring()) if (time >= reservation.deadline) this.#unreserve(reservation);
         this.#startBatches(time);
-        this.#sendSteps(time);
-        this.#sendReports(time);
+        for (const part of this.#parts) {
+          this.#sendSteps(part, time);
+          this.#sendReports(part, time);
+        }
         this.#keepPolling(time);
-        const deadlines = [this.#waiting, this.#steps, this.#finished].map((list) => list[0]?.deadline ?? Infinity);
-        if (this.#popAfter > time) deadlines.push(this.#popAfter);
+        const timed = [this.#waiting[0], ...expiring(), ...this.#parts.flatMap((it) => [it.steps[0], it.finished[0]])];
+        const deadlines = timed.map((each) => each?.deadline ?? Infinity);
+        for (const { popAfter } of this.#parts) if (popAfter > time) deadlines.push(popAfter);
         await this.#changed.wait(Math.min(...deadlines) - time, run.foreground.signal);
         await setImmediate(); // collects the handlers that end together
       }
@@ -93,27 +181,36 @@ export class Dispatcher {
         lease.share = undefined;
         for (const batch of lease.batches.keys()) run.foreground.logUnrecorded(batch.steps);
       }
-      for (const part of this.#steps) part.resolve(undefined);
+      for (const each of this.#parts.flatMap((part) => part.steps)) each.resolve(undefined);
     }
   }
 
-  #spawn(kind: "handlers" | "steps" | "reports" | "releases" | "polls", work: Promise<void>): void {
-    this.#active[kind]++;
+  #spawn({ active }: Part, kind: keyof Part["active"], work: Promise<void>): void {
+    active[kind]++;
     this.run.spawn(
       work.finally(() => {
-        this.#active[kind]--;
+        active[kind]--;
         this.#changed.set();
       }),
     );
   }
 
   #startBatches(time: number): void {
+    const isFree = () => this.#running < this.#parts[0]!.subscription.concurrency;
+    for (; this.#resuming[0] && isFree(); this.#running++) this.#resuming.shift()!.set();
     for (let held; (held = this.#waiting[0]); this.#waiting.shift()) {
-      if (this.#active.handlers < this.subscription.concurrency) {
-        this.#spawn("handlers", this.#handle(held));
+      if (isFree()) {
+        this.#running++;
+        this.#spawn(
+          held.part,
+          "handlers",
+          this.#handle(held).finally(() => this.#running--),
+        );
       } else if (time >= held.deadline || !this.run.intake.isOpen) {
-        held.batch.handBack(held.messages[0]!);
-        this.#finished.push({ ...held, deadline: time });
+        // Several polls can deliver at once, which must not count towards `maxDeliveries`.
+        held.batch.handBack(held.messages[0]!, this.#isSpread ? 0.001 : 0);
+        held.part.finished.push({ ...held, deadline: time });
+        held.part.hasReturned = true;
         this.#batchSeconds = START_SECONDS;
       } else {
         return;
@@ -121,94 +218,124 @@ export class Dispatcher {
     }
   }
 
+  /** A handler gives up its capacity while its shard does not respond, and continues when it has it back. */
+  async #waitFor<T>({ part, messages }: Held, request: Promise<T>): Promise<T> {
+    if (!this.#isSpread) return request;
+    const job = new Job(() => request);
+    if (await job.ended.wait(STALL_SECONDS)) return job.result;
+    this.#hold(part, -1, -messages.length);
+    this.#running--;
+    part.stalled++;
+    this.#changed.set();
+    await job.ended.wait(Infinity);
+    const turn = new Latch();
+    this.#hold(part, 1, messages.length);
+    this.#resuming.push(turn);
+    this.#changed.set();
+    await turn.wait(Infinity, this.run.foreground.signal);
+    part.stalled--;
+    return job.result;
+  }
+
   async #handle(held: Held): Promise<void> {
+    const { part, batch, messages } = held;
     const started = now();
-    await this.subscription.handleAll(held.batch, held.messages);
+    batch.waitFor = (request) => this.#waitFor(held, request);
+    await part.subscription.handleAll(batch, messages);
     this.#batchSeconds += (Math.min(now() - started, START_SECONDS) - this.#batchSeconds) / 8;
-    this.#finished.push({ ...held, deadline: now() + ACK_SECONDS });
-    if (!held.batch.overdue) return;
+    part.finished.push({ ...held, deadline: now() + ACK_SECONDS });
+    if (!batch.overdue) return;
     // It counts as another batch until it ends.
-    this.#partitions++;
-    this.#count(1, 0);
+    this.#hold(part, 1, 0);
+    this.#count(part, 1, 0);
     this.#changed.set();
-    await held.batch.overdue;
-    this.#partitions--;
-    this.#count(0, 1);
+    await batch.overdue;
+    this.#hold(part, -1, 0);
+    this.#count(part, 0, 1);
   }
 
-  #count(started: number, ended: number): void {
-    this.subscription.batchesStarted += started;
-    this.subscription.batchesEnded += ended;
+  #hold(part: Part, partitions: number, messages: number): void {
+    part.partitions += partitions;
+    this.#partitions += partitions;
+    this.#messages += messages;
+  }
+
+  #count({ subscription }: Part, started: number, ended: number): void {
+    subscription.batchesStarted += started;
+    subscription.batchesEnded += ended;
     this.run.intake.held += started - ended;
-    if (this.subscription.reserve) this.run.intake.heldEffects += started - ended;
+    if (subscription.reserve) this.run.intake.heldEffects += started - ended;
   }
 
-  #share(steps: Step[]): Promise<StepResult[] | undefined> {
+  #share(part: Part, steps: Step[]): Promise<StepResult[] | undefined> {
     this.#changed.set();
-    return new Promise((resolve) => this.#steps.push({ steps, resolve, deadline: now() + ACK_SECONDS }));
+    return new Promise((resolve) => part.steps.push({ steps, resolve, deadline: now() + ACK_SECONDS }));
   }
 
-  #sendSteps(time: number): void {
-    while (this.#steps[0]) {
-      if (this.#active.steps && this.#steps.length < MAX_PARTITIONS && time < this.#steps[0].deadline) return;
-      this.#spawn("steps", this.#takeSteps(this.#steps.splice(0, MAX_PARTITIONS)));
+  #sendSteps(part: Part, time: number): void {
+    const { steps, active } = part;
+    while (steps[0]) {
+      if (active.steps && steps.length < MAX_PARTITIONS && time < steps[0].deadline) return;
+      this.#spawn(part, "steps", this.#takeSteps(part, steps.splice(0, MAX_PARTITIONS)));
     }
   }
 
-  async #takeSteps(parts: Steps[]): Promise<void> {
-    const steps = parts.flatMap((part) => part.steps);
-    const response = await this.run.foreground.tryOnce<{ results: StepResult[] }>(STEPS_PATH, { steps });
-    for (const part of parts) part.resolve(response?.results.splice(0, part.steps.length));
-  }
-
-  get #maxPartitions(): number {
-    return this.subscription.sharesLeases() ? MAX_PARTITIONS : 1;
+  async #takeSteps({ subscription }: Part, shared: Steps[]): Promise<void> {
+    const steps = shared.flatMap((each) => each.steps);
+    const response = await subscription.session.tryOnce<{ results: StepResult[] }>(STEPS_PATH, { steps });
+    for (const each of shared) each.resolve(response?.results.splice(0, each.steps.length));
   }
 
   /** The partitions that a pop may take, if its request reports so many partitions and messages. */
-  #capacity(time: number, partitions = 0, messages = 0): number {
-    const { concurrency, batchSize } = this.subscription;
+  #capacity(part: Part, time: number, partitions = 0, messages = 0): number {
+    const { concurrency, batchSize, reserve } = part.subscription;
     const isFull = this.#messages - messages + batchSize > concurrency * batchSize;
-    if (isFull || time < this.#popAfter || this.run.isStopping) return 0;
+    if (isFull || !part.mayPop(time) || this.run.isStopping) return 0;
     // A crash costs every leased effect a failure, so none is fetched ahead.
-    const target =
-      concurrency * (this.subscription.reserve ? 1 : 1 + Math.floor(PREFETCH_SECONDS / this.#batchSeconds));
-    return Math.max(0, Math.min(target - this.#partitions + partitions, batchSize, this.#maxPartitions));
+    const target = concurrency * (reserve ? 1 : 1 + Math.floor(PREFETCH_SECONDS / this.#batchSeconds));
+    return Math.max(0, Math.min(target - this.#partitions + partitions, batchSize, part.maxPartitions));
   }
 
-  #sendReports(time: number): void {
-    while (this.#finished[0]) {
+  #sendReports(part: Part, time: number): void {
+    const { subscription, finished, active } = part;
+    while (finished[0]) {
       let [count, messages, isFull] = [0, 0, false];
-      while (!isFull && count < this.#finished.length) {
-        const held = this.#finished[count++]!;
+      while (!isFull && count < finished.length) {
+        const held = finished[count++]!;
         messages += held.messages.length;
         // The daemon takes several failures in one request for a failed batch, and would allow extra retries.
         const hasFailed = held.batch.acks.at(-1)?.status === "failed";
-        isFull = hasFailed || messages >= this.subscription.batchSize || count === this.#maxPartitions;
+        isFull = hasFailed || messages >= subscription.batchSize || count === part.maxPartitions;
       }
       // A suspect may have sent its acks already, and a pop without acks would be a long poll.
-      const { acks, steps } = this.#finished[0].batch;
-      const mayPop = (acks.length || steps.length) && this.run.intake.isOpen && !this.subscription.breaker?.isOpen;
-      const partitions = mayPop ? this.#capacity(time, count, messages) : 0;
+      const { acks, steps } = finished[0].batch;
+      const mayPop = (acks.length || steps.length) && this.run.intake.isOpen && !subscription.breaker?.isOpen;
+      const remaining = { partitions: part.partitions - count, poppedAt: part.poppedAt };
+      const yields = this.#parts.some((other) => other !== part && other.mayPoll(time) && byNeed(other, remaining) < 0);
+      const partitions = mayPop && !yields ? this.#capacity(part, time, count, messages) : 0;
       // The result of an effect never waits for another handler, which may kill the process.
-      const awaitsHandlers = this.#waiting.length || (this.#active.handlers && !partitions);
-      const mayGrow = this.#active.reports || (awaitsHandlers && !this.subscription.reserve);
-      if (mayGrow && !isFull && time < this.#finished[0].deadline) return;
-      this.#partitions -= count;
-      this.#messages -= messages;
-      this.#spawn("reports", this.#report(this.#finished.splice(0, count), partitions));
+      const awaitsHandlers = !yields && (this.#waiting.length || (active.handlers && !partitions));
+      const mayGrow = active.reports || (awaitsHandlers && !subscription.reserve);
+      if (mayGrow && !isFull && time < finished[0].deadline) return;
+      this.#hold(part, -count, -messages);
+      this.#spawn(part, "reports", this.#report(part, finished.splice(0, count), partitions));
     }
   }
 
-  async #report(finished: Held[], partitions: number): Promise<void> {
-    const { subscription } = this;
-    const session = this.run.foreground;
+  async #report(part: Part, finished: Held[], partitions: number): Promise<void> {
+    const { subscription } = part;
+    const { session } = subscription;
     const steps = finished.flatMap(({ batch }) => batch.steps);
     const path = `${subscription.popPath}&partitions=${partitions || 1}`;
     const body = { steps, acknowledgments: finished.flatMap(({ batch }) => batch.acks), pop: partitions > 0 };
     const isShared = subscription.reserve && finished.length > 1;
-    this.#reserve(partitions);
-    const report = await (isShared ? session.tryOnce<Report>(path, body) : session.request<Report>("POST", path, body));
+    const reservation = this.#reserve(part, partitions, STALL_SECONDS);
+    const sending = isShared ? session.tryOnce<Report>(path, body) : session.request<Report>("POST", path, body);
+    const report = await sending.catch((error: unknown): Report => {
+      // The queue was deleted, and a rule has given its name to other shards.
+      if (hasCode(error, "wrong_shard") && !steps.length) return { steps: [], acks: [], pop: null };
+      throw error;
+    });
     if (report) {
       session.logRejected(steps, report.steps);
       for (const { batch } of finished) {
@@ -217,18 +344,18 @@ export class Dispatcher {
         this.#leases.delete(batch.lease);
         batch.lease.stopRenewal();
       }
-      if (subscription.reserve) this.#spawn("releases", this.#release(finished, report.acks));
-      else this.#count(0, finished.length);
+      if (subscription.reserve) this.#spawn(part, "releases", this.#release(part, finished, report.acks));
+      else this.#count(part, 0, finished.length);
     } else {
-      for (const held of finished) this.#spawn("reports", this.#report([held], 0));
+      for (const held of finished) this.#spawn(part, "reports", this.#report(part, [held], 0));
     }
-    this.#receive(report, partitions);
+    this.#receive(report, reservation);
   }
 
   /** Frees the partitions of effects that no ack has released, as after an unknown outcome. */
-  async #release(finished: Held[], results: Report["acks"]): Promise<void> {
-    const { subscription } = this;
-    const session = this.run.foreground;
+  async #release(part: Part, finished: Held[], results: Report["acks"]): Promise<void> {
+    const { subscription } = part;
+    const { session } = subscription;
     if (results.some(({ success }) => !success)) await session.sleep(REJECTED_SECONDS);
     let index = 0;
     for (const { batch, messages } of finished) {
@@ -250,47 +377,67 @@ export class Dispatcher {
       }
       subscription.reported?.(batch);
     }
-    this.#count(0, finished.length);
+    this.#count(part, 0, finished.length);
   }
 
   #keepPolling(time: number): void {
-    const { handlers, reports, polls } = this.#active;
-    const { concurrency } = this.subscription;
-    // A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
-    const partitions = Math.min(this.#capacity(time), concurrency - handlers);
-    if (partitions && !polls && reports < concurrency) this.#spawn("polls", this.#longPoll(partitions));
+    for (const part of this.#parts.filter((part) => part.mayPoll(time)).sort(byNeed)) {
+      const { concurrency } = part.subscription;
+      // A long poll fetches nothing ahead, because the handlers may be slow by the time it returns.
+      const limit = this.#isSpread ? Math.ceil(concurrency / this.#shards) : concurrency - this.#running;
+      const partitions = Math.min(this.#capacity(part, time), limit);
+      if (partitions) this.#spawn(part, "polls", this.#longPoll(part, partitions));
+    }
   }
 
-  async #longPoll(partitions: number): Promise<void> {
-    this.#reserve(partitions);
-    const path = `${await this.subscription.waitToPop()}&partitions=${partitions}`;
-    this.#receive(await this.run.intake.poll<Report>(path), partitions);
+  async #longPoll(part: Part, partitions: number): Promise<void> {
+    const { shard, background } = part.subscription.source;
+    const reservation = this.#reserve(part, partitions, part.hasReturned ? STALL_SECONDS : IDLE_SECONDS);
+    part.hasReturned = false;
+    const path = `${await part.subscription.waitToPop()}&partitions=${partitions}`;
+    const report = await this.run.intake.poll<Report>(path, shard, background.target).catch((error: unknown) => {
+      if (!(error instanceof Rerouted)) throw error;
+      part.isRetired = true;
+      this.run.spawn(this.join());
+      return null;
+    });
+    this.#receive(report, reservation);
   }
 
-  #reserve(partitions: number): void {
-    this.#partitions += partitions;
-    this.#messages += Math.sign(partitions) * this.subscription.batchSize;
+  #reserve(part: Part, partitions: number, seconds: number): Reservation {
+    const reservation = { part, partitions, deadline: now() + seconds };
+    if (!partitions) return reservation;
+    part.poppedAt = now();
+    this.#reservations.add(reservation);
+    this.#hold(part, partitions, part.subscription.batchSize);
+    return reservation;
   }
 
-  #receive(report: Report | null, partitions: number): void {
-    this.#reserve(-partitions);
+  #unreserve(reservation: Reservation): void {
+    const { part, partitions } = reservation;
+    if (this.#reservations.delete(reservation)) this.#hold(part, -partitions, -part.subscription.batchSize);
+  }
+
+  #receive(report: Report | null, reservation: Reservation): void {
+    const { part } = reservation;
+    const { subscription } = part;
+    this.#unreserve(reservation);
     // After an abort, nothing would stop the renewal of a new lease.
     if (!report || this.run.foreground.signal.aborted) return;
-    const popped = parseMessages(report.pop, this.subscription.queue);
+    const popped = parseMessages(report.pop, subscription.queue);
     if (popped[0]) {
-      const lease = this.subscription.keepLease(popped[0].leaseId, report);
+      const lease = subscription.keepLease(popped[0].leaseId, report);
       // An attempt that waits for the rate limit delays its whole request.
-      if (!report.limited) lease.share = (steps) => this.#share(steps);
+      if (!report.limited) lease.share = (steps) => this.#share(part, steps);
       for (const messages of divide(popped)) {
         const batch = new Batch(lease);
         lease.batches.set(batch, messages);
-        this.#waiting.push({ batch, messages, deadline: now() + START_SECONDS });
+        this.#waiting.push({ part, batch, messages, deadline: now() + START_SECONDS });
       }
       this.#leases.add(lease);
-      this.#partitions += lease.batches.size;
-      this.#messages += popped.length;
-      this.#count(lease.batches.size, 0);
+      this.#hold(part, lease.batches.size, popped.length);
+      this.#count(part, lease.batches.size, 0);
     }
-    this.#popAfter = Math.max(this.#popAfter, now() + this.subscription.checkReport(report));
+    part.popAfter = Math.max(part.popAfter, now() + subscription.checkReport(report));
   }
 }

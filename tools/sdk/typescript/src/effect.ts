@@ -1,10 +1,9 @@
 /** Runs an effect: records the attempt, calls the handler, and records what is known of the outcome. */
 
-import { Breaker } from "./breaker.js";
+import { type Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
 import { establish } from "./contract.js";
-import { Dispatcher } from "./dispatcher.js";
 import { ConfigurationError, Failure, NoEffect } from "./errors.js";
 import { type Json } from "./json.js";
 import { Ledger } from "./ledger.js";
@@ -12,8 +11,8 @@ import { show, stackOf, textOf, typeOf } from "./log.js";
 import { ackItem, attemptId, type Message, type Operation, ownerStep, type Step } from "./messages.js";
 import { type EffectOptions } from "./options.js";
 import { INVALID_RESULT, Reconciler } from "./reconciler.js";
-import { rethrowInterruption, type Run } from "./session.js";
-import { type Batch, Subscription } from "./subscription.js";
+import { rethrowInterruption } from "./session.js";
+import { type Batch, type Source, Subscription } from "./subscription.js";
 import { suspension } from "./suspension.js";
 import { type Terms } from "./terms.js";
 import { now } from "./time.js";
@@ -33,40 +32,40 @@ function retry(batch: Batch, message: Message, delay: number): false {
 }
 
 export class Effect extends Subscription<EffectOptions> {
-  override readonly breaker: Breaker;
   readonly reconciler: Reconciler | undefined;
   readonly #startedAt = now();
 
-  static async prepare(run: Run, queue: string, options: EffectOptions): Promise<Effect> {
-    const ledger = new Ledger(run.background, queue, options.group, !!options.confirmed, !!options.failed);
+  /** All shards of the queue have the same `breaker`. */
+  static async prepare(source: Source, options: EffectOptions, breaker: Breaker): Promise<Effect> {
+    const { background, queue } = source;
+    const ledger = new Ledger(background, queue, options.group, !!options.confirmed, !!options.failed);
     await ledger.detect();
-    const terms = await establish(run.background, ledger, options);
+    const terms = await establish(background, ledger, options);
     const { owner } = terms.contract.indeterminate;
     const mayReconcile = await ledger.mayReconcile(owner);
     if (options.lookup && !mayReconcile) {
       const flags = owner ? `--reconcile --owner ${show(owner)}` : "--reconcile";
       throw new ConfigurationError(`a lookup needs a token that may reconcile; use \`combctl token ${flags}\``);
     }
-    return new Effect(run, queue, options, ledger, terms, mayReconcile);
+    return new Effect(source, options, breaker, ledger, terms, mayReconcile);
   }
 
   private constructor(
-    run: Run,
-    queue: string,
+    source: Source,
     options: EffectOptions,
+    override readonly breaker: Breaker,
     private readonly ledger: Ledger,
     private readonly terms: Terms,
     private readonly mayReconcile: boolean,
   ) {
-    super(run, queue, options, true);
-    run.intake.hasEffects = true;
-    this.breaker = new Breaker(run.background, queue, options.pauseAfter ?? 5);
+    super(source, options, true);
+    this.run.intake.hasEffects = true;
     this.reconciler =
-      options.lookup && new Reconciler(run.background, ledger, terms, options.lookup.bind(options), this.concurrency);
+      options.lookup &&
+      new Reconciler(source.background, ledger, terms, options.lookup.bind(options), this.concurrency);
   }
 
   override start(): void {
-    this.run.spawn(new Dispatcher(this, this.run).serve());
     this.run.spawn(this.ledger.waitForUpgrade().then(() => this.reconciler?.recheckRepeated()));
     if (this.reconciler) this.run.spawn(this.reconciler.resolveUnknown());
   }
@@ -94,6 +93,10 @@ export class Effect extends Subscription<EffectOptions> {
     if (batch.crashed || batch.steps.some(({ step }) => step === "unknown")) this.reconciler?.wake();
   }
 
+  #place({ partition }: Message) {
+    return { shard: this.source.shard, partition };
+  }
+
   protected async handle(batch: Batch, message: Delivery): Promise<boolean> {
     const { operation } = message;
     if (!operation)
@@ -117,7 +120,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (state === "attempt_open" || state === "effect_indeterminate") return false;
       return retry(batch, message, CONTENTION_SECONDS);
     }
-    const deferral = this.breaker.deferral(id, message.partition);
+    const deferral = this.breaker.deferral(id, this.#place(message));
     if (deferral) return retry(batch, message, deferral);
     const decoded = this.decodeOrDeadLetter(batch, message);
     if (decoded) return this.#perform(batch, message, decoded.data);
@@ -129,12 +132,13 @@ export class Effect extends Subscription<EffectOptions> {
   async #perform(batch: Batch, message: Delivery, data: unknown): Promise<boolean> {
     const { session } = this;
     const { id, attempt } = message.operation;
-    let record = attempt && this.reconciler && (await session.request<Operation>("GET", `/api/v1/operations/${id}`));
+    const read = () => batch.waitFor(session.request<Operation>("GET", `/api/v1/operations/${id}`));
+    let record = attempt && this.reconciler && (await read());
     const reconciler = record?.decidedBy === undefined ? undefined : this.reconciler;
     if (record && reconciler) {
       const delay = this.terms.remainingGrace(record);
       const found = delay ? undefined : await reconciler.look(session, record, message);
-      if (found?.length) record = await reconciler.record(session, record, found);
+      if (found?.length) record = await batch.waitFor(reconciler.record(session, record, found));
       if (found?.length && isConfirmed(record)) {
         session.log.warn(`operation ${id}: the lookup found its result only after grace; raise graceSeconds`);
         return this.#commit(batch, message, record);
@@ -142,7 +146,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
     }
 
-    const attempting = this.breaker.admit(id, message.partition, () => this.#attempt(batch, message, data));
+    const attempting = this.breaker.admit(id, this.#place(message), () => this.#attempt(batch, message, data));
     if (!attempting) return retry(batch, message, 0);
     if (!(await attempting)) return false;
     if (!reconciler && !this.ledger.commits) {
@@ -152,7 +156,8 @@ export class Effect extends Subscription<EffectOptions> {
     // The result is durable before more application code runs.
     record = (await batch.flush(session)).at(-1)?.operation;
     if (!record) return false;
-    if (reconciler) await reconciler.record(session, record, (await reconciler.look(session, record, message)) ?? []);
+    const late = await reconciler?.look(session, record, message);
+    if (reconciler && late) await batch.waitFor(reconciler.record(session, record, late));
     return isConfirmed(record) && this.#commit(batch, message, record);
   }
 
@@ -237,7 +242,7 @@ export class Effect extends Subscription<EffectOptions> {
     if (this.options.repeatable) {
       // If this message keeps killing its worker, the failures must not count against an earlier one.
       if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
-      if (!(await this.mayStart(batch.lease))) return retry(batch, message, CONTENTION_SECONDS);
+      if (!(await this.mayStart(batch))) return retry(batch, message, CONTENTION_SECONDS);
       // Starting a message is progress, as its attempt would be.
       batch.heartbeat = ownerStep(operation, "heartbeat");
       return this.#call(batch, message, data, terms.timeout);
@@ -361,7 +366,7 @@ export class Effect extends Subscription<EffectOptions> {
     const { operation } = message;
     const { contract } = this.terms;
     const resolvesItself = Boolean(this.options.repeatable) || this.reconciler !== undefined;
-    this.breaker.unknown(operation.id, message.partition, resolvesItself);
+    this.breaker.unknown(operation.id, this.#place(message), resolvesItself);
     if (this.options.repeatable) {
       batch.acks.push(this.nack(message, new Failure(reason)));
       return false;

@@ -1,10 +1,15 @@
 /** Errors that the library throws, and errors with which a handler reports an outcome. */
 
+import type { Directions } from "./deployment.js";
+import type { PushResult } from "./messages.js";
+
 export const MAX_SECONDS = 7 * 24 * 3600;
 
 /** Base class of the errors that the library throws. */
 export class CombError extends Error {
   override name = "CombError";
+  /** Set if a part of a `pushMany` was stored: the result of each message, or undefined for one that failed. */
+  declare results?: (PushResult | undefined)[];
 }
 
 /** An option is invalid, or does not match the contract, the token or the daemon's certificate. */
@@ -29,6 +34,8 @@ export class Rejected extends CombError {
   declare neverFits?: true;
   /** @internal The name of the quota that is used up. */
   declare quota?: string;
+  /** @internal The body of a 421. */
+  declare directions?: Directions;
 
   constructor(
     readonly status: number,
@@ -37,6 +44,24 @@ export class Rejected extends CombError {
   ) {
     super(`${message} (HTTP ${status} ${code})`);
   }
+}
+
+/** @internal Ends a task without an error. */
+export class Cancelled extends Error {
+  override name = "AbortError";
+}
+
+/** @internal A newer map has made the choice of shards obsolete. */
+export class Rerouted extends Cancelled {}
+
+export function hasCode(error: unknown, ...codes: string[]): boolean {
+  return error instanceof Rejected && codes.includes(error.code);
+}
+
+/** A copy of the error with `results`, because other calls may have failed with the same object. */
+export function withResults(error: CombError, results: CombError["results"]): CombError {
+  const copy = Reflect.construct(Error, [error.message], error.constructor) as CombError;
+  return Object.assign(copy, error, { results, cause: error });
 }
 
 /** A failure that ends in a negative ack. */
@@ -88,5 +113,5 @@ export class DeadLetter extends Failure {
 }
 
 export function isTransient(status: number): boolean {
-  return status === 408 || status === 429 || status >= 500;
+  return status === 408 || status === 421 || status === 429 || status >= 500;
 }

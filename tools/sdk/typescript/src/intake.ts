@@ -7,7 +7,7 @@
 
 import { randomUUID } from "node:crypto";
 import { now, onAbort, sharedController, sleep } from "./time.js";
-import { type Transport } from "./transport.js";
+import type { Target, Transport } from "./transport.js";
 
 export const POLL_SECONDS = 20;
 // A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
@@ -21,8 +21,8 @@ const DISCONNECT_SECONDS = 0.05;
 const RETURN_SECONDS = 3;
 
 export class Intake {
-  /** The ids of the polls whose response has not been read. */
-  readonly #polls = new Set<string>();
+  /** The ids of the polls whose response has not been read, with their shards. */
+  readonly #polls = new Map<string, number>();
   #closed = sharedController();
   #closedAt = 0;
   #nextSuspectAt = 0;
@@ -54,11 +54,11 @@ export class Intake {
   }
 
   /** Waits for messages. Returns null if it is interrupted. */
-  async poll<T>(path: string): Promise<T | null> {
+  async poll<T>(path: string, shard: number, target: Target): Promise<T | null> {
     while (!this.isOpen) await sleep(0.02, this.stopping);
     const id = randomUUID();
-    const options = { retryFor: Infinity, wait: POLL_SECONDS, signal: this.#closed.signal };
-    this.#polls.add(id);
+    const options = { ...target, retryFor: Infinity, wait: POLL_SECONDS, signal: this.#closed.signal };
+    this.#polls.set(id, shard);
     try {
       const response = await this.transport.request<T>("POST", `${path}&pollId=${id}`, {}, options);
       this.#polls.delete(id);
@@ -71,9 +71,9 @@ export class Intake {
 
   /** Returns the messages that were on their way to cancelled polls. If that fails, their leases expire. */
   async returnPolls(): Promise<void> {
-    const giveBack = async (id: string) => {
+    const giveBack = async ([id, shard]: [string, number]) => {
       const path = `/api/v1/polls/${id}`;
-      const options = { retryFor: 0, signal: AbortSignal.timeout(RETURN_SECONDS * 1000) };
+      const options = { retryFor: 0, route: () => shard, signal: AbortSignal.timeout(RETURN_SECONDS * 1000) };
       const { leases } = await this.transport.request<{ leases: number }>("GET", path, undefined, options);
       if (leases) await this.transport.request("POST", `${path}/return`, {}, options);
     };

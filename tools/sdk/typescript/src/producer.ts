@@ -11,9 +11,11 @@ import {
   type TimerResult,
   TIMERS_PATH,
 } from "./delays.js";
-import { Rejected, Unavailable } from "./errors.js";
+import { Rejected, Rerouted, Unavailable } from "./errors.js";
 import type { MessageHeaders, Push, PushResult } from "./messages.js";
-import { type Channel, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
+import { type Nodes } from "./nodes.js";
+import { type Channel, Destination, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
+import { type KnownMap, ownerOfMessage, taggedId } from "./shards.js";
 import { now, onAbort, sleep } from "./time.js";
 import { hasContext } from "./tracing.js";
 import { backOff, RESPONSE_SECONDS, type Transport } from "./transport.js";
@@ -31,7 +33,14 @@ type Stored = {
 };
 
 /** A message whose `data` is JSON text. */
-export type Encoded = Push & { data: string };
+export type Encoded = Push & {
+  data: string;
+  partition: string;
+  transactionId: string;
+  hasGeneratedId: boolean;
+  /** Set when it is stored. */
+  result?: PushResult;
+};
 
 function rejectsHeaders(error: unknown): boolean {
   if (!(error instanceof Rejected)) return false;
@@ -57,6 +66,7 @@ function encode(pushes: Encoded[], context?: MessageHeaders): string {
 export class Producer {
   readonly #waiting = new Map<Entry, { resolve(outcome: Outcome): void; scope: AsyncResource }>();
   readonly #schedule: Schedule;
+  readonly #destinations = new WeakMap<Nodes, Destination>();
   #timer: NodeJS.Timeout | undefined;
 
   constructor(
@@ -73,19 +83,54 @@ export class Producer {
     );
   }
 
-  /** Stores the messages of one call, with the trace context `context`. */
-  async store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
+  /**
+   * Stores the messages of one call with the trace context `context`, and sets their results.
+   *
+   * Each shard's part has its position when this returns its promise, which settles after all parts have ended.
+   */
+  async store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal, original?: Entry): Promise<void> {
+    const { map } = this.transport.deployment;
+    const parts = new Map<number, Encoded[]>();
+    for (const push of pushes) {
+      if (push.hasGeneratedId) push.transactionId = taggedId(map, push);
+      const shard = ownerOfMessage(map, push);
+      if (!parts.get(shard)?.push(push)) parts.set(shard, [push]);
+    }
+    const storing = Array.from(parts, ([shard, part]) => this.#storePart(shard, part, context, signal, original));
+    await Promise.allSettled(storing);
+    await Promise.all(storing);
+  }
+
+  #destination(shard: number): Destination {
+    const { deployment } = this.transport;
+    const nodes = deployment.nodes(shard);
+    let destination = this.#destinations.get(nodes);
+    if (!destination || destination.map !== deployment.map)
+      this.#destinations.set(nodes, (destination = new Destination(deployment.map, shard, nodes)));
+    return destination;
+  }
+
+  async #storePart(
+    shard: number,
+    pushes: Encoded[],
+    context?: MessageHeaders,
+    signal?: AbortSignal,
+    original?: Entry,
+  ): Promise<void> {
     const { transport } = this;
-    const entry = this.#schedule.add(pushes, encode(pushes, context), now() + this.retryFor);
+    const resendUntil = original?.resendUntil ?? now() + this.retryFor;
+    const entry = this.#schedule.add(this.#destination(shard), pushes, encode(pushes, context), resendUntil, original);
     try {
       for (let failures = 0; ;) {
         try {
           // The token function may depend on the caller's context.
           const results = await this.#submit(entry, await transport.token(signal), failures > 0, signal);
-          results.forEach((result, index) => (result.partition ??= pushes[index]!.partition || "Default"));
-          return results;
+          pushes.forEach((push, index) => ((push.result = results[index]!).partition ??= push.partition || "Default"));
+          return;
         } catch (error) {
           signal?.throwIfAborted();
+          // Not awaited, so that this entry is removed as soon as its parts have taken its position.
+          if (error instanceof Rerouted) return this.store(pushes, context, signal, entry);
           if (context && rejectsHeaders(error)) {
             // Tracing must not fail a push.
             [entry.items, context] = [encode(pushes), undefined];
@@ -122,21 +167,28 @@ export class Producer {
 
   #withdraw(entry: Entry, cause: string): void {
     this.#schedule.remove(entry);
-    this.#waiting.get(entry)?.resolve(new Unavailable(`no response from ${this.transport.nodes.current}: ${cause}`));
+    this.#waiting.get(entry)?.resolve(new Unavailable(`no response from ${entry.destination.nodes.current}: ${cause}`));
   }
 
   /** Lets waiting calls pass a slow request. Ends each when a request of its own would have timed out. */
   #checkAll(): void {
-    const expired = now() - (CONNECT_SECONDS + RESPONSE_SECONDS) * this.transport.nodes.urls.length;
     for (const entry of this.#waiting.keys()) {
+      const expired = now() - (CONNECT_SECONDS + RESPONSE_SECONDS) * entry.destination.nodes.urls.length;
       if (entry.resendUntil > expired) this.#schedule.offer(entry);
       else this.#withdraw(entry, "timed out");
     }
   }
 
-  async #post(items: string, token: string | undefined): Promise<PushResult[]> {
+  async #post(entries: Entry[], { token, destination }: Channel): Promise<PushResult[]> {
+    const items = entries.map(({ items }) => items).join();
+    // Messages are sent only under the map that chose their shard and their ids.
+    const route = (map: KnownMap) => {
+      if (map !== destination.map) throw new Rerouted();
+      return destination.shard;
+    };
+    const queues = destination.map && entries.flatMap(({ pushes }) => pushes.map(({ queue }) => queue));
     const post = <T>(path: string, name: string) =>
-      this.transport.send<T>("POST", path, `{"${name}":[${items}]}`, { retryFor: 0, token });
+      this.transport.send<T>("POST", path, `{"${name}":[${items}]}`, { retryFor: 0, token, route, queues });
     if (this.delayed) {
       const { results } = await post<{ results: TimerResult[] }>(TIMERS_PATH, "operations").catch(explain);
       return results.map(delayedResult);
@@ -156,9 +208,7 @@ export class Producer {
     const request = this.#schedule.take(channel);
     let outcome: Outcome;
     try {
-      outcome = request.messages
-        ? await this.#post(request.entries.map(({ items }) => items).join(), channel.token)
-        : [];
+      outcome = request.messages ? await this.#post(request.entries, channel) : [];
       if (outcome.length !== request.messages)
         throw new Rejected(201, "error", "unexpected response to a push; check that the URL leads to Comb");
     } catch (error) {

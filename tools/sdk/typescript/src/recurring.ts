@@ -8,6 +8,7 @@ import { show } from "./log.js";
 import { type MessageHeaders, query } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
 import { type Session } from "./session.js";
+import { ownerOfKey, tag } from "./shards.js";
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -69,9 +70,13 @@ export class Recurring {
     this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
   }
 
+  #atOwner(session: Session): Session {
+    return session.at(this.queue, (map) => ownerOfKey(map, this.queue, tag(this.#name) ?? "Default"));
+  }
+
   async #put(session: Session, parameters = ""): Promise<Declared> {
     try {
-      return await session.request("PUT", this.#path + parameters, this.#fields);
+      return await this.#atOwner(session).request("PUT", this.#path + parameters, this.#fields);
     } catch (error) {
       if (!(error instanceof Rejected)) throw error;
       const cause =
@@ -91,7 +96,7 @@ export class Recurring {
     for (const warning of warnings) log.warn(`${this.#label}: ${warning}`);
     if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
     else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
-    const { schedules } = await session
+    const { schedules } = await this.#atOwner(session)
       .request<{ schedules: { name: string }[] }>("GET", `/api/v1/schedules?${query({ queue: this.queue })}`)
       .catch((error: unknown) => {
         if (error instanceof Rejected) return { schedules: [] };

@@ -5,10 +5,13 @@
  *
  * The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send at a time, which bounds
  * the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot starve another.
+ * Each shard has its own channels and turns.
  */
 
-import { Rejected } from "./errors.js";
-import type { Push, PushResult } from "./messages.js";
+import { Rejected, Rerouted } from "./errors.js";
+import type { PushResult } from "./messages.js";
+import { type Nodes } from "./nodes.js";
+import { isRoutedById, type KnownMap } from "./shards.js";
 import { now } from "./time.js";
 
 const MAX_MESSAGES = 1000;
@@ -21,8 +24,23 @@ export const SLOW_SECONDS = 1;
 
 export type Outcome = PushResult[] | Error;
 
-/** One call of `push` or `pushMany`. */
+/** A shard according to one version of the map. */
+export class Destination {
+  readonly shared = new Map<string | undefined, Channel>();
+  readonly turns = new Set<Channel>();
+  readonly lines = new Map<string, Set<Channel>>();
+
+  constructor(
+    readonly map: KnownMap,
+    readonly shard: number,
+    readonly nodes: Nodes,
+  ) {}
+}
+
+/** The messages of one call of `push` or `pushMany` for one shard. */
 export interface Entry {
+  readonly destination: Destination;
+  readonly pushes: { queue: string; partition: string; transactionId: string }[];
   /** The queue of its first message. */
   readonly queue: string;
   /** The queue, partition and transaction id of each message. */
@@ -55,6 +73,7 @@ export class Channel {
   readonly line: string | undefined;
 
   constructor(
+    readonly destination: Destination,
     readonly token: string | undefined,
     queue?: string,
     readonly resends = false,
@@ -77,9 +96,6 @@ function concernsAll(error: Error): boolean {
 
 export class Schedule {
   readonly #partitions = new Map<string, Partition>();
-  readonly #shared = new Map<string | undefined, Channel>();
-  readonly #turns = new Set<Channel>();
-  readonly #lines = new Map<string, Set<Channel>>();
 
   /** `start` arranges a later `take` on behalf of a call, and `notify` passes an outcome to its caller. */
   constructor(
@@ -88,26 +104,39 @@ export class Schedule {
     private readonly maxMessages = MAX_MESSAGES,
   ) {}
 
-  /** Gives a call its position, which it keeps across resends until `remove`. */
-  add(pushes: Push[], items: string, resendUntil: number): Entry {
+  /**
+   * Gives a call its position, which it keeps across resends until `remove`.
+   *
+   * After a change of the map, the parts of an unsent call take the position of that `original`.
+   */
+  add(destination: Destination, pushes: Entry["pushes"], items: string, resendUntil: number, original?: Entry): Entry {
     const { queue } = pushes[0]!;
-    const entry: Entry = { queue, ids: [], items, resendUntil, partitions: [], channel: undefined, isSent: false };
+    const call = { destination, pushes, queue, items, resendUntil };
+    const entry: Entry = { ...call, ids: [], partitions: [], channel: undefined, isSent: false };
+    const alone: Partition = { key: "", entries: [], sent: 0 };
+    const joined = new Set<Partition>();
     for (const push of pushes) {
-      const key = `${push.queue}\0${push.partition}`;
+      // Messages that are routed by id have no order, so they need not wait for another shard.
+      const shard = isRoutedById(destination.map, push) ? `\0${destination.shard}` : "";
+      const key = `${push.queue}\0${push.partition}${shard}`;
       entry.ids.push(`${key}\0${push.transactionId}`);
-      let partition = this.#partitions.get(key);
+      // The position of `original` says nothing about those of them that have already moved.
+      let partition = original && shard ? alone : this.#partitions.get(key);
       if (!partition) this.#partitions.set(key, (partition = { key, entries: [], sent: 0 }));
-      if (partition.entries.at(-1) === entry) continue;
-      partition.entries.push(entry);
+      if (joined.has(partition)) continue;
+      joined.add(partition);
+      partition.entries.splice(original ? partition.entries.indexOf(original) : Infinity, 0, entry);
       entry.partitions.push(partition);
     }
     return entry;
   }
 
   submit(entry: Entry, token: string | undefined, alone: boolean): void {
-    if (this.#shared.size > MAX_TOKENS) this.#shared.clear();
-    if (!this.#shared.has(token)) this.#shared.set(token, new Channel(token));
-    entry.channel = alone ? new Channel(token, entry.queue, true) : this.#shared.get(token);
+    const { destination } = entry;
+    const { shared } = destination;
+    if (shared.size > MAX_TOKENS) shared.clear();
+    if (!shared.has(token)) shared.set(token, new Channel(destination, token));
+    entry.channel = alone ? new Channel(destination, token, entry.queue, true) : shared.get(token);
     this.offer(entry);
   }
 
@@ -141,26 +170,28 @@ export class Schedule {
   /** Takes a channel without calls out of its line, or passes its turn on. */
   #releaseIfIdle(channel: Channel): void {
     if (!channel.line || channel.ready.size || channel.requests) return;
-    this.#lines.get(channel.line)?.delete(channel);
-    this.#turns.delete(channel);
-    for (const [line, waiting] of this.#lines) {
-      if (this.#turns.size >= MAX_TURNS) return;
-      this.#lines.delete(line);
+    const { turns, lines } = channel.destination;
+    lines.get(channel.line)?.delete(channel);
+    turns.delete(channel);
+    for (const [line, waiting] of lines) {
+      if (turns.size >= MAX_TURNS) return;
+      lines.delete(line);
       const [next] = waiting;
       if (!next) continue;
       waiting.delete(next);
-      this.#lines.set(line, waiting);
+      lines.set(line, waiting);
       this.#wake(next);
     }
   }
 
   #wake(channel: Channel): void {
-    if (channel.line && channel.ready.size && !this.#turns.has(channel)) {
-      if (this.#turns.size >= MAX_TURNS) {
-        this.#lines.set(channel.line, (this.#lines.get(channel.line) ?? new Set<Channel>()).add(channel));
+    const { turns, lines } = channel.destination;
+    if (channel.line && channel.ready.size && !turns.has(channel)) {
+      if (turns.size >= MAX_TURNS) {
+        lines.set(channel.line, (lines.get(channel.line) ?? new Set<Channel>()).add(channel));
         return;
       }
-      this.#turns.add(channel);
+      turns.add(channel);
     }
     if (!channel.ready.size || now() < channel.busyUntil || channel.requests >= MAX_REQUESTS) return;
     const [first] = channel.ready;
@@ -232,12 +263,16 @@ export class Schedule {
   #split({ channel, entries }: Request, error: Error): void {
     const queues = [...new Set(entries.map(({ queue }) => queue))].sort();
     const common = queues.length === 1 ? queues[0] : "";
-    const [first, second] = [new Channel(channel.token, common), new Channel(channel.token, common)];
+    const [first, second] = [1, 2].map(() => new Channel(channel.destination, channel.token, common));
     entries.forEach((entry, index) => {
       entry.isSent = false;
       if (!entry.channel) {
         this.#unlink(entry);
-      } else if (entries.length === 1 || (concernsAll(error) && now() >= entry.resendUntil)) {
+      } else if (
+        entries.length === 1 ||
+        error instanceof Rerouted ||
+        (concernsAll(error) && now() >= entry.resendUntil)
+      ) {
         entry.channel = undefined;
         this.notify(entry, error);
       } else if (queues.length > 1) {

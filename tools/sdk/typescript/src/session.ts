@@ -1,21 +1,16 @@
 /** The tasks of one run of a worker, and their requests. */
 
-import { CombError } from "./errors.js";
+import { Cancelled, CombError } from "./errors.js";
 import { Intake } from "./intake.js";
 import { type Logger, show } from "./log.js";
 import type { Step, StepResult } from "./messages.js";
 import { Latch, onAbort, sharedController, sleep } from "./time.js";
-import { type Transport } from "./transport.js";
+import type { Target, Transport } from "./transport.js";
 
 export const STEPS_PATH = "/api/v1/operations/batch";
 
 /** Receives the queue and the call of a handler, so that a test can inject a fault. */
 export type Intercept = (queue: string, call: () => Promise<unknown>) => Promise<unknown>;
-
-/** Ends a task without an error. */
-export class Cancelled extends Error {
-  override name = "AbortError";
-}
 
 /** Ends a batch's lease without reporting anything. */
 export class SimulatedCrash extends Error {}
@@ -96,17 +91,28 @@ export class Session {
   constructor(
     readonly run: Run,
     readonly signal: AbortSignal,
+    readonly target: Target = {},
   ) {
     this.log = run.transport.log;
   }
 
+  /** A session for the requests to one shard of a queue. */
+  at(queue: string, route: Target["route"]): Session {
+    return new Session(this.run, this.signal, { route, queues: [queue] });
+  }
+
+  until(signal: AbortSignal): Session {
+    return new Session(this.run, signal, this.target);
+  }
+
   request<T>(method: string, path: string, body?: unknown): Promise<T> {
-    return this.run.transport.request(method, path, body, { retryFor: Infinity, signal: this.signal });
+    return this.run.transport.request(method, path, body, { ...this.target, retryFor: Infinity, signal: this.signal });
   }
 
   /** Posts a request for which the caller has a fallback. Returns null if it fails. */
   tryOnce<T>(path: string, body: unknown): Promise<T | null> {
-    return this.run.transport.request<T>("POST", path, body, { retryFor: 0, signal: this.signal }).catch(() => null);
+    const limits = { ...this.target, retryFor: 0, signal: this.signal };
+    return this.run.transport.request<T>("POST", path, body, limits).catch(() => null);
   }
 
   sleep(seconds: number): Promise<void> {
@@ -119,7 +125,7 @@ export class Session {
     const done = new Latch();
     const cancel = () => limit.abort(new Cancelled("the daemon does not respond"));
     done.wait(seconds, this.signal).then(cancel, cancel);
-    return work(new Session(this.run, limit.signal)).finally(() => done.set());
+    return work(this.until(limit.signal)).finally(() => done.set());
   }
 
   /** Applies steps in one commit, and logs the rejections other than `expected`. */

@@ -2,8 +2,7 @@
 
 import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
-import { popQuery } from "./client.js";
-import { type Failure, isTransient, Rejected } from "./errors.js";
+import { Cancelled, type Failure, isTransient, Rejected } from "./errors.js";
 import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
 import { show, stackOf, typeOf } from "./log.js";
@@ -17,7 +16,8 @@ import {
   type StepResult,
 } from "./messages.js";
 import { type SubscriptionOptions } from "./options.js";
-import { Cancelled, type Run, Session, SimulatedCrash } from "./session.js";
+import { popQuery } from "./popper.js";
+import { type Run, type Session, SimulatedCrash } from "./session.js";
 import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
 // Without a rate limit, messages may start for this long after their pop or a permit.
@@ -65,6 +65,8 @@ export class Batch {
   /** Progress to report with the next renewal. */
   heartbeat: Step | undefined;
   crashed = false;
+  /** Awaits a request, and lets other shards use the batch's capacity if its own shard is slow. */
+  waitFor = <T>(request: Promise<T>): Promise<T> => request;
 
   constructor(readonly lease: Lease) {}
 
@@ -74,7 +76,11 @@ export class Batch {
   }
 
   /** Sends the steps now instead of with the acks. */
-  async flush(session: Session): Promise<StepResult[]> {
+  flush(session: Session): Promise<StepResult[]> {
+    return this.waitFor(this.#flush(session));
+  }
+
+  async #flush(session: Session): Promise<StepResult[]> {
     const expected = ["group_paused", "rate_limited"];
     let results = await this.lease.share?.(this.steps);
     if (results) session.logRejected(this.steps, results, expected);
@@ -84,19 +90,30 @@ export class Batch {
   }
 }
 
-/** A handler for one queue and consumer group, during one run. */
+/** One shard's part of a queue. */
+export interface Source {
+  readonly queue: string;
+  readonly shard: number;
+  /** How many shards the queue has. */
+  readonly shards: number;
+  /** Its requests end with `Rerouted` if a new rule moves the queue. */
+  readonly background: Session;
+}
+
+/** A handler for one queue and consumer group on one shard, during one run. */
 export abstract class Subscription<Options extends SubscriptionOptions = SubscriptionOptions> {
   batchesStarted = 0;
   batchesEnded = 0;
-  protected readonly session: Session;
+  readonly queue: string;
+  readonly session: Session;
+  protected readonly run: Run;
   readonly path: string;
   readonly concurrency: number;
   readonly batchSize: number;
   readonly #lease: number;
 
   constructor(
-    protected readonly run: Run,
-    readonly queue: string,
+    readonly source: Source,
     readonly options: Options,
     readonly reserve: boolean,
   ) {
@@ -106,7 +123,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       { group, batch, leaseSeconds, reserve, waitSeconds: POLL_SECONDS },
       reserve ? "all" : options.start,
     );
-    this.session = run.foreground;
+    const { queue, shard, background } = source;
+    this.queue = queue;
+    this.run = background.run;
+    this.session = this.run.foreground.at(queue, () => shard);
     this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}&hints=true&retryPerMessage=${!reserve}`;
     this.concurrency = concurrency;
     this.batchSize = batch;
@@ -118,10 +138,11 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   /** Runs when the outcomes of a batch are durable. */
   reported?(batch: Batch): void;
   /** Can pause the subscription. */
-  readonly breaker?: { isOpen: boolean; position: number; wait(): Promise<string | undefined> };
+  readonly breaker?: { isOpen: boolean; position: number; wait(shard: number): Promise<string | undefined> };
   /** Ends a shared lease in the partition of this message only, if that is possible. */
   release?(message: Message): Promise<void>;
-  abstract start(): void;
+  /** Starts its background work. */
+  start?(): void;
 
   /** Whether the next pop may take several partitions. */
   sharesLeases(): boolean {
@@ -157,11 +178,13 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   /** Whether the group's pause and rate limit allow a call that records no attempt. */
-  protected async mayStart(lease: Lease): Promise<boolean> {
+  protected async mayStart(batch: Batch): Promise<boolean> {
+    const { lease } = batch;
     if (now() < lease.permittedUntil) return true;
     let permit: { granted: boolean; limited?: boolean } = { granted: true };
     try {
-      permit = await this.run.background.request("GET", `/api/v1/lease/${lease.id}/permit`);
+      const session = this.session.until(this.run.background.signal);
+      permit = await batch.waitFor(session.request("GET", `/api/v1/lease/${lease.id}/permit`));
     } catch (error) {
       if (this.run.isStopping) return false;
       // An older node has become the leader, or the report will meet the same rejection.
@@ -183,7 +206,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
 
   /** Delays the next poll while the subscription is paused, and returns its path. */
   async waitToPop(): Promise<string> {
-    const partition = await this.breaker?.wait();
+    const partition = await this.breaker?.wait(this.source.shard);
     return partition === undefined ? this.popPath : this.#partitionPath(partition);
   }
 
@@ -194,7 +217,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     if (rejected) log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
     if (!popError) return rejected && !this.reserve ? REJECTED_SECONDS : 0; // an effect delays only the release
     const rejection = new Rejected(popError.status, popError.code, popError.error);
-    if (!isTransient(rejection.status)) throw rejection;
+    // The next poll creates a missing queue.
+    if (!isTransient(rejection.status) && rejection.code !== "queue_not_configured") throw rejection;
     log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
     return 1;
   }
@@ -290,7 +314,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       permittedUntil: permittedUntil(limited),
       stopRenewal: () => renewal.abort(new Cancelled()),
     };
-    this.run.spawn(this.#renew(new Session(this.run, renewal.signal), lease));
+    this.run.spawn(this.#renew(this.session.until(renewal.signal), lease));
     return lease;
   }
 

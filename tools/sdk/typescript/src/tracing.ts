@@ -103,7 +103,8 @@ export async function sending(
       const results = await send(
         !forwards && api.isSpanContextValid(span.spanContext()) ? inject(span.spanContext()) : undefined,
       );
-      if (results.length === 1) span.setAttributes({ "messaging.message.id": results[0]?.messageId });
+      if (results.length === 1)
+        span.setAttributes({ ...identity(first), "messaging.message.id": results[0]?.messageId });
       return results;
     } finally {
       if (span.isRecording()) {

@@ -3,10 +3,13 @@
 import { readFileSync } from "node:fs";
 import type { ClientOptions } from "./client.js";
 import { Connections, UntrustedCertificate } from "./connections.js";
-import { ConfigurationError, isTransient, Rejected, Unavailable } from "./errors.js";
+import { Deployment, type Directions, MAP_PATH } from "./deployment.js";
+import { ConfigurationError, hasCode, isTransient, Rejected, Unavailable } from "./errors.js";
 import { parse, stringify } from "./json.js";
 import { type Logger, show, standardError, textOf, typeOf } from "./log.js";
 import { Nodes } from "./nodes.js";
+import { isSpread, type KnownMap } from "./shards.js";
+import { createQueue } from "./spread.js";
 import { Job, now, sleep } from "./time.js";
 
 // The daemon responds within 25 seconds, even if its storage stalls.
@@ -29,7 +32,14 @@ const ERRORS_WITHOUT_CODE = /^\/(api\/v1\/(dlq|messages|consumer-groups)|streams
 
 type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean; quota?: string } | null;
 
-interface Limits {
+export interface Target {
+  /** Chooses the shard before each try. By default, a request starts at shard 0 and follows a 421 to the owner. */
+  route?: (map: KnownMap) => number;
+  /** The spread queues among these are created if the shard lacks one. */
+  queues?: string[];
+}
+
+export interface Limits extends Target {
   retryFor: number;
   wait?: number;
   signal?: AbortSignal;
@@ -84,17 +94,19 @@ function rejection(status: number, text: string, body: Body): Rejected {
   );
   if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
   if (body.quota) error.quota = body.quota;
+  if (status === 421) error.directions = body as Directions;
   return error;
 }
 
 export class Transport {
   /** The test daemon of all clients that were created without a URL. */
-  static defaultRedirect: Nodes | undefined;
+  static defaultRedirect: Deployment | undefined;
   /** The test daemon of this client. */
-  redirect: Nodes | undefined;
+  redirect: Deployment | undefined;
   readonly log: Logger;
   readonly connections: Connections;
-  readonly #nodes: Nodes;
+  readonly #deployment: Deployment;
+  readonly #creating = new Map<string, Job>();
   readonly #hasUrl: boolean;
   readonly #token: ClientOptions["token"];
   #nextWarning = 0;
@@ -109,13 +121,14 @@ export class Transport {
       options.certFile || env.COMB_CLIENT_CERT,
       options.keyFile || env.COMB_CLIENT_KEY,
     );
-    this.#nodes = new Nodes(typeof url === "string" ? url.split(",") : url, this.connections);
+    const nodes = new Nodes(typeof url === "string" ? url.split(",") : url, this.connections);
+    this.#deployment = new Deployment(nodes, this.connections);
     this.#hasUrl = options.url !== undefined;
     this.#token = options.token || tokenFromEnvironment();
   }
 
-  get nodes(): Nodes {
-    return this.redirect ?? (this.#hasUrl ? undefined : Transport.defaultRedirect) ?? this.#nodes;
+  get deployment(): Deployment {
+    return this.redirect ?? (this.#hasUrl ? undefined : Transport.defaultRedirect) ?? this.#deployment;
   }
 
   get hasToken(): boolean {
@@ -137,38 +150,77 @@ export class Transport {
     method: string,
     path: string,
     body: string | undefined,
-    { retryFor, wait = 0, signal, token, onDoubt }: Limits & { token?: string },
+    { retryFor, wait = 0, signal, token, onDoubt, route, queues }: Limits & { token?: string },
   ): Promise<T> {
-    const { nodes } = this;
+    const { deployment } = this;
     const deadline = now() + retryFor;
-    for (let round = 1; ; round++) {
-      for (const tried: string[] = []; tried.length < nodes.urls.length;) {
-        const url = await nodes.pick(tried, signal);
-        tried.push(url);
-        try {
-          const bearer = token ?? (await this.token(signal));
-          const headers: Record<string, string> = { "Content-Type": "application/json" };
-          if (bearer !== undefined) headers.Authorization = `Bearer ${bearer}`;
-          const exchange = { method, path, body, headers, seconds: wait + RESPONSE_SECONDS };
-          const { status, text } = await nodes.watch(url, signal, (signal) =>
-            this.connections.exchange(url, { ...exchange, signal }),
-          );
-          return this.#decode(url, path, status, text) as T;
-        } catch (error) {
-          signal?.throwIfAborted();
-          if (error instanceof UntrustedCertificate && nodes.urls.length === 1)
-            throw new ConfigurationError(error.message);
-          if (!this.mayResend(error)) throw error;
-          if (!(error instanceof Rejected) || error.status >= 500) {
-            nodes.failed(url);
-            onDoubt?.();
-          }
-          if ((round > 1 || tried.length === nodes.urls.length) && now() >= deadline) throw error;
-          this.warn(error);
-        }
+    const owners = [0];
+    for (let round = 1, tried: string[] = [], hasCreated = false; ;) {
+      const { map } = deployment;
+      const wanted = route ? route(map) : owners.at(-1)!;
+      // Shard 0 sends the newer map that has this shard.
+      const shard = map?.shards[wanted] ? wanted : 0;
+      const nodes = deployment.nodes(shard);
+      const url = await nodes.pick(tried, signal);
+      const common: Record<string, string> = { "Content-Type": "application/json" };
+      let error: unknown;
+      try {
+        const bearer = token ?? (await this.token(signal));
+        if (bearer !== undefined) common.Authorization = `Bearer ${bearer}`;
+        const expected = map ? `${map.shards[shard]!.id}/${map.version}` : "none";
+        const headers = path === "/health" || path === MAP_PATH ? common : { ...common, "Comb-Shard": expected };
+        const exchange = { method, path, body, headers, seconds: wait + RESPONSE_SECONDS };
+        const { status, text } = await nodes.watch(url, signal, (signal) =>
+          this.connections.exchange(url, { ...exchange, signal }),
+        );
+        return this.#decode(url, path, status, text) as T;
+      } catch (cause) {
+        error = cause;
       }
-      await backOff(round, signal);
+      signal?.throwIfAborted();
+      if (error instanceof UntrustedCertificate && nodes.urls.length === 1) throw new ConfigurationError(error.message);
+      const directions = error instanceof Rejected ? error.directions : undefined;
+      if (directions) {
+        deployment.adopt(directions, url);
+        const owner = directions.owner?.shard;
+        const follows = !route && owner !== undefined && !owners.includes(owner);
+        if (follows) owners.push(owner);
+        if (follows || deployment.map !== map) {
+          tried = [];
+          continue;
+        }
+        // The shard has the same map, so a resend cannot succeed.
+        if (owner !== undefined && directions.map?.version === map?.version) throw error;
+      } else if (queues && hasCode(error, "queue_not_configured")) {
+        // The creation skips a shard that is unavailable at that moment.
+        error = hasCreated ? new Unavailable(textOf(error)) : await this.#create(queues, error, signal);
+        if ((hasCreated = !error)) continue;
+      }
+      if (!this.mayResend(error)) throw error;
+      if (!(error instanceof Rejected) || error.status >= 500 || directions) {
+        nodes.failed(url);
+        deployment.failed(shard, common);
+        if (!directions) onDoubt?.();
+      }
+      const isLast = tried.push(url) >= nodes.urls.length;
+      if ((round > 1 || isLast) && now() >= deadline) throw error;
+      this.warn(error);
+      if (!isLast) continue;
+      await backOff(round++, signal);
+      [tried, hasCreated] = [[], false];
     }
+  }
+
+  /** Creates the spread queues, once for all concurrent requests. Returns the error to report, if there is one. */
+  async #create(queues: string[], rejection: unknown, signal?: AbortSignal): Promise<unknown> {
+    for (const queue of new Set(queues.filter((queue) => isSpread(this.deployment.map, queue)))) {
+      const create = () => createQueue(this, queue).finally(() => this.#creating.delete(queue));
+      const job = this.#creating.get(queue) ?? new Job(create);
+      this.#creating.set(queue, job);
+      await job.ended.wait(Infinity, signal);
+      if (job.failed) return job.result.catch((error: unknown) => (hasCode(error, "forbidden") ? rejection : error));
+    }
+    return undefined;
   }
 
   #decode(url: string, path: string, status: number, text: string): unknown {

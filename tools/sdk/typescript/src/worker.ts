@@ -1,22 +1,28 @@
 /** Registers handlers, and starts and stops them. */
 
 import * as is from "./checks.js";
+import { Breaker } from "./breaker.js";
 import { Client, type ClientOptions } from "./client.js";
 import { Consumer } from "./consumer.js";
 import { checkRequirements } from "./contract.js";
+import { Dispatcher } from "./dispatcher.js";
 import { Effect } from "./effect.js";
-import { ConfigurationError } from "./errors.js";
+import { ConfigurationError, Rerouted } from "./errors.js";
 import { show } from "./log.js";
 import { CONSUMER_CHECKS, type ConsumerOptions, EFFECT_CHECKS, type EffectOptions } from "./options.js";
 import { Recurring, type ScheduleOptions } from "./recurring.js";
 import { Run, type Session } from "./session.js";
-import { type Subscription } from "./subscription.js";
-import { now, onAbort } from "./time.js";
+import { shardsOf } from "./shards.js";
+import { agreeOnStart, oneOf, registerPath } from "./spread.js";
+import type { Source, Subscription } from "./subscription.js";
+import { Job, now, onAbort } from "./time.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM"];
 // A service manager or terminal signals every process, and a launcher such as `npm start` forwards its own copy.
 const DUPLICATE_SECONDS = 2;
 const BLOCKED_SECONDS = 1;
+// With shards, the first pop waits this long for the contracts and schedules of all handlers.
+const PREPARE_SECONDS = 2;
 
 export interface WorkerOptions {
   /** The time that running handlers have to finish and report after a stop. Default: 60. */
@@ -48,19 +54,64 @@ async function reportBlockedLoop(session: Session): Promise<never> {
   }
 }
 
-/** Checks all contracts before the first pop. @internal */
-export async function subscribe(run: Run, registrations: Registration[]): Promise<Subscription[]> {
+/** The start of a group on a spread queue. Waits for any of its shards. */
+async function commonStart(session: Session, queue: string, group: string, wanted: string): Promise<string> {
+  const { transport } = session.run;
+  for (; ; await session.sleep(1)) {
+    try {
+      return await agreeOnStart(transport, queue, group, wanted);
+    } catch (error) {
+      if (!transport.mayResend(error)) throw error;
+      transport.warn(error);
+    }
+  }
+}
+
+/** Prepares a subscription on each shard of the queue, and passes it to `add` without waiting for the others. */
+async function join(run: Run, registration: Registration, add: (subscription: Subscription) => void): Promise<void> {
+  const { kind, queue, options } = registration;
+  const { group, start: wanted = "all" } = options;
+  const { map } = run.transport.deployment;
+  const shards = shardsOf(map, queue);
+  const start = group && shards.length > 1 && (await commonStart(run.background, queue, group, wanted));
+  let breaker: Breaker | undefined;
+  const create = (source: Source) =>
+    kind === "consumer"
+      ? new Consumer(source, options)
+      : Effect.prepare(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5)));
+  const prepare = async (shard: number) => {
+    const route = oneOf((map) => shardsOf(map, queue), map, shard);
+    const background = run.background.at(queue, route);
+    if (start) await background.request("POST", registerPath(queue, group), { start });
+    add(await create({ queue, shard, shards: shards.length, background }));
+  };
+  await Promise.all(shards.map(prepare)).catch((error: unknown) => {
+    if (error instanceof Rerouted) return join(run, registration, add);
+    throw error;
+  });
+}
+
+/** Checks all contracts before the first pop, except those on unavailable shards. @internal */
+export async function subscribe(run: Run, registrations: Registration[]): Promise<Dispatcher[]> {
   if (!registrations.length)
     throw new ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume");
-  const subscriptions = [];
-  for (const { kind, queue, options, schedule } of registrations) {
-    await schedule?.declare(run.background);
-    subscriptions.push(
-      kind === "effect" ? await Effect.prepare(run, queue, options) : new Consumer(run, queue, options),
-    );
+  const deadline = now() + PREPARE_SECONDS;
+  const prepare = async (work: () => Promise<void>) => {
+    const job = new Job(work);
+    run.spawn(job.result);
+    while (!(run.transport.deployment.map && now() > deadline))
+      if (await job.ended.wait(0.1, run.background.signal)) return job.result;
+  };
+  const dispatchers = [];
+  for (const registration of registrations) {
+    const { schedule } = registration;
+    if (schedule) await prepare(() => schedule.declare(run.background));
+    const dispatcher = new Dispatcher(run, (add) => join(run, registration, add));
+    await prepare(() => dispatcher.join());
+    dispatchers.push(dispatcher);
   }
-  for (const subscription of subscriptions) subscription.start();
-  return subscriptions;
+  for (const dispatcher of dispatchers) run.spawn(dispatcher.serve());
+  return dispatchers;
 }
 
 /** Runs consumers and effects. */

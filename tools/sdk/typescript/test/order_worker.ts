@@ -6,7 +6,7 @@ import { text as readText } from "node:stream/consumers";
 import { SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
 import type { SpanExporter } from "@opentelemetry/sdk-trace-node";
 import type { Call, EffectOptions, Message, Push, ScheduleOptions } from "comb-worker";
-import { Client, DeadLetter, NoEffect, Rejected, Retry, Worker } from "comb-worker";
+import { Client, CombError, DeadLetter, NoEffect, Rejected, Retry, Worker } from "comb-worker";
 import { crashAfterCall, Daemon, loseRequest, loseResponse } from "comb-worker/testing";
 
 const FAULTS = { lose_request: loseRequest, lose_response: loseResponse, crash_after_call: crashAfterCall };
@@ -210,7 +210,7 @@ type PushCall = {
   id: string;
   timeout: number | null;
   cancel: { partition: string | null } | null;
-  messages: (Omit<Push, "at"> & { transaction_id: string; delay?: number; at: number | null })[];
+  messages: (Omit<Push, "at"> & { transaction_id: string | null; delay?: number; at: number | null })[];
 };
 
 async function produce(client: Client, calls: PushCall[]): Promise<void> {
@@ -218,7 +218,7 @@ async function produce(client: Client, calls: PushCall[]): Promise<void> {
     const signal = timeout ? AbortSignal.timeout(timeout * 1000) : undefined;
     const pushes = messages.map(({ transaction_id, delay, at, ...rest }) => ({
       ...rest,
-      transactionId: transaction_id,
+      transactionId: transaction_id ?? undefined,
       delaySeconds: delay,
       at: at ? new Date(at * 1000) : undefined,
     }));
@@ -226,7 +226,7 @@ async function produce(client: Client, calls: PushCall[]): Promise<void> {
     try {
       if (cancel) {
         const partition = cancel.partition ?? undefined;
-        report("push", { id, cancelled: await client.cancel(queue, options.transactionId, { partition }) });
+        report("push", { id, cancelled: await client.cancel(queue, options.transactionId!, { partition }) });
         continue;
       }
       const results = pushes[1]
@@ -242,7 +242,8 @@ async function produce(client: Client, calls: PushCall[]): Promise<void> {
       });
     } catch (error) {
       const text = error instanceof Rejected ? error.code : String(error);
-      report("push", { id, error: error === signal?.reason ? "cancelled" : text });
+      const stored = (error instanceof CombError && error.results?.map(Boolean)) || [];
+      report("push", { id, error: error === signal?.reason ? "cancelled" : text, stored });
     }
   }
 }

@@ -7,7 +7,7 @@
  */
 
 import { segment } from "../checks.js";
-import { Rejected, Unavailable } from "../errors.js";
+import { hasCode, Rejected, Unavailable } from "../errors.js";
 import { stringify } from "../json.js";
 import { show, textOf } from "../log.js";
 import { now } from "../time.js";
@@ -44,7 +44,6 @@ const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
 const pauseKey = (row: Row) => (row.key.startsWith(KEY_PREFIX) ? "d" : "o") + row.queue;
 const names = (rows: Row[]) => JSON.stringify(rows.map((row) => [row.queue, row.txn]));
 const untraced = (row: Row): Row => ({ ...row, trace: null });
-const hasCode = (error: unknown, ...codes: string[]) => error instanceof Rejected && codes.includes(error.code);
 /** The daemon predates delayed messages. Depending on its version, it misses a key or a known `op`. */
 const isUnsupported = (error: Error) => /^(timerKey must have|op must be)/.test(error.message);
 

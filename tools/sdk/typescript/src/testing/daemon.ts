@@ -84,7 +84,7 @@ export class Daemon {
 
   /** Until `close`, clients that were created without a URL use this daemon, including those that already exist. */
   useAsDefault(): this {
-    Transport.defaultRedirect = this.client.transport.nodes;
+    Transport.defaultRedirect = this.client.transport.deployment;
     return this;
   }
 
@@ -144,7 +144,7 @@ export class Daemon {
   #discard(): void {
     this.#process?.kill("SIGKILL");
     this.#client?.close();
-    if (Transport.defaultRedirect === this.#client?.transport.nodes) Transport.defaultRedirect = undefined;
+    if (Transport.defaultRedirect === this.#client?.transport.deployment) Transport.defaultRedirect = undefined;
     rmSync(this.#directory, { recursive: true, force: true, maxRetries: 3 });
     Daemon.#open.delete(this);
   }
@@ -176,6 +176,6 @@ export class Daemon {
    * Retries have no backoff, and effects have no grace and never pause.
    */
   runUntilIdle(worker: Worker, options: IdleOptions = {}): Promise<void> {
-    return runUntilIdle(this.client.transport.nodes, worker, options);
+    return runUntilIdle(this.client.transport.deployment, worker, options);
   }
 }

@@ -2,11 +2,11 @@
 
 import * as is from "../checks.js";
 import { DEFAULT_TIMEOUT_SECONDS } from "../contract.js";
+import { type Deployment } from "../deployment.js";
 import { Effect } from "../effect.js";
 import { CombError, ConfigurationError, Rejected } from "../errors.js";
 import { show } from "../log.js";
 import { DEFAULT_GROUP, type Operation, type Page, query } from "../messages.js";
-import { type Nodes } from "../nodes.js";
 import { Run, type Session } from "../session.js";
 import { type Subscription } from "../subscription.js";
 import { secondsBetween } from "../time.js";
@@ -56,9 +56,9 @@ async function hasShortDelay(session: Session, queue: string, limit: number, aft
   }
 }
 
-async function workLeft(session: Session, subscription: Subscription, callTimeout: number): Promise<string[]> {
+async function workLeft(subscription: Subscription, callTimeout: number): Promise<string[]> {
   type Depth = { pending: number; partitions: { partition: string; pending: number }[] };
-  const { queue } = subscription;
+  const { queue, background: session } = subscription.source;
   const group = subscription.options.group || DEFAULT_GROUP;
   const label = `the group ${show(group)} of ${show(queue)}`;
   if (subscription.batchesStarted !== subscription.batchesEnded) return [`${label} is running a handler`];
@@ -113,12 +113,13 @@ async function stopWhenIdle(
   );
   try {
     for (const { schedule } of registrations) await schedule?.validate(run.background);
-    const subscriptions = await subscribe(
+    const dispatchers = await subscribe(
       run,
       registrations.map((each) => withoutDelays(each, callTimeout)),
     );
     for (let idleAt: number | undefined; ; await run.background.sleep(0.03)) {
-      left = (await Promise.all(subscriptions.map((each) => workLeft(run.background, each, callTimeout)))).flat();
+      const subscriptions = dispatchers.flatMap((each) => each.subscriptions);
+      left = (await Promise.all(subscriptions.map((each) => workLeft(each, callTimeout)))).flat();
       // A handler may have pushed to a queue that was already checked.
       const batches = subscriptions.reduce((sum, each) => sum + each.batchesStarted, 0);
       if (!left.length && idleAt === batches) return run.stop();
@@ -130,7 +131,7 @@ async function stopWhenIdle(
 }
 
 /** @internal */
-export async function runUntilIdle(nodes: Nodes, worker: Worker, options: IdleOptions): Promise<void> {
+export async function runUntilIdle(deployment: Deployment, worker: Worker, options: IdleOptions): Promise<void> {
   is.checkOptions(options, {
     faults: is.rule(
       "an array such as [loseResponse()]",
@@ -145,7 +146,7 @@ export async function runUntilIdle(nodes: Nodes, worker: Worker, options: IdleOp
     throw new ConfigurationError("another test is using this worker's client; give each concurrent test its own");
   const unused = faults.flatMap((fault) => Array<Fault>(fault.options.times ?? 1).fill(fault));
   const run = new Run(transport, injector(unused, transport.log));
-  transport.redirect = nodes;
+  transport.redirect = deployment;
   run.spawn(stopWhenIdle(run, worker.registrations, timeoutSeconds, callTimeoutSeconds));
   await run.finish(timeoutSeconds).finally(() => (transport.redirect = undefined));
   if (unused[0]) throw new CombError(`the fault ${unused[0].kind} never fired; push a message before the run`);
