@@ -7,18 +7,17 @@
  */
 
 import { segment } from "../checks.js";
-import { hasCode, Rejected, Unavailable } from "../errors.js";
+import { hasCode, Rejected, Rerouted, Unavailable } from "../errors.js";
 import { stringify } from "../json.js";
 import { show, textOf } from "../log.js";
+import { type KnownMap, shardsOf } from "../shards.js";
 import { now } from "../time.js";
 import type { Transport } from "../transport.js";
 import { KEY_PREFIX, SET_ASIDE } from "./sql.js";
-import { encode, InvalidRow, type Key, type Row, type Table } from "./table.js";
+import { encode, identity, InvalidRow, isUnordered, type Key, type Row, type Table } from "./table.js";
 
-const MAX_RETRY_SECONDS = 30;
-const PAUSE_SECONDS = 1;
-/** While other rows are ready, they get this multiple of the time that a failed retry took. */
-const READY_SHARE = 20;
+export const MAX_RETRY_SECONDS = 30;
+export const PAUSE_SECONDS = 1;
 /** Limits the timer keys that one transaction cancels, so that it fits a daemon with small files. */
 const PAGE_BYTES = 1 << 15;
 const NEVER_SECONDS = 50 * 365 * 24 * 3600;
@@ -29,19 +28,18 @@ type Result = { version: Version; status?: string; duplicate?: boolean };
 type Committed = { success: boolean; reason: string; error: string; results: Result[] };
 
 /** The receipt has changed since the batch was read. */
-class Overtaken extends Error {}
+export class Overtaken extends Error {}
 
 /** Queues that are left alone until a time, so that a full one is not tried once for each of its partitions. */
-class Pauses extends Map<string, number> {
+export class Pauses extends Map<string, number> {
   current(): string[] {
     for (const [queue, end] of this) if (end <= now()) this.delete(queue);
     return [...this.keys()];
   }
 }
 
-const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
 /** The delayed and the ordinary rows of a queue pause separately, so that a full queue holds no cancellation. */
-const pauseKey = (row: Row) => (row.key.startsWith(KEY_PREFIX) ? "d" : "o") + row.queue;
+export const pauseKey = (row: Row) => (row.key.startsWith(KEY_PREFIX) ? "d" : "o") + row.queue;
 const names = (rows: Row[]) => JSON.stringify(rows.map((row) => [row.queue, row.txn]));
 const untraced = (row: Row): Row => ({ ...row, trace: null });
 /** The daemon predates delayed messages. Depending on its version, it misses a key or a known `op`. */
@@ -56,7 +54,7 @@ function reasonOf(error: Error): string {
 function concernsOnlyTheRow(error: Error): boolean {
   if (hasCode(error, "timers_quota_exceeded", "timer_horizon_exceeded")) return true;
   if (!(error instanceof Rejected)) return error instanceof InvalidRow;
-  return [200, 400, 409, 413].includes(error.status) || error.neverFits || error.quota === "partitions";
+  return [200, 400, 409, 413, 422].includes(error.status) || error.neverFits || error.quota === "partitions";
 }
 
 /**
@@ -71,71 +69,53 @@ function rejectedTogether(rows: Row[], error: Error): Row[] {
   );
 }
 
+/** Publishes to one shard, which has a receipt of its own. */
 export class Publisher {
-  /** The last step found that another relay is active. */
-  overtaken = false;
-  #limit: number;
-  #key = "";
   /** The version of a receipt whose rows are deleted, or 0 before the first. Undefined if it has to be read. */
-  #version: Version | undefined;
-  // Separate, so that neither retries nor new rows can starve the other.
-  readonly #pausedRetries = new Pauses();
-  readonly #pausedRows = new Pauses();
-  #retryAt = 0;
+  version: Version | undefined;
+  /** The queues that take no new rows. */
+  readonly pauses = new Pauses();
+  /** The rows with `stays` that the latest `publish` has applied. */
+  readonly applied = new Set<bigint>();
+  #key = "";
 
   constructor(
     private readonly table: Table,
     private readonly transport: Transport,
     private readonly namespace: string,
-    private readonly batch: number,
+    private readonly map: KnownMap,
+    private readonly shard: number,
     private readonly signal: AbortSignal,
-  ) {
-    this.#limit = batch;
+  ) {}
+
+  #send<T>(path: string, body?: string, rows: Row[] = []): Promise<T> {
+    const route = (map: KnownMap) => {
+      if (map !== this.map) throw new Rerouted();
+      return this.shard;
+    };
+    const limits = { retryFor: 0, signal: this.signal, route, queues: rows.map(({ queue }) => queue) };
+    return this.transport.send(body ? "POST" : "GET", `/api/v1/${path}`, body, limits);
   }
 
-  /** Publishes one batch and retries one rejected row. Returns false if there was neither. */
-  async step(): Promise<boolean> {
-    this.overtaken = false;
-    try {
-      if (this.#version === undefined) await this.#recover();
-      const rows = await this.table.ready(this.#limit, this.#pausedRows.current());
-      if (rows.length) {
-        // Halving finds the row that the daemon rejects, or the size that it accepts.
-        const stored = await this.#publish(rows, this.#pausedRows);
-        this.#limit = stored ? Math.min(2 * this.#limit, this.batch) : Math.max(1, rows.length >> 1);
-      }
-      const started = now();
-      if (started < this.#retryAt && rows.length) return true;
-      const due = await this.table.due(this.#pausedRetries.current());
-      if (!(due.length && (await this.#publish(due, this.#pausedRetries))))
-        this.#retryAt = started + Math.min(READY_SHARE * (now() - started), MAX_RETRY_SECONDS);
-      return due.length + rows.length > 0;
-    } catch (error) {
-      this.#version = undefined;
-      if (!(error instanceof Overtaken)) throw error;
-      return (this.overtaken = true);
-    }
-  }
-
-  #send<T>(route: string, body?: string): Promise<T> {
-    return this.transport.send(body ? "POST" : "GET", `/api/v1/${route}`, body, { retryFor: 0, signal: this.signal });
-  }
-
-  async #receipt(): Promise<{ version: Version; value: { rows: Key[] } }> {
+  async receipt(): Promise<{ version: Version; value: { rows: Key[] } }> {
     type Entry = { found: boolean; version: Version; value: { rows: Key[] } };
     const entry = await this.#send<Entry>(`kv/${this.namespace}/${segment(this.#key)}`);
     return entry.found ? entry : { version: 0, value: { rows: [] } };
   }
 
-  async #recover(): Promise<void> {
-    this.#key = await this.table.identity();
-    const { version, value } = await this.#receipt();
+  async recover(testsWrites: boolean): Promise<void> {
+    // A receipt from before the shards keeps its key. The prefix places any other on its shard.
+    const isPlain = this.shard === 0 && shardsOf(this.map, this.namespace)[0] === 0;
+    this.#key = (isPlain ? "" : `comb-shard-${this.shard}:`) + (await this.table.identity());
+    const { version, value } = await this.receipt();
     await this.table.delete(value.rows);
-    this.#version = version;
+    this.version = version;
+    if (testsWrites) await this.#commit([], []);
   }
 
   /** Returns false if the rows failed, and fewer might succeed. */
-  async #publish(rows: Row[], pauses: Pauses): Promise<boolean> {
+  async publish(rows: Row[], pauses: Pauses): Promise<boolean> {
+    this.applied.clear();
     try {
       await this.table.markCancelled(rows);
       const identities = rows.filter((row) => !row.isTimer).map(identity);
@@ -148,7 +128,7 @@ export class Publisher {
     } catch (error) {
       if (!(error instanceof Rejected || error instanceof Unavailable || error instanceof InvalidRow)) throw error;
       // The daemon checks the pushes first, so a stale or resent batch can fail in any way.
-      if ((await this.#receipt()).version !== this.#version) throw new Overtaken();
+      if ((await this.receipt()).version !== this.version) throw new Overtaken();
       const delayed = rejectedTogether(rows, error);
       if (delayed.length) {
         await this.#commit([], []);
@@ -192,7 +172,7 @@ export class Publisher {
   async #check(rows: Row[]): Promise<Verdict[]> {
     const body = `{"items":[${rows.map(untraced).map(encode).join()}]}`;
     try {
-      return await this.#send("push/check", body);
+      return await this.#send("push/check", body, rows);
     } catch (error) {
       if (!hasCode(error, "no_such_route")) throw error;
     }
@@ -238,7 +218,9 @@ export class Publisher {
   }
 
   /** Whether later rows of its partition must wait for it. In doubt they do, until its next retry. */
-  async #keepsOrder({ queue, key }: Row): Promise<boolean> {
+  async #keepsOrder(row: Row): Promise<boolean> {
+    const { queue, key } = row;
+    if (isUnordered(this.map, row)) return false;
     if (key !== "Default") return true;
     try {
       const [verdict] = await this.#send<Verdict[]>("push/check", stringify({ items: [{ queue, payload: 0 }] }));
@@ -267,21 +249,23 @@ export class Publisher {
 
   /** Stores `pushed` together with a receipt for `finished`, and then deletes those. */
   async #commit(pushed: Row[], finished: Row[]): Promise<void> {
-    const rows = finished.map((row): Key => [row.id, row.token]);
+    const rows = finished.filter((row) => !row.stays).map((row): Key => [row.id, row.token]);
     const receipt = { op: "put", ns: this.namespace, key: this.#key, value: { rows }, forever: true };
     const items = pushed.filter((row) => !row.isTimer).map(encode);
     const timers = pushed.filter((row) => row.isTimer && !row.cancelled);
     const operations = items.length ? `{"type":"push","items":[${items.join()}]}` : "";
-    const kv = stringify({ ...receipt, expect: this.#version, required: true });
-    const body = `{"operations":[${operations}],"kv":[${kv}],"timers":[${timers.map(encode).join()}]}`;
-    const response = await this.#send<Committed>("transaction", body);
+    const kv = stringify({ ...receipt, expect: this.version, required: true });
+    const local = this.map ? '"shardLocal":true,' : "";
+    const body = `{${local}"operations":[${operations}],"kv":[${kv}],"timers":[${timers.map(encode).join()}]}`;
+    const response = await this.#send<Committed>("transaction", body, pushed);
     if (!response.success)
       throw response.reason === "kv_precondition"
         ? new Overtaken()
         : new Rejected(200, response.reason, response.error);
+    for (const row of finished) if (row.stays) this.applied.add(row.id);
     await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);
-    this.#version = stored?.version;
+    this.version = stored?.version;
     const isRepeat = results.map((result) => result.status === "duplicate" || result.duplicate);
     const duplicates = timers.filter((_, index) => isRepeat[index]);
     if (duplicates.length) {

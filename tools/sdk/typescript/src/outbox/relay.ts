@@ -1,4 +1,4 @@
-/** Starts and stops the publisher, and waits out outages. */
+/** Starts and stops the publishing, and waits out outages. */
 
 import type { EventEmitter } from "node:events";
 import * as is from "../checks.js";
@@ -8,7 +8,7 @@ import { textOf } from "../log.js";
 import { Job, Latch, now, onAbort } from "../time.js";
 import type { RunOptions } from "../worker.js";
 import type { TableOptions } from "./application.js";
-import { Publisher } from "./publisher.js";
+import { Distributor } from "./distributor.js";
 import { isPool, type Queryable, type Statements, statements } from "./sql.js";
 import { DatabaseFailure, Table } from "./table.js";
 
@@ -77,7 +77,7 @@ export class Relay {
     is.checkOptions(options, { signal: is.signal, processSignals: is.flag });
     const signals = (options.processSignals ?? !options.signal) ? ["SIGINT", "SIGTERM"] : [];
     const stop = () => this.stop();
-    const running = this.#with((publisher, stopping) => this.#serve(publisher, stopping));
+    const running = this.#with((distributor, stopping) => this.#serve(distributor, stopping));
     const unlisten = onAbort(options.signal, stop);
     signals.forEach((name) => process.on(name, stop));
     await running.finally(() => {
@@ -93,12 +93,13 @@ export class Relay {
 
   /** Publishes until no row is ready, for tests and scheduled jobs. Rejected rows remain, and an outage throws. */
   async drain(): Promise<void> {
-    await this.#with(async (publisher, stopping) => {
-      while (!stopping.isSet && (await publisher.step()));
+    await this.#with(async (distributor, stopping) => {
+      while (!stopping.isSet && (await distributor.step()));
+      for (const { error } of distributor.outages.values()) throw error;
     });
   }
 
-  async #with(work: (publisher: Publisher, stopping: Latch) => Promise<void>): Promise<void> {
+  async #with(work: (distributor: Distributor, stopping: Latch) => Promise<void>): Promise<void> {
     if (this.#stopping) throw new ConfigurationError("the relay is already running; create another Relay");
     const { namespace = "comb-outbox", batch = 500 } = this.#options;
     const { transport } = this.client;
@@ -109,8 +110,8 @@ export class Relay {
     try {
       pool = typeof this.#database === "string" ? await connect(this.#database) : this.#database;
       pool.on("error", onError);
-      const publisher = new Publisher(new Table(pool, this.#sql), transport, namespace, batch, abandon.signal);
-      const job = new Job(() => work(publisher, stopping).finally(() => stopping.set()));
+      const distributor = new Distributor(new Table(pool, this.#sql), transport, namespace, batch, abandon.signal);
+      const job = new Job(() => work(distributor, stopping).finally(() => stopping.set()));
       await stopping.wait(Infinity);
       // Abandoning a step is as safe as a crash.
       if (await job.ended.wait(SHUTDOWN_SECONDS)) await job.result;
@@ -129,15 +130,15 @@ export class Relay {
     }
   }
 
-  async #serve(publisher: Publisher, stopping: Latch): Promise<void> {
+  async #serve(distributor: Distributor, stopping: Latch): Promise<void> {
     const { transport } = this.client;
     transport.log.info(`relaying the outbox ${this.#sql.name}`);
     for (let backoff = 0; !stopping.isSet;) {
       const started = now();
       try {
-        const isBusy = await publisher.step();
+        const isBusy = await distributor.step();
         backoff = 0;
-        if (publisher.overtaken) await stopping.wait(STANDBY_SECONDS);
+        if (distributor.overtaken) await stopping.wait(STANDBY_SECONDS);
         // A poll reads all blocked rows, which must not keep the database busy.
         const rest = Math.min(3 * (now() - started), MAX_BACKOFF_SECONDS);
         if (!isBusy) await stopping.wait(Math.max(this.#options.pollSeconds ?? 0.1, rest));

@@ -22,7 +22,7 @@ const CHOSEN = "id = ANY ($1) AND token = ANY ($2)";
 // Compares with `pauseKey`.
 const UNPAUSED = `CASE WHEN starts_with(partition_key, '${KEY_PREFIX}') THEN 'd' ELSE 'o' END || queue <> ALL ($1)`;
 const ROW = `id, token, queue, partition_key AS key, transaction_id AS txn, payload, headers,
-  trace_context AS trace, rejections, extract(epoch FROM ${NOW} - created_at) AS age`;
+  trace_context AS trace, rejections, error, extract(epoch FROM ${NOW} - created_at) AS age`;
 
 export function isPool(value: unknown): boolean {
   return typeof (value as { totalCount?: unknown } | null)?.totalCount === "number";
@@ -76,14 +76,15 @@ export function statements(name = "comb_outbox") {
           ) IS NOT TRUE ORDER BY id LIMIT $2
         ) AS oldest
       ) AS measured WHERE bytes_before < ${BATCH_BYTES})) ORDER BY id`,
-    /** The rejected row whose retry is most overdue. */
+    /** The rejected row whose retry is most overdue, unless its error is one of $2. */
     due: `SELECT ${ROW} FROM ${table} WHERE id = (
-      SELECT id FROM ${table} WHERE error IS NOT NULL AND ${UNPAUSED}
+      SELECT id FROM ${table} WHERE error IS NOT NULL AND ${UNPAUSED} AND error <> ALL ($2)
       AND (retry_at IS NULL OR retry_at <= ${NOW}) ORDER BY retry_at, id LIMIT 1)`,
     cancellations: `SELECT max(id) AS id, queue, transaction_id AS txn, headers FROM ${table}
       WHERE payload = '' AND partition_key = ANY ($1) GROUP BY queue, transaction_id, headers ORDER BY 1`,
     reject: `UPDATE ${table} SET error = $3, rejections = rejections + 1,
       retry_at = ${NOW} + make_interval(secs => $4) WHERE ${CHOSEN}`,
+    release: `UPDATE ${table} SET error = NULL, retry_at = NULL WHERE error = ANY ($1)`,
     delete: `DELETE FROM ${table} WHERE ${CHOSEN} AND ${DURABLY}`,
   };
 }

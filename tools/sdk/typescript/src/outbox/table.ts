@@ -5,6 +5,7 @@ import { CombError, ConfigurationError } from "../errors.js";
 import { isObject } from "../checks.js";
 import type { Json } from "../json.js";
 import { textOf, truncate } from "../log.js";
+import { isRoutedById, type KnownMap } from "../shards.js";
 import type { Queryable, Statements } from "./sql.js";
 
 /** Without a limit, `pg` waits for many minutes on a server that has disappeared. */
@@ -29,13 +30,22 @@ export interface Row {
   headers: string | null;
   trace: string | null;
   rejections: number;
+  error: string | null;
   /** Seconds since the row was added, by the database's clock. */
   age: number;
   /** The row is a delayed message, or a cancellation if its payload is empty. */
   isTimer: boolean;
   /** A later row cancels this delayed message, so it is deleted without being sent. */
   cancelled?: boolean;
+  /** This cancellation has yet to reach another shard, so it is not deleted. */
+  stays?: boolean;
 }
+
+export const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
+
+/** Whether its id selects its shard, so that no other row need wait for it. */
+export const isUnordered = (map: KnownMap, { isTimer, queue, key, txn }: Row) =>
+  !isTimer && isRoutedById(map, { queue, partition: key, transactionId: txn });
 
 function decode(text: string): unknown {
   try {
@@ -52,6 +62,16 @@ function object(value: unknown): Json {
 }
 
 const operationOf = (row: Row) => object((decode(row.headers ?? "") as unknown[] | null)?.[0]);
+
+/** The partition of its message. Undefined in a cancellation for all partitions. */
+export function partitionOf(row: Row): string | undefined {
+  try {
+    const partition = row.isTimer ? operationOf(row).partition : row.key;
+    return typeof partition === "string" ? partition : row.payload ? "Default" : undefined;
+  } catch {
+    return "Default"; // it was edited by hand, and will be rejected
+  }
+}
 
 /** The row as an item of a push, or as a timer operation. Its payload is copied as text, so numbers stay exact. */
 export function encode(row: Row): string {
@@ -86,8 +106,8 @@ export class Table {
     return this.#rows(this.sql.ready, paused, limit);
   }
 
-  due(paused: string[]): Promise<Row[]> {
-    return this.#rows(this.sql.due, paused);
+  due(paused: string[], marks: string[]): Promise<Row[]> {
+    return this.#rows(this.sql.due, paused, marks);
   }
 
   /** Looks beyond the batch, because an overdue message would be delivered before its cancellation arrives. */
@@ -109,6 +129,11 @@ export class Table {
   async reject(rows: Row[], error: string, seconds: number): Promise<void> {
     const [ids, tokens] = [rows.map((row) => String(row.id)), rows.map((row) => row.token)];
     await this.#execute(this.sql.reject, ids, tokens, truncate(error.replaceAll("\0", ""), 1000), seconds);
+  }
+
+  /** Makes the rows with these errors ready again. */
+  async release(marks: string[]): Promise<void> {
+    await this.#execute(this.sql.release, marks);
   }
 
   async delete(keys: Key[]): Promise<void> {

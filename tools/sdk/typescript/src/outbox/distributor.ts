@@ -1,0 +1,159 @@
+/**
+ * Reads batches from the table, and gives each shard's rows to its publisher. Without shards there is one publisher.
+ *
+ * SQL cannot tell a row's shard. So a row that cannot be published now is marked like a rejected one, which takes it and
+ * its partition out of the following batches. The marks of an unavailable shard are removed together when it returns.
+ */
+
+import { Rerouted } from "../errors.js";
+import { isSpread, type KnownMap, ownerOfMessage, shardsOf } from "../shards.js";
+import { Job, now, sleep } from "../time.js";
+import type { Transport } from "../transport.js";
+import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher } from "./publisher.js";
+import { SET_ASIDE } from "./sql.js";
+import { identity, isUnordered, partitionOf, type Row, type Table } from "./table.js";
+
+/** While other rows are ready, they get this multiple of the time that a failed retry took. */
+const READY_SHARE = 20;
+
+/** The `error` of a row that waits for this shard: with the rest of its partition, or alone. */
+const marks = (shard: number) => [`waiting for shard ${shard}`, `${SET_ASIDE}: waiting for shard ${shard}`];
+
+export class Distributor {
+  /** The last step found that another relay is active. */
+  overtaken = false;
+  /** The unavailable shards. Each is probed in the background, because its requests may take long to fail. */
+  readonly outages = new Map<number, { error: unknown; probe: Job }>();
+  #map: KnownMap;
+  readonly #publishers = new Map<number, Publisher>();
+  #limit: number;
+  // Separate from those for new rows, so that neither can starve the other.
+  readonly #pausedRetries = new Pauses();
+  #retryAt = 0;
+
+  constructor(
+    private readonly table: Table,
+    private readonly transport: Transport,
+    private readonly namespace: string,
+    private readonly batch: number,
+    private readonly signal: AbortSignal,
+  ) {
+    this.#limit = batch;
+  }
+
+  /** Publishes one batch and retries one rejected row. Returns false if there was neither. */
+  async step(): Promise<boolean> {
+    this.overtaken = false;
+    try {
+      await this.#recover();
+      const paused = [...this.#publishers.values()].flatMap(({ pauses }) => pauses.current());
+      const everywhere = paused.filter((key) => !isSpread(this.#map, key.slice(1)));
+      const rows = await this.table.ready(this.#limit, everywhere);
+      if (rows.length) {
+        // Halving finds the row that the daemon rejects, or the size that it accepts.
+        const stored = await this.#publish(this.#independent(rows));
+        this.#limit = stored ? Math.min(2 * this.#limit, this.batch) : Math.max(1, rows.length >> 1);
+      }
+      const started = now();
+      if (started < this.#retryAt && rows.length) return true;
+      const due = await this.table.due(this.#pausedRetries.current(), [...this.outages.keys()].flatMap(marks));
+      // Another relay or an earlier run may have left marks.
+      const obsolete = [...this.#publishers.keys()].map(marks).find((each) => each.includes(due[0]?.error ?? ""));
+      if (obsolete) await this.table.release(obsolete);
+      else if (!(due.length && (await this.#publish(due, this.#pausedRetries))))
+        this.#retryAt = started + Math.min(READY_SHARE * (now() - started), MAX_RETRY_SECONDS);
+      return due.length + rows.length > 0;
+    } catch (error) {
+      for (const publisher of this.#publishers.values()) publisher.version = undefined;
+      this.overtaken = error instanceof Overtaken;
+      if (this.overtaken || error instanceof Rerouted) return true;
+      throw error;
+    }
+  }
+
+  /** Recovers the receipt of every available shard, which must precede the read of a batch. */
+  async #recover(): Promise<void> {
+    const { table, transport, namespace, signal, outages } = this;
+    const { map } = transport.deployment;
+    if (map !== this.#map || !this.#publishers.size) {
+      this.#map = map;
+      for (const shard of new Set([0, ...(map?.rules ?? []).flatMap(({ shards }) => shards)]))
+        this.#publishers.set(shard, new Publisher(table, transport, namespace, map, shard, signal));
+      outages.clear();
+    }
+    for (const [shard, publisher] of this.#publishers) {
+      const probe = outages.get(shard)?.probe;
+      if (publisher.version !== undefined || (probe && !probe.ended.isSet)) continue;
+      try {
+        await probe?.result;
+        await publisher.recover(outages.has(shard));
+        if (outages.delete(shard)) await table.release(marks(shard));
+      } catch (error) {
+        this.#suspend(shard, error);
+      }
+    }
+  }
+
+  /** Leaves a shard alone until it responds. Throws the error if it concerns more than that shard. */
+  #suspend(shard: number, error: unknown): void {
+    if (this.#publishers.size === 1 || !this.transport.mayResend(error)) throw error;
+    this.transport.warn(error);
+    const publisher = this.#publishers.get(shard)!;
+    publisher.version = undefined;
+    const probe = new Job(() => sleep(PAUSE_SECONDS, this.signal).then(() => publisher.receipt()));
+    this.outages.set(shard, { error, probe });
+  }
+
+  /** Only a cancellation without a partition can have several. */
+  #owners(row: Row): number[] {
+    const { queue, txn: transactionId } = row;
+    if (!isSpread(this.#map, queue)) return shardsOf(this.#map, queue);
+    const partition = partitionOf(row);
+    if (partition === undefined) return shardsOf(this.#map, queue);
+    return [ownerOfMessage(this.#map, { queue, partition, transactionId })];
+  }
+
+  /** A cancellation for several shards may be repeated on some, so no other row with its id goes with it. */
+  #independent(rows: Row[]): Row[] {
+    const [seen, closed] = [new Set<string>(), new Set<string>()];
+    return rows.filter((row) => {
+      if (!row.isTimer) return true;
+      const id = identity(row);
+      if (this.#owners(row).length > 1) closed.add(id);
+      return seen.has(id) ? !closed.has(id) : seen.add(id);
+    });
+  }
+
+  /** Returns false if some rows failed, and fewer might succeed. */
+  async #publish(rows: Row[], retries?: Pauses): Promise<boolean> {
+    // The shards that each row has yet to reach. Only the last one deletes it.
+    const missing = new Map(rows.map((row) => [row.id, new Set(this.#owners(row))]));
+    let stored = true;
+    for (const [shard, publisher] of this.#publishers) {
+      const part = rows.filter((row) => missing.get(row.id)!.has(shard));
+      const paused = retries ? [] : publisher.pauses.current();
+      const isHeld = (row: Row) => paused.includes(pauseKey(row));
+      await this.#hold(part.filter(isHeld), `shard ${shard} has rejected an earlier row of this queue`, PAUSE_SECONDS);
+      const own = part.filter((row) => !isHeld(row)).map((row) => ({ ...row, stays: missing.get(row.id)!.size > 1 }));
+      if (own.length && !this.outages.has(shard)) {
+        try {
+          if (!(await publisher.publish(own, retries ?? publisher.pauses))) stored = false;
+          for (const id of publisher.applied) missing.get(id)!.delete(shard);
+        } catch (error) {
+          this.#suspend(shard, error);
+        }
+      }
+      if (this.outages.has(shard)) await this.#hold(own, marks(shard)[0]!, 0);
+    }
+    return stored;
+  }
+
+  /** Marks only the first row of a partition, because a marked row can be retried before those that it blocks. */
+  async #hold(rows: Row[], reason: string, seconds: number): Promise<void> {
+    const alone = rows.filter((row) => isUnordered(this.#map, row));
+    const ordered = rows.filter((row) => !isUnordered(this.#map, row));
+    const firsts = new Map(ordered.reverse().map((row) => [`${row.queue}\0${row.key}`, row]));
+    if (firsts.size) await this.table.reject([...firsts.values()], reason, seconds);
+    if (alone.length) await this.table.reject(alone, `${SET_ASIDE}: ${reason}`, seconds);
+  }
+}
