@@ -10,7 +10,8 @@ test("a shard is named on every page, and links to the others unless it is inact
   await Promise.all([page.waitForResponse("**/api/v1/shards"), signIn()]);
   assert.doesNotMatch(await page.locator("main").innerText(), /shard/i);
 
-  const { id } = /** @type {{id: string}} */ (/** @type {unknown} */ (JSON.parse(await daemon.call("shards"))));
+  const own = /** @type {unknown} */ (JSON.parse(await daemon.call("shards")));
+  const { id } = /** @type {{id: string}} */ (own);
   const urls = ["http://127.0.0.1:1", "https://127.0.0.1:2/comb"];
   const shards = [
     { id, urls: [daemon.url] },

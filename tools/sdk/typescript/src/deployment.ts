@@ -23,8 +23,8 @@ export interface Directions {
 export class Deployment {
   /** A newer map is another object. */
   map: KnownMap;
-  /** When a request to each shard last failed. */
-  readonly failedAt = new Map<number, number>();
+  /** The shards whose latest request failed. */
+  readonly failing = new Set<number>();
   readonly #nodes = new Map<number, Nodes>();
   #isConfiguredFirst = true;
   #nextRefresh = 0;
@@ -68,7 +68,7 @@ export class Deployment {
   /** Asks the other shards for the map in the background, because this one may have moved. */
   failed(shard: number, headers: Record<string, string>): void {
     if (!this.map) return;
-    this.failedAt.set(shard, now());
+    this.failing.add(shard);
     if (now() < this.#nextRefresh) return;
     this.#nextRefresh = now() + REFRESH_SECONDS;
     const others = this.map.shards.flatMap(({ urls }, number) => (number === shard ? [] : this.#permitted(urls)));

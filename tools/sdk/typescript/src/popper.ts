@@ -2,6 +2,7 @@
 
 import { segment } from "./checks.js";
 import type { PopOptions } from "./client.js";
+import { MAP_PATH } from "./deployment.js";
 import { Rerouted } from "./errors.js";
 import { type Message, parseMessages, type Pop, query } from "./messages.js";
 import { isSpread, shardsOf } from "./shards.js";
@@ -11,8 +12,7 @@ import { backOff, type Transport } from "./transport.js";
 
 /** How long a pop waits at one shard before it tries the next. */
 const TURN_SECONDS = 0.1;
-/** A shard is left out for this long after a failure, unless all have failed. */
-const AVOID_SECONDS = 5;
+const PROBE_SECONDS = 1;
 const MAX_GROUPS = 4096;
 
 export function popQuery(
@@ -26,6 +26,7 @@ export function popQuery(
 export class Popper {
   /** The start of each group, and the shards that have it. */
   readonly #groups = new Map<string, { start: string; shards: Set<number> }>();
+  #nextProbe = 0;
 
   constructor(
     private readonly transport: Transport,
@@ -62,14 +63,27 @@ export class Popper {
     return parseMessages(await transport.request<Pop>("GET", path, null, limits), queue);
   }
 
+  /** Leaves out the shards that have failed, and probes them in the background, because a pop may take long to fail. */
+  #healthy(shards: number[]): number[] {
+    const { failing } = this.transport.deployment;
+    if (failing.size && now() >= this.#nextProbe) {
+      this.#nextProbe = now() + PROBE_SECONDS;
+      for (const shard of failing) {
+        const limits = { retryFor: 0, route: () => shard, signal: AbortSignal.timeout(3 * PROBE_SECONDS * 1000) };
+        this.transport.request("GET", MAP_PATH, null, limits).catch(() => {});
+      }
+    }
+    return shards.filter((shard) => !failing.has(shard));
+  }
+
   /** Returns the messages of the first shard that has some. Fails only if no shard responds. */
   async #popAny(queue: string, options: PopOptions): Promise<Message[]> {
     const { transport } = this;
-    const { map, failedAt } = transport.deployment;
+    const { map } = transport.deployment;
     const [waitUntil, retryUntil] = [now() + (options.waitSeconds ?? 0), now() + this.retryFor];
     const shards = shardsOf(map, queue);
     for (let round = 0; ; round++) {
-      const healthy = shards.filter((shard) => now() >= (failedAt.get(shard) ?? -Infinity) + AVOID_SECONDS);
+      const healthy = this.#healthy(shards);
       const remaining = healthy.length ? healthy : [...shards];
       const errors: unknown[] = [];
       const { length } = remaining;

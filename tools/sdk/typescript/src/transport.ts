@@ -173,7 +173,9 @@ export class Transport {
         const { status, text } = await nodes.watch(url, signal, (signal) =>
           this.connections.exchange(url, { ...exchange, signal }),
         );
-        return this.#decode(url, path, status, text) as T;
+        const response = this.#decode(url, path, status, text) as T;
+        deployment.failing.delete(shard);
+        return response;
       } catch (cause) {
         error = cause;
       }

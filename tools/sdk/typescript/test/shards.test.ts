@@ -75,6 +75,9 @@ test("pops, acks and requests reach their shard, also while another one is down"
   const waiting = client.pop("orders", { group: "g", waitSeconds: 20 });
   await client.push("orders", "late", { partition: A });
   assert.equal((await waiting)[0]?.data, "late");
+  await daemons[1].restart();
+  await connect().push("orders", "back", { partition: B });
+  await until(async () => (await pop())[0]?.data === "back");
 });
 
 test("a test runs a worker until every shard is idle", async (t) => {

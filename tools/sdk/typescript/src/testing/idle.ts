@@ -120,6 +120,8 @@ async function stopWhenIdle(
     for (let idleAt: number | undefined; ; await run.background.sleep(0.03)) {
       const subscriptions = dispatchers.flatMap((each) => each.subscriptions);
       left = (await Promise.all(subscriptions.map((each) => workLeft(each, callTimeout)))).flat();
+      if (dispatchers.some((each) => each.subscriptions.length !== each.subscriptions[0]?.source.shards))
+        left.push("a shard is not ready");
       // A handler may have pushed to a queue that was already checked.
       const batches = subscriptions.reduce((sum, each) => sum + each.batchesStarted, 0);
       if (!left.length && idleAt === batches) return run.stop();
