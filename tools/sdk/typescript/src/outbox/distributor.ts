@@ -113,10 +113,20 @@ export class Distributor {
     return [ownerOfMessage(this.#map, { queue, partition, transactionId })];
   }
 
-  /** A cancellation for several shards may be repeated on some, so no other row with its id goes with it. */
+  /** Leaves the rows for a later batch that must see the outcome of an earlier row of this one. */
   #independent(rows: Row[]): Row[] {
+    // Within one transaction, the daemon merges an immediate and a delayed message without comparing their data.
+    const kinds = new Map<string, boolean>();
+    const end = rows.findIndex((row) => {
+      if (!row.payload) return false;
+      const message = JSON.stringify([row.queue, partitionOf(row), row.txn]);
+      if (kinds.get(message) === !row.isTimer) return true;
+      kinds.set(message, row.isTimer);
+      return false;
+    });
+    // A cancellation for several shards may be repeated on some, so no other row with its id goes with it.
     const [seen, closed] = [new Set<string>(), new Set<string>()];
-    return rows.filter((row) => {
+    return (end < 0 ? rows : rows.slice(0, end)).filter((row) => {
       if (!row.isTimer) return true;
       const id = identity(row);
       if (this.#owners(row).length > 1) closed.add(id);
