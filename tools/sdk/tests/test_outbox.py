@@ -14,15 +14,29 @@ from typing import Any
 import jwt
 import pytest
 from aiohttp import web
-from cluster import Cluster
 from comb_worker import Client, ConfigurationError, Push, outbox
 from comb_worker.outbox._sql import Statements
 from comb_worker.testing import Daemon
 from databases import Postgres
 from opentelemetry.sdk.trace import TracerProvider
+from outboxes import (
+    Database,
+    Forward,
+    configure,
+    each_language,
+    each_postgres_relay,
+    each_relay,
+    intercept,
+    only_postgres,
+    only_sqlite,
+    pending,
+    running,
+    take,
+)
 from relays import python, typescript
 from shop import Shop, exit_status, kill, until
-from outboxes import Database, Forward, configure, each_language, each_postgres_relay, each_relay, intercept, only_postgres, only_sqlite, pending, running, take
+
+from cluster import Cluster
 
 
 @each_relay
@@ -55,7 +69,9 @@ async def test_a_late_commit_is_neither_skipped_nor_awaited(db: Database, comb: 
 
 @pytest.mark.parametrize("window", [0, 1])
 @each_relay
-async def test_a_crash_after_the_push_outlasts_deduplication(db: Database, comb: Daemon, relay: Any, window: int) -> None:
+async def test_a_crash_after_the_push_outlasts_deduplication(
+    db: Database, comb: Daemon, relay: Any, window: int
+) -> None:
     async def crash(_: bytes, forward: Forward) -> None:
         await forward()
         first.cancel()
@@ -107,7 +123,9 @@ async def test_lost_and_replayed_requests_of_three_relays(db: Database, comb: Da
 
 
 @only_postgres
-@pytest.mark.parametrize(("language", "other"), [("python", "python"), ("typescript", "typescript"), ("typescript", "python")])
+@pytest.mark.parametrize(
+    ("language", "other"), [("python", "python"), ("typescript", "typescript"), ("typescript", "python")]
+)
 async def test_kills_of_relays_daemon_and_database(
     db: Database, comb: Daemon, postgres: Postgres, pytestconfig: pytest.Config, language: str, other: str
 ) -> None:

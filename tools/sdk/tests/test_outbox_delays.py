@@ -13,9 +13,21 @@ from aiohttp import web
 from comb_worker import ConfigurationError, outbox
 from comb_worker.testing import Daemon
 from opentelemetry.sdk.trace import TracerProvider
+from outboxes import (
+    Database,
+    Forward,
+    configure,
+    each_language,
+    each_relay,
+    intercept,
+    only_postgres,
+    only_sqlite,
+    pending,
+    running,
+    take,
+)
 from relays import python, released_library
 from shop import until
-from outboxes import Database, Forward, configure, each_language, each_relay, intercept, only_postgres, only_sqlite, pending, running, take
 
 
 @each_relay

@@ -18,11 +18,11 @@ import sqlalchemy
 from comb_worker import ConfigurationError, outbox
 from comb_worker.outbox._urls import for_libpq
 from comb_worker.testing import Daemon
+from outboxes import Database, only_postgres, only_sqlite, only_typescript, pending, take
 from relays import TYPESCRIPT, TypeScriptRelay, typescript
 from shop import until
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from outboxes import Database, only_postgres, only_sqlite, only_typescript, pending, take
 
 
 @only_postgres

@@ -9,8 +9,8 @@ from aiohttp import web
 from comb_worker import Push, Unavailable, outbox
 from comb_worker.testing import Daemon
 from doubles import proxy_to, serve
-from shop import until
 from outboxes import Database, configure, each_language, each_relay, running, take
+from shop import until
 
 
 @each_language
@@ -78,7 +78,9 @@ async def test_a_reused_id_with_other_data_is_kept_and_blocks_nothing(
     db.add(30)
     await relay().drain()
     assert (take(comb), db.counts(), caplog.text.count("payload_differs")) == ([10, 20, 30], (2, 2), 2)
-    assert len(db.sql("SELECT 1 FROM comb_outbox WHERE error LIKE '%payload_differs%' AND retry_at > '2070-01-01'")) == 2
+    assert (
+        len(db.sql("SELECT 1 FROM comb_outbox WHERE error LIKE '%payload_differs%' AND retry_at > '2070-01-01'")) == 2
+    )
     db.sql("UPDATE comb_outbox SET transaction_id = token, retry_at = NULL")
     await relay().drain()
     assert (take(comb), db.counts()) == ([11, 21], (0, 0))
@@ -147,7 +149,9 @@ async def test_a_full_queue_does_not_delay_others(db: Database, comb: Daemon, re
 
 
 @each_language
-async def test_an_outage_rejects_no_row(db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_outage_rejects_no_row(
+    db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     db.add(1)
     async with running(relay()):
         await db.emptied()

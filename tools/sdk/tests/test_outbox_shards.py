@@ -64,7 +64,9 @@ async def test_two_relays_publish_each_row_once_while_shards_restart(
         await db.emptied()
     for shard, partition in zip(deployment.shards, (A, B), strict=True):
         assert await payloads(shard, partition) == list(range(80))
-        assert len((await shard.request("POST", "resources/kv/list", {"namespace": "comb-outbox"}))["rows"]) == 1
+    ((name,),) = db.sql("SELECT name FROM comb_outbox_identity")
+    for shard, key in zip(deployment.shards, (name, f"comb-shard-1:{name}"), strict=True):
+        assert (await shard.request("GET", f"kv/comb-outbox/{key}"))["found"]
 
 
 @pytest.mark.parametrize("down", [0, 1])

@@ -44,7 +44,8 @@ async def test_pop_and_ack_cover_all_shards(deployment: Deployment, client: Clie
         assert all(other.ack(message).success for message in messages)
     deployment.shards[0].kill()
     waiting = asyncio.create_task(client.pop("q", group="g", wait=30))
-    await push(deployment, ON[1][1], queue="q")
+    async with Client([shard.url for shard in deployment.shards]) as late:
+        await late.push("q", 0, partition=ON[1][1])
     assert [each.partition for each in await waiting] == [ON[1][1]]
     deployment.shards[1].kill()
     with pytest.raises(Unavailable):

@@ -11,7 +11,21 @@ import pytest
 import trustme
 from doubles import LOST_REQUEST, LOST_RESPONSE, Behaviour
 from producers import start_producer
-from shards import Deployment, Node, Shard, Table, configure, deployment_in, drained, names, owner, push, stored, stored_ids, totals
+from shards import (
+    Deployment,
+    Node,
+    Shard,
+    Table,
+    configure,
+    deployment_in,
+    drained,
+    names,
+    owner,
+    push,
+    stored,
+    stored_ids,
+    totals,
+)
 from shop import CONTRACT, GROUP, QUEUE, Process, Shop, exit_status, kill, until
 
 AUTO = "orders-auto"

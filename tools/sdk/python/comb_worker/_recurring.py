@@ -53,7 +53,9 @@ class ScheduledConsumer(Consumer):
         return copy
 
     async def prepare(self, session: Session) -> None:
-        if session.route.shard != session.transport.map.rule(self.options.queue).shard(routing_key(self._name, "Default")):
+        if session.route.shard != session.transport.map.rule(self.options.queue).shard(
+            routing_key(self._name, "Default")
+        ):
             return
         # A test only validates the schedule, so that its outcome does not depend on the time of day.
         path = self._schedule_path + ("?dryRun=true" if self._is_test else "")

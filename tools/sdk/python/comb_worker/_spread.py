@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -121,7 +122,7 @@ class Registration:
         """Takes the earliest start that a shard has stored, or stores one at the first available shard."""
 
         async def ask(route: Route, seconds: float) -> str:
-            stored = await _ask_all(self._transport, routes, self._path, {})
+            stored = await _ask_all(self._transport, [replace(it, is_brief=True) for it in routes], self._path, {})
             if starts := [each["start"] for each in stored.values() if each["start"]]:
                 return "all" if "all" in starts else str(min(starts, key=datetime.fromisoformat))
             return str((await self._put(route, self._wanted, seconds))["start"])
