@@ -41,7 +41,9 @@ export async function createQueue(transport: Transport, queue: string): Promise<
   const previews = await Promise.all(
     shards.map((shard) => ask<Preview>(transport, shard, "/api/v1/configure/preview", { queue })),
   );
-  const options = previews.find((preview) => preview?.exists)?.own;
+  const own = previews.find((preview) => preview?.exists)?.own;
+  // `own` always has a retry delay, and setting one enforces it.
+  const options = own && { retryDelayEnforced: false, ...own };
   const configure = (shard: number) => ask(transport, shard, "/api/v1/configure", { queue, options });
   // Everybody configures the first shard first, so while it is down, it may have options that the others lack.
   const first = shards[0]!;

@@ -183,7 +183,7 @@ export class Transport {
       if (error instanceof UntrustedCertificate && nodes.urls.length === 1) throw new ConfigurationError(error.message);
       const directions = error instanceof Rejected ? error.directions : undefined;
       if (directions) {
-        deployment.adopt(directions, url);
+        await deployment.learn(directions, url, common, signal);
         const owner = directions.owner?.shard;
         const follows = !route && owner !== undefined && !owners.includes(owner);
         if (follows) owners.push(owner);

@@ -8,7 +8,7 @@ import type * as Shards from "../dist/shards.js";
 import { deferred, until } from "./support.js";
 
 // The package does not export this module.
-const { ownerOfMessage, routingKey, shardOfId, slot, taggedId } = (await import(
+const { ownerOfKey, ownerOfMessage, routingKey, shardOfId, slot, taggedId } = (await import(
   new URL("../../dist/shards.js", import.meta.url).href
 )) as typeof Shards;
 
@@ -18,7 +18,7 @@ const rules = [
   { prefix: "pinned", shards: [1] },
 ];
 // Partitions of shard 0 and of shard 1.
-const [A, B] = ["order-4711", "c9"];
+const [A, B] = ["order-4714", "c9"];
 const logger = { info() {}, warn() {}, error() {} };
 
 async function deploy(t: TestContext) {
@@ -29,7 +29,7 @@ async function deploy(t: TestContext) {
     shards.push({ id: (await client.request<{ id: string }>("GET", "/api/v1/shards")).id, urls: [url] });
   const map = { deployment: "shop", version: 1, shards, rules };
   for (const [shard, { client }] of daemons.entries()) await client.request("PUT", "/api/v1/shards", { shard, map });
-  return { daemons, connect: () => new Client({ url: daemons[0].url, retryForSeconds: 0, logger }) };
+  return { daemons, map, connect: () => new Client({ url: daemons[0].url, retryForSeconds: 0, logger }) };
 }
 
 test("names are routed as in the daemon", () => {
@@ -40,7 +40,7 @@ test("names are routed as in the daemon", () => {
   for (const [queue, partition, owner, id] of [
     ["orders.eu", B, 1, `{${B}}${A}`],
     ["orders", `x{${A}}`, 0, A],
-    ["orders", "Default-3", 0, `{Default}${A}`],
+    ["orders", "Default-3", ownerOfKey(map, "orders", "Default"), `{Default}${A}`],
     ["jobs", "", 1, A],
     ["jobs", B, 0, `{${B}}${A}`],
     ["pinned", A, 1, A],
@@ -78,6 +78,20 @@ test("pops, acks and requests reach their shard, also while another one is down"
   await daemons[1].restart();
   await connect().push("orders", "back", { partition: B });
   await until(async () => (await pop())[0]?.data === "back");
+});
+
+test("a new client prefers the newer map of another shard to that of a replaced one", async (t) => {
+  const { daemons, map, connect } = await deploy(t);
+  const replacement = await Daemon.start();
+  t.after(() => replacement.close());
+  const { id } = await replacement.client.request<{ id: string }>("GET", "/api/v1/shards");
+  // The replaced shard 0 still serves version 1.
+  const newer = { ...map, version: 2, shards: [{ id, urls: [replacement.url] }, map.shards[1]] };
+  await replacement.client.request("PUT", "/api/v1/shards", { shard: 0, map: { ...newer, version: 1 } });
+  await replacement.client.request("PUT", "/api/v1/shards", { shard: 0, map: newer });
+  await daemons[1].client.request("PUT", "/api/v1/shards", { shard: 1, map: newer });
+  await connect().push("mail", 1);
+  assert.equal((await fetch(`${replacement.url}/api/v1/pop/queue/mail`)).status, 200);
 });
 
 test("a test runs a worker until every shard is idle", async (t) => {
