@@ -24,6 +24,7 @@ SLOWEST = re.compile("test_kills|test_tutorial|a_failover|containment")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--orders", type=int, default=120, help="number of orders in the kill test")
+    parser.addoption("--shop-orders", type=int, default=32, help="number of orders of the shop on two shards")
     parser.addoption("--outage", type=float, default=3, help="seconds for which a shard of the shop is down")
     parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
     parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults")

@@ -229,8 +229,8 @@ async def test_a_queue_is_created_with_the_options_of_another_shard(
 ) -> None:
     await configure(deployment.shards[source], retryLimit=7, dedupWindowSeconds=99)
     assert errors(await produce(shop, {"id": "a", "partition": ON[1 - source][0]})) == {}
-    options = (await deployment.shards[1 - source].request("POST", "configure/preview", {"queue": QUEUE}))["current"]
-    assert (options["retryLimit"], options["dedupWindowSeconds"]) == (7, 99)
+    previews = [await shard.request("POST", "configure/preview", {"queue": QUEUE}) for shard in deployment.shards]
+    assert previews[0]["current"] == previews[1]["current"] and previews[0]["current"]["retryLimit"] == 7
 
 
 async def test_a_new_queue_waits_for_the_first_shard_which_may_have_its_options(
@@ -365,6 +365,16 @@ async def test_a_restored_copy_does_not_send_its_clients_to_the_original(shop: S
     await until(lambda: "shard_inactive" in shop.log())
     assert errors(await produce(shop, {"id": "a", "partition": B}, retry_for=0.5)) == {"a": "shard_inactive"}
     assert (shop.provider.calls, worker.poll(), await totals(*deployment.shards)) == ([], None, [1, 1])
+
+
+async def test_a_replaced_shard_that_still_runs_gets_no_new_client(shop: Shop, deployment: Deployment) -> None:
+    original, copy = deployment.shards[0], Node(deployment)
+    await deployment.combctl(f"--data={original.nodes[0].data}", "restore", copy.data)
+    deployment.shards[0] = Shard(deployment, [copy])
+    copy.start()
+    await deployment.publish()
+    assert errors(await produce(shop, {"id": "a", "partition": A})) == {}
+    assert await totals(original, deployment.shards[0]) == [0, 1]
 
 
 async def test_a_client_with_tls_does_not_follow_the_map_to_plain_http(shop: Shop, empty: Deployment) -> None:

@@ -5,6 +5,7 @@ Also the commands of docs/tutorial/JOBS.md.
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -301,10 +302,11 @@ async def test_the_shop_runs_on_two_shards(
     shards = [await deployment.add_cluster(), await deployment.add_cluster()]
     await deployment.publish({"prefix": "orders"}, {"prefix": "receipts", "autoPartitions": True})
     site.env["COMB_URL"] = shards[0].url
-    run = Run(site, count := max(32, pytestconfig.getoption("orders")), pytestconfig.getoption("seed"))
+    run = Run(site, count := max(32, pytestconfig.getoption("shop_orders")), pytestconfig.getoption("seed"))
     everything, victims = ["worker 1", "worker 2", "relay 1", "shard 0", "shard 1"], list[str]()
     stride = min(100, count // 7)
-    strides = range(0, count, stride)
+    strides, ranks = range(0, count, stride), [itertools.count(), itertools.count()]
+    alternating = sorted(run.orders, key=lambda order: next(ranks[owner(order["id"])]))
 
     async def outage(orders: list[dict[str, Any]]) -> None:
         """The orders of shard 0 are finished while shard 1 is down."""
@@ -326,7 +328,7 @@ async def test_the_shop_runs_on_two_shards(
     await run.open()
     for turn, first in enumerate(strides):
         await run.reaches(f"count(charge) + count(cancelled) > {first - stride} AND count(charge) > 0")
-        orders = run.orders[first : first + stride]
+        orders = alternating[first : first + stride]
         if turn == len(strides) // 3:
             await outage(orders)
             continue

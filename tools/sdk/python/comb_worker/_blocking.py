@@ -73,7 +73,7 @@ class _BlockingTransport(Transport):
     ) -> tuple[int, bytes]:
         try:
             with (
-                self._connections.to(base, CONNECT_SECONDS) as connection,
+                self._connections.to(base, min(CONNECT_SECONDS, timeout)) as connection,
                 nodes.request_to(base, partial(interrupt, connection)),
             ):
                 return exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)

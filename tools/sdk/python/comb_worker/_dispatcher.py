@@ -40,7 +40,7 @@ START_SECONDS = 1
 # The longest time that acks and steps wait for others.
 ACK_SECONDS = 0.05
 # A request to one of several shards stops holding capacity after this time.
-STALL_SECONDS = 0.5
+STALL_SECONDS = 2
 # The start of a worker waits this long for all shards to be prepared.
 PREPARE_SECONDS = 5
 # With a delay, a returned delivery does not count towards `maxDeliveries`.

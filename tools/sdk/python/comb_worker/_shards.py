@@ -68,6 +68,7 @@ class Rule(NamedTuple):
 
 class ShardMap:
     def __init__(self, document: Json) -> None:
+        self.document = document
         self.deployment, self.version = str(document["deployment"]), int(document["version"])
         self.ids = [str(shard["id"]) for shard in document["shards"]]
         self.urls = [tuple(map(str, shard["urls"])) for shard in document["shards"]]

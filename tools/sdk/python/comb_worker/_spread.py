@@ -42,7 +42,8 @@ async def create_queue(transport: "Transport", queue: str, token: str | None) ->
     body: Json = {"queue": queue}
     lacking = [route for route in routes if route.shard in previews and not previews[route.shard]["exists"]]
     if existing := [preview for preview in previews.values() if preview["exists"]]:
-        body["options"] = existing[0]["own"]
+        # `own` always has a `retryDelay`, which would be enforced if it were sent alone.
+        body["options"] = {"retryDelayEnforced": False} | existing[0]["own"]
     elif first in previews:
         await transport.request("POST", "/api/v1/configure", body, retry_for=0, route=lacking.pop(0), token=token)
     else:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import copy
 import inspect
 import json
 import logging
@@ -20,6 +21,7 @@ import aiohttp
 from yarl import URL
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
+from ._messages import Json
 from ._nodes import Nodes
 from ._shards import NO_MAP, Deployment, MapChanged, Route, ShardMap
 from ._spread import create_queue
@@ -35,6 +37,7 @@ RESPONSE_SECONDS = 30
 CONNECT_SECONDS = 3
 # The timeout at a shard that the caller can do without.
 BRIEF_RESPONSE_SECONDS = 5
+CONFIRM_SECONDS = 1
 MAP_PATH = "/api/v1/shards"
 SHARD_0 = Route()
 
@@ -230,7 +233,7 @@ class Transport(ABC):
                 return response
             except (Rejected, Unavailable) as error:
                 if redirection := isinstance(error, Rejected) and error._redirection:
-                    deployment.adopt(redirection)
+                    await self._adopt(deployment, redirection, token)
                     if deployment.map is not known:
                         tried = set()
                         continue
@@ -245,7 +248,7 @@ class Transport(ABC):
                     rounds, tried = rounds + 1, set()
                     if is_outage(error) and known is not NO_MAP:
                         deployment.failing.add(shard)
-                        await self._refresh(deployment, shard, token)
+                        await self._refresh(deployment, shard, token, CONNECT_SECONDS)
                 if deployment.map is not known:
                     tried = set()
                     continue
@@ -274,11 +277,20 @@ class Transport(ABC):
                 raise Unavailable(str(error)) from None
             raise
 
-    async def _refresh(self, deployment: Deployment, shard: int, token: str | None) -> None:
-        """Asks other nodes for the map, because an unavailable shard may have moved."""
+    async def _adopt(self, deployment: Deployment, response: Json, token: str | None) -> None:
+        """Confirms the first map before any request uses it, because a shard that was replaced serves an old one."""
+        if deployment.map is NO_MAP:
+            (trial := copy.copy(deployment)).adopt(response)
+            if len(trial.map.ids) > 1:
+                await self._refresh(trial, trial.home, token, CONFIRM_SECONDS)
+            response = response | {"map": trial.map.document}
+        deployment.adopt(response)
+
+    async def _refresh(self, deployment: Deployment, shard: int, token: str | None, timeout: float) -> None:
+        """Asks the nodes of other shards for the map, because this shard may have moved."""
 
         async def ask(url: str) -> None:
-            deployment.adopt(await self._send("GET", Nodes([url], None), url, MAP_PATH, None, {}, 1, token))
+            deployment.adopt(await self._send("GET", Nodes([url], None), url, MAP_PATH, None, {}, timeout, token))
 
         await self.gather([ask(url) for url in deployment.informants(shard)])
 
