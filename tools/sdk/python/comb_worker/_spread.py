@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -41,7 +42,8 @@ async def create_queue(transport: "Transport", queue: str, token: str | None) ->
     body: Json = {"queue": queue}
     lacking = [route for route in routes if route.shard in previews and not previews[route.shard]["exists"]]
     if existing := [preview for preview in previews.values() if preview["exists"]]:
-        body["options"] = existing[0]["own"]
+        # `own` always has a `retryDelay`, which would be enforced if it were sent alone.
+        body["options"] = {"retryDelayEnforced": False} | existing[0]["own"]
     elif first in previews:
         await transport.request("POST", "/api/v1/configure", body, retry_for=0, route=lacking.pop(0), token=token)
     else:
@@ -121,7 +123,7 @@ class Registration:
         """Takes the earliest start that a shard has stored, or stores one at the first available shard."""
 
         async def ask(route: Route, seconds: float) -> str:
-            stored = await _ask_all(self._transport, routes, self._path, {})
+            stored = await _ask_all(self._transport, [replace(it, is_brief=True) for it in routes], self._path, {})
             if starts := [each["start"] for each in stored.values() if each["start"]]:
                 return "all" if "all" in starts else str(min(starts, key=datetime.fromisoformat))
             return str((await self._put(route, self._wanted, seconds))["start"])
