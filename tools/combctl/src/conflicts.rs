@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::destination::{Destination, Item, Status, Verdict};
-use crate::live::fetch;
+use crate::destination::{Item, Status, Verdict};
+use crate::live::{Client, fetch};
 use crate::output::warn;
 
 /// Skipped messages that are named on standard error.
@@ -36,11 +36,11 @@ fn is_same_json(a: &str, b: &str) -> bool {
 }
 
 impl Conflicts {
-    /// Examines the duplicates of one request.
-    pub(crate) fn note(&mut self, destination: &Destination, items: &[Item], verdicts: &[Verdict]) {
+    /// Examines the duplicates of one request, which went to `client` unless the target is offline.
+    pub(crate) fn note(&mut self, client: Option<&Client>, items: &[Item], verdicts: &[Verdict]) {
         let duplicates: Vec<_> =
             items.iter().zip(verdicts).filter(|(_, verdict)| verdict.status == Status::Duplicate).collect();
-        let differs = self.compare(destination, &duplicates);
+        let differs = self.compare(client, &duplicates);
         for ((item, verdict), differs) in duplicates.into_iter().zip(differs) {
             let position = (item.queue.clone(), item.partition.clone(), verdict.offset);
             if item.repeat_id.is_some() {
@@ -59,9 +59,9 @@ impl Conflicts {
     }
 
     /// For each duplicate: whether the stored payload differs, if it can be read.
-    fn compare(&mut self, destination: &Destination, duplicates: &[(&Item, &Verdict)]) -> Vec<Option<bool>> {
+    fn compare(&mut self, client: Option<&Client>, duplicates: &[(&Item, &Verdict)]) -> Vec<Option<bool>> {
         let mut differs = vec![None; duplicates.len()];
-        let Destination::Running(client) = destination else { return differs };
+        let Some(client) = client else { return differs };
         let mut unread: Vec<_> = duplicates
             .iter()
             .zip(&mut differs)

@@ -1,5 +1,6 @@
 //! Where `import` and `replay` store messages: a running daemon, or an offline data directory.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::failure::Failure;
 use crate::headers::{self, Headers};
 use crate::inside::{Inside, explain};
+use crate::live::deployment::spread;
 use crate::live::{Client, Route};
 use crate::output::warn;
 
@@ -84,6 +87,10 @@ pub(crate) struct Verdict {
 pub(crate) enum Rejection {
     /// Nothing was stored, and a smaller request may succeed.
     TooLarge(String),
+    /// Nothing was stored, because another shard owns a message.
+    Misdirected(String),
+    /// Nothing was stored, because the shard lacks a spread queue.
+    NoQueue(String),
     Temporary(String),
     Final(String),
 }
@@ -108,13 +115,31 @@ pub(crate) enum Destination {
 }
 
 impl Destination {
-    /// Stores items in one request, and returns a verdict for each. It retries temporary failures, which transaction ids
+    pub(crate) fn client(&self) -> Option<&Client> {
+        if let Destination::Running(client) = self { Some(client) } else { None }
+    }
+
+    /// The shard of an item; 0 without shards.
+    pub(crate) fn route(
+        &self,
+        Item { queue, partition, transaction_id, place, payload, .. }: &mut Item,
+    ) -> u8 {
+        let map = self.client().and_then(Client::map);
+        map.map_or(0, |map| spread::route(&map, queue, partition, transaction_id, &[place, payload]))
+    }
+
+    /// Stores items of one shard in one request, and returns a verdict for each. It retries temporary failures, which transaction ids
     /// make harmless.
-    pub(crate) fn store(&self, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+    pub(crate) fn store(&self, shard: u8, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
         let mut attempt = 1;
         loop {
             let result = match self {
-                Destination::Running(client) => post(client, items),
+                Destination::Running(client) => match post(&client.shard(shard), items) {
+                    Err(Rejection::NoQueue(cause)) => {
+                        create_queues(client, items, &cause).and_then(|()| post(&client.shard(shard), items))
+                    }
+                    result => result,
+                },
                 Destination::Offline(inside) => write(inside, items),
             };
             match result {
@@ -131,6 +156,16 @@ impl Destination {
     }
 }
 
+fn create_queues(client: &Client, items: &[Item], cause: &str) -> Result<(), Rejection> {
+    let queues = BTreeSet::from_iter(items.iter().map(|item| &item.queue));
+    queues.into_iter().try_for_each(|queue| spread::configure(client, queue, true)).map_err(|failure| {
+        match failure {
+            Failure::Unavailable(text) => Rejection::Temporary(text),
+            failure => Rejection::Final(format!("{cause}; {failure}")),
+        }
+    })
+}
+
 fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     let (route, body) = match items {
         [item @ Item { repeat_id: Some(_), .. }] => ("import", item.to_json()),
@@ -139,11 +174,13 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
             format!("{{\"items\":[{}]}}", items.iter().map(Item::to_json).collect::<Vec<_>>().join(",")),
         ),
     };
-    let response = client
-        .send(&Method::POST, &Route::api(&[route]), body.into())
-        .map_err(|error| Rejection::Temporary(error.to_string()))?;
+    let response =
+        client.send(&Method::POST, &Route::api(&[route]), body.into()).map_err(|error| match error {
+            Failure::Plain(text) => Rejection::Final(client.label(&text)),
+            _ => Rejection::Temporary(client.label(&error.to_string())),
+        })?;
     let status = response.status().as_u16();
-    let cause = || format!("answered {status}: {}", String::from_utf8_lossy(response.body()));
+    let cause = || client.label(&format!("answered {status}: {}", String::from_utf8_lossy(response.body())));
     match status {
         201 => serde_json::from_slice(response.body())
             .ok()
@@ -154,6 +191,8 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
         404 if route == "import" => Err(Rejection::Final(
             "this daemon cannot store two messages with one transaction id; upgrade it".into(),
         )),
+        409 if cause().contains("\"queue_not_configured\"") => Err(Rejection::NoQueue(cause())),
+        421 => Err(Rejection::Misdirected(cause())),
         413 => Err(Rejection::TooLarge(cause())),
         429 | 500.. => {
             let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();

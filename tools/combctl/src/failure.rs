@@ -76,14 +76,19 @@ impl Failure {
     }
 
     /// Appends a remark to the message, and keeps the exit status.
-    pub(crate) fn note(mut self, remark: impl Display) -> Failure {
+    pub(crate) fn note(self, remark: impl Display) -> Failure {
+        self.reword(|text| format!("{text}; {remark}"))
+    }
+
+    /// Changes the message, and keeps the exit status.
+    pub(crate) fn reword(mut self, change: impl FnOnce(&str) -> String) -> Failure {
         if let Failure::Plain(text)
         | Failure::NotFound(text)
         | Failure::TooLarge(text)
         | Failure::Denied(text)
         | Failure::Unavailable(text) = &mut self
         {
-            *text = format!("{text}; {remark}");
+            *text = change(text);
         }
         self
     }

@@ -354,7 +354,7 @@ fn main() -> ExitCode {
         matches.value_source("data") == Some(ValueSource::DefaultValue) && !args.data.exists();
     let exports_live =
         !has_data && (args.connection.url.is_some() || (lacks_directory && Connection::is_in_environment()));
-    match check_target(&args, has_data).and_then(|()| run(&args, has_data, exports_live)) {
+    match check_target(&args, has_data, exports_live).and_then(|()| run(&args, has_data, exports_live)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // Whoever reads the output has seen enough.
@@ -367,7 +367,7 @@ fn main() -> ExitCode {
 }
 
 /// Rejects a `--data` or `--url` that the command would ignore, because it would then act on other data.
-fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
+fn check_target(args: &Args, has_data: bool, exports_live: bool) -> Result<(), Failure> {
     let has_url = args.connection.url.is_some();
     let has_archive = match &args.command {
         Command::Inspect { archive, .. } | Command::Restore { archive, .. } | Command::Verify(archive) => {
@@ -376,8 +376,17 @@ fn check_target(args: &Args, has_data: bool) -> Result<(), Failure> {
         Command::Export { archive, .. } | Command::Replay { archive, .. } => archive.source.from.is_some(),
         _ => false,
     };
+    let connects = match &args.command {
+        Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) => true,
+        Command::Import { target, .. } | Command::Replay { target, .. } => target.is_daemon(),
+        Command::Export { .. } => exports_live && !has_archive,
+        _ => false,
+    };
     let error = match &args.command {
         _ if has_archive && has_data => Some("use only one of --data and --from"),
+        _ if args.connection.shard.is_some() && !connects => {
+            Some("this command does not address one shard of a running deployment; remove --shard")
+        }
         Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) => (has_data && !has_url)
             .then_some("this command connects to a running daemon; use --url instead of --data"),
         Command::Cluster(cluster::Command::Certificates(_) | cluster::Command::Trial(_)) => (has_data

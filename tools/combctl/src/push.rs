@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - One request at a time, in the order of the lines, so that the order within a partition is kept.
+//! - With shards, a batch is sent shard by shard. Until all of it is stored, the progress is the place before it and a
+//!   count for each shard, so that a resumed run sends nothing that was confirmed.
 //! - A request without an answer is repeated: transaction ids make that harmless.
 //!
 //! Must not: know how a message is stored.
@@ -26,6 +28,7 @@ use crate::headers::Headers;
 use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
+use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
 use crate::output::Output;
@@ -42,7 +45,7 @@ pub(crate) struct Target {
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// Write to this offline data directory instead of a daemon; created if missing.
-    #[arg(long, value_name = "DIRECTORY", conflicts_with = "to", value_parser = crate::arguments::path())]
+    #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["to", "stored"], value_parser = crate::arguments::path())]
     to_data: Option<PathBuf>,
     /// Target queue; defaults to each message's original queue.
     #[arg(long, value_name = "QUEUE")]
@@ -53,9 +56,15 @@ pub(crate) struct Target {
     /// Maximum messages per request [default: 100, or 1000 for a replay without --rate]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batch: Option<u32>,
+    #[command(flatten)]
+    stored: Stored,
 }
 
 impl Target {
+    pub(crate) fn is_daemon(&self) -> bool {
+        self.to_data.is_none()
+    }
+
     /// Whether `--to` or `--to-data` was given.
     pub(crate) fn is_explicit(&self) -> bool {
         self.to.is_some() || self.to_data.is_some()
@@ -79,8 +88,13 @@ struct Pusher<'a> {
     bytes: usize,
     /// Maximum size of a request. It shrinks when the destination rejects one as too large.
     request_bytes: usize,
-    /// The place of the last stored item.
+    /// The place of the last item that was read, and the place up to which all are stored.
+    read_place: Option<String>,
     stored_place: Option<String>,
+    /// The items after `stored_place` that are stored.
+    ahead: Counts,
+    /// The items after `read_place` that an earlier run has stored.
+    to_skip: Counts,
     progress_file: Option<ProgressFile>,
     stored: u64,
     duplicates: u64,
@@ -96,7 +110,7 @@ impl<'a> Pusher<'a> {
     ) -> Result<Pusher<'a>, Failure> {
         let (destination, name) = match &target.to_data {
             None => {
-                let client = Client::new(connection.import_url(target.to.as_deref()), connection)?;
+                let client = Client::routing(connection.import_url(target.to.as_deref()), connection)?;
                 let name = client.url.clone();
                 (Destination::Running(Box::new(client)), name)
             }
@@ -104,6 +118,8 @@ impl<'a> Pusher<'a> {
                 (Destination::Offline(Box::new(Inside::open(path, keys)?)), path.display().to_string())
             }
         };
+        let ahead =
+            destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
         Ok(Pusher {
             target,
             destination,
@@ -115,7 +131,10 @@ impl<'a> Pusher<'a> {
             items: Vec::new(),
             bytes: 0,
             request_bytes: REQUEST_BYTES,
+            read_place: None,
             stored_place: None,
+            to_skip: ahead.clone(),
+            ahead,
             progress_file: None,
             stored: 0,
             duplicates: 0,
@@ -147,7 +166,7 @@ impl<'a> Pusher<'a> {
         let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
         let (headers, payload) =
             self.payload(line, queue).map_err(|error| Failure::Plain(format!("{unit} {place}: {error}")))?;
-        let item = Item {
+        let mut item = Item {
             queue: queue.clone(),
             partition: line.partition().to_owned(),
             transaction_id: line.transaction_id.clone(),
@@ -157,11 +176,16 @@ impl<'a> Pusher<'a> {
             is_ambiguous: is_repeat && !keeps_id,
             place,
         };
+        if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
+            self.read_place = Some(item.place);
+            return Ok(());
+        }
         // Within one request a repeated id is dropped, even by a queue without a deduplication window.
         if keeps_id || is_repeat || self.bytes + item.bytes() > self.request_bytes {
             self.send()?;
         }
         self.bytes += item.bytes();
+        self.read_place = Some(item.place.clone());
         self.items.push(item);
         if keeps_id || self.items.len() >= self.target.batch.unwrap_or(100) as usize {
             self.send()?;
@@ -171,36 +195,64 @@ impl<'a> Pusher<'a> {
 
     /// Stores the waiting items, in as many requests as the destination's limits need.
     fn send(&mut self) -> Result<(), Failure> {
-        while let Some(first) = self.items.first() {
-            let (mut count, mut bytes) = (1, first.bytes());
-            while let Some(next) =
-                self.items.get(count).filter(|next| bytes + next.bytes() <= self.request_bytes)
-            {
-                (count, bytes) = (count + 1, bytes + next.bytes());
+        while !self.items.is_empty() {
+            let version = self.destination.client().and_then(Client::map_version);
+            let mut routed: Vec<_> =
+                self.items.drain(..).map(|mut item| (self.destination.route(&mut item), item)).collect();
+            routed.sort_by_key(|(shard, _)| *shard);
+            let shard = routed.first().map_or(0, |(shard, _)| *shard);
+            let (mut count, mut bytes) = (0, 0);
+            for (_, item) in routed.iter().take_while(|(other, _)| *other == shard) {
+                if count > 0 && bytes + item.bytes() > self.request_bytes {
+                    break;
+                }
+                (count, bytes) = (count + 1, bytes + item.bytes());
             }
+            self.items.extend(routed.into_iter().map(|(_, item)| item));
             let (items, _) = self.items.split_at(count);
-            let verdicts = match self.destination.store(items) {
+            let verdicts = match self.destination.store(shard, items) {
                 Ok(verdicts) => verdicts,
                 Err(Rejection::TooLarge(_)) if count > 1 => {
                     self.request_bytes = bytes / 2;
                     continue;
                 }
-                Err(Rejection::TooLarge(cause) | Rejection::Temporary(cause) | Rejection::Final(cause)) => {
+                Err(Rejection::Misdirected(_))
+                    if self.destination.client().and_then(Client::map_version) != version =>
+                {
+                    continue;
+                }
+                Err(
+                    Rejection::TooLarge(cause)
+                    | Rejection::Misdirected(cause)
+                    | Rejection::NoQueue(cause)
+                    | Rejection::Temporary(cause)
+                    | Rejection::Final(cause),
+                ) => {
                     let Pusher { unit, name, stored, .. } = &*self;
                     let more = if count > 1 { format!(" and the next {}", count - 1) } else { String::new() };
                     return Err(Failure::Plain(format!(
                         "{unit} {}{more}: {name}: {cause}; {stored} messages are stored",
-                        first.place
+                        items.first().map_or("", |first| &first.place)
                     )));
                 }
             };
-            self.conflicts.note(&self.destination, items, &verdicts);
+            self.conflicts.note(
+                self.destination.client().map(|client| client.shard(shard)).as_ref(),
+                items,
+                &verdicts,
+            );
             self.stored += count as u64;
             self.duplicates +=
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
-            self.stored_place = self.items.drain(..count).next_back().map(|item| item.place);
+            let last_place = self.items.drain(..count).next_back().map(|item| item.place);
+            match version {
+                None => self.stored_place = last_place,
+                Some(_) if !self.items.is_empty() => self.ahead.add(shard, count),
+                Some(_) => (self.stored_place, self.ahead) = (self.read_place.clone(), self.to_skip.clone()),
+            }
             self.bytes -= bytes;
             if let Some(file) = &mut self.progress_file {
+                file.stored = self.ahead.clone();
                 file.save(self.stored_place.clone())?;
             }
             if let Some(rate) = self.target.rate {
@@ -243,9 +295,12 @@ impl<'a> Pusher<'a> {
     /// Reports an interrupted run. `resume` names the option with which to continue after a place.
     fn interrupted(&self, error: Failure, resume: impl Fn(Option<&str>) -> Option<String>) -> Failure {
         self.conflicts.report(self.unit);
-        match resume(self.stored_place.as_deref()) {
-            Some(option) => Failure::Plain(format!("{error}; resume with {option}")),
-            None => error,
+        let options: Vec<_> =
+            resume(self.stored_place.as_deref()).into_iter().chain(self.ahead.option()).collect();
+        if options.is_empty() {
+            error
+        } else {
+            Failure::Plain(format!("{error}; resume with {}", options.join(" ")))
         }
     }
 
@@ -299,7 +354,8 @@ pub(crate) fn import(
 /// As `import`.
 pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<(), Failure> {
     let to_data = Some(data.to_owned());
-    let target = Target { to: None, to_data, into: None, rate: None, batch: Some(1000) };
+    let target =
+        Target { to: None, to_data, into: None, rate: None, batch: Some(1000), stored: Stored::default() };
     let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message")?;
     pusher.add_file(open(file)?, 0)?;
     pusher.conflicts.report(pusher.unit);
@@ -340,7 +396,12 @@ pub(crate) fn replay(
             pusher.name
         );
         let target_log = target.to_data.as_deref().and_then(log_of).map(|log| log.to_string());
-        pusher.progress_file = Some(ProgressFile::open(path, replay, target_log, &mut selection)?);
+        let file = ProgressFile::open(path, replay, target_log, &mut selection)?;
+        if let Some(client) = pusher.destination.client().filter(|_| file.has_progress()) {
+            pusher.ahead = file.stored.clone().checked(client)?;
+            pusher.to_skip = pusher.ahead.clone();
+        }
+        pusher.progress_file = Some(file);
     }
     let progress = Progress::new("replaying");
     let pushed = each_message(directory, &selection, Order::Partition, None, &progress, |message| {
@@ -348,7 +409,10 @@ pub(crate) fn replay(
         pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
     });
     let pushed = pushed.and_then(|lost| pusher.send().map(|()| lost));
-    let resume = |place: Option<&str>| place.map(|place| format!("--after {place:?}"));
+    // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
+    let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());
+    let start = start.map(|after| format!("{}:{}", after.partition, after.offset.0));
+    let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let lost = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
     Ok(pusher.end(output)? && lost == 0)

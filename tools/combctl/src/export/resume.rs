@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{After, Printer, Selection};
 use crate::failure::Failure;
+use crate::live::deployment::spread::Counts;
 
 /// Where an export goes.
 #[derive(Clone, Debug, Args)]
@@ -92,6 +93,9 @@ pub(crate) struct ProgressFile {
     /// The log id of an offline target.
     target_log: Option<String>,
     after: Option<String>,
+    /// What the shards of a deployment have stored beyond that.
+    #[serde(default, skip_serializing_if = "Counts::is_empty")]
+    pub(crate) stored: Counts,
 }
 
 impl ProgressFile {
@@ -105,7 +109,13 @@ impl ProgressFile {
         let rejected = |problem: &str| {
             Failure::Plain(format!("{} {problem}; name another --progress-file", path.display()))
         };
-        let mut file = ProgressFile { path: path.to_owned(), replay, target_log, after: None };
+        let mut file = ProgressFile {
+            path: path.to_owned(),
+            replay,
+            target_log,
+            after: None,
+            stored: Counts::default(),
+        };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes.map_err(|error| with_path(&error, "reading", path))?,
@@ -119,7 +129,7 @@ impl ProgressFile {
             if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
                 return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
             }
-            file.after = saved.after;
+            (file.after, file.stored) = (saved.after, saved.stored);
         }
         if let Some(after) = &file.after {
             selection.after = Some(after.parse().map_err(Failure::Plain)?);
@@ -132,8 +142,13 @@ impl ProgressFile {
         Ok(file)
     }
 
+    pub(crate) fn has_progress(&self) -> bool {
+        self.after.is_some() || !self.stored.is_empty()
+    }
+
+    /// Without a place, the earlier one stays.
     pub(crate) fn save(&mut self, after: Option<String>) -> io::Result<()> {
-        self.after = after;
+        self.after = after.or(self.after.take());
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".tmp");
         let write = || {

@@ -5,6 +5,7 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,12 +15,13 @@ use hyper::{Method, Request, Response};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use super::connection::{Connection, base_url};
+use super::deployment::{self, Scope};
 use super::print::text;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -56,30 +58,78 @@ impl Route {
     pub(super) fn optional(&self, key: &str, value: &Option<impl Display>) -> Route {
         value.as_ref().map_or_else(|| self.clone(), |value| self.with(key, value))
     }
+
+    pub(super) fn is_api(&self) -> bool {
+        self.0.starts_with("/api/v1/")
+    }
+
+    /// The decoded path below `/api/v1`.
+    pub(super) fn segments(&self) -> Vec<String> {
+        self.0.split('?').take(1).flat_map(|path| path.split('/').skip(3)).map(decode).collect()
+    }
+
+    pub(super) fn parameter(&self, key: &str) -> Option<String> {
+        self.0
+            .split(['?', '&'])
+            .skip(1)
+            .find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
+            .map(decode)
+    }
+
+    pub(super) fn without(&self, key: &str) -> Route {
+        let kept =
+            self.0.split(['?', '&']).filter(|pair| pair.split_once('=').is_none_or(|pair| pair.0 != key));
+        Route(kept.collect::<Vec<_>>().join("&").replacen('&', "?", 1))
+    }
 }
 
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+pub(super) type Pool = legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
+
+/// Connections for URLs with the scheme of this one.
+pub(super) fn pool(url: &str, connection: &Connection) -> Result<Pool, Failure> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    let tls = HttpsConnectorBuilder::new().with_tls_config(connection.tls(url)?).https_or_http();
+    Ok(legacy::Client::builder(TokioExecutor::new()).build(tls.enable_http1().wrap_connector(tcp)))
+}
+
+pub(super) struct NoResponse {
+    pub(super) failure: Failure,
+    /// Whether the request may have arrived.
+    pub(super) is_sent: bool,
+}
+
+#[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) url: String,
-    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    pub(super) scope: Scope,
+    pub(super) pool: Pool,
     authorization: Option<HeaderValue>,
     timeout: Duration,
-    runtime: Runtime,
+    runtime: Arc<Runtime>,
 }
 
 impl Client {
+    /// A client for the daemon at this URL, even if it is a shard.
     pub(crate) fn new(url: &str, connection: &Connection) -> Result<Client, Failure> {
         let url = base_url(url)?;
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        let tls = HttpsConnectorBuilder::new().with_tls_config(connection.tls(&url)?).https_or_http();
         Ok(Client {
+            pool: pool(&url, connection)?,
             url,
-            http: legacy::Client::builder(TokioExecutor::new()).build(tls.enable_http1().wrap_connector(tcp)),
+            scope: Scope::Url,
             authorization: connection.authorization()?,
             timeout: connection.timeout(),
             // The worker thread notices if the daemon closes the connection while a prompt is waiting.
-            runtime: tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?,
+            runtime: tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()?
+                .into(),
         })
     }
 
@@ -87,39 +137,46 @@ impl Client {
         self.authorization.is_some()
     }
 
-    /// Sends one request, and returns the response whatever its status.
-    pub(crate) fn send(
+    /// Sends one request to a URL, with `shard` as the header `Comb-Shard`.
+    pub(super) fn exchange(
         &self,
-        method: &Method,
-        route: &Route,
-        body: Bytes,
-    ) -> Result<Response<Bytes>, Failure> {
+        pool: &Pool,
+        url: &str,
+        shard: Option<&str>,
+        (method, route, body): (&Method, &Route, Bytes),
+    ) -> Result<Response<Bytes>, NoResponse> {
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{}{}", self.url, route.0))
+            .uri(format!("{url}{}", route.0))
             .header(USER_AGENT, concat!("combctl/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/json");
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(Full::new(body)).map_err(|error| Failure::Plain(error.to_string()))?;
+        if let Some(shard) = shard {
+            request = request.header("comb-shard", shard);
+        }
+        let request = request
+            .body(Full::new(body))
+            .map_err(|error| NoResponse { failure: Failure::Plain(error.to_string()), is_sent: false })?;
         let exchange = async {
             let (head, body) =
-                self.http.request(request).await.map_err(|error| self.unreachable(&error))?.into_parts();
+                pool.request(request).await.map_err(|error| Client::unreachable(url, &error))?.into_parts();
             Ok(Response::from_parts(
                 head,
-                body.collect().await.map_err(|error| self.unreachable(&error))?.to_bytes(),
+                body.collect().await.map_err(|error| Client::unreachable(url, &error))?.to_bytes(),
             ))
         };
         self.runtime.block_on(async { tokio::time::timeout(self.timeout, exchange).await }).map_err(|_| {
-            Failure::Unavailable(format!(
-                "no response from {} within {:?}; check the daemon, or raise --timeout",
-                self.url, self.timeout
-            ))
+            let text = format!(
+                "no response from {url} within {:?}; check the daemon, or raise --timeout",
+                self.timeout
+            );
+            NoResponse { failure: Failure::Unavailable(text), is_sent: true }
         })?
     }
 
-    fn unreachable(&self, mut error: &(dyn Error + 'static)) -> Failure {
+    fn unreachable(url: &str, mut error: &(dyn Error + 'static)) -> NoResponse {
         let is_connect = error.downcast_ref().is_some_and(legacy::Error::is_connect);
         let mut was_closed = false;
         // The `source` of an I/O error skips the error that it wraps.
@@ -138,21 +195,24 @@ impl Client {
             "check --client-cert and --client-key"
         } else if is_connect && tls.is_none() && !was_closed {
             "check that combd is running and that the URL (--url or COMB_URL) is correct"
-        } else if self.url.starts_with("https:") {
+        } else if url.starts_with("https:") {
             "use http:// if the daemon has no TLS, or --client-cert if it requires a certificate"
         } else {
             "check that combd is running, and use https:// if it has TLS"
         };
-        Failure::Unavailable(format!("cannot reach {}: {error}; {remedy}", self.url))
+        NoResponse {
+            failure: Failure::Unavailable(format!("cannot reach {url}: {error}; {remedy}")),
+            is_sent: !is_connect,
+        }
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
-        self.call(&Method::GET, route, Bytes::new(), |failure| failure)
+        self.call(&Method::GET, route, Bytes::new(), false)
     }
 
     /// A POST that only reads.
     pub(super) fn query<T: DeserializeOwned>(&self, route: &Route, body: &Value) -> Result<T, Failure> {
-        self.call(&Method::POST, route, body.to_string().into(), |failure| failure)
+        self.call(&Method::POST, route, body.to_string().into(), false)
     }
 
     /// A request that changes state. It is never resent if its outcome is unknown.
@@ -167,9 +227,7 @@ impl Client {
         route: &Route,
         body: impl Display,
     ) -> Result<T, Failure> {
-        self.call(&method, route, body.to_string().into(), |failure| {
-            failure.note("if the request arrived, it may have been applied")
-        })
+        self.call(&method, route, body.to_string().into(), true)
     }
 
     /// Has the daemon validate a change without making it.
@@ -179,33 +237,69 @@ impl Client {
         route: &Route,
         body: &str,
     ) -> Result<T, Failure> {
-        self.call(&method, &route.with("dryRun", true), body.to_owned().into(), |failure| failure)
+        self.call(&method, &route.with("dryRun", true), body.to_owned().into(), false)
     }
 
     /// A POST with a binary body.
     pub(super) fn post_bytes(&self, route: &Route, body: Bytes) -> Result<Value, Failure> {
-        self.call(&Method::POST, route, body, |failure| failure)
+        self.call(&Method::POST, route, body, false)
     }
 
-    fn call<T: DeserializeOwned>(
+    pub(super) fn call<T: DeserializeOwned>(
         &self,
         method: &Method,
         route: &Route,
         body: Bytes,
-        no_response: fn(Failure) -> Failure,
+        is_change: bool,
     ) -> Result<T, Failure> {
+        loop {
+            let map = self.map().filter(|_| route.is_api());
+            let result = match &map {
+                None => self.call_one(method, route, &body, is_change),
+                Some(map) => {
+                    deployment::call(self, map, (method, route, &body), is_change).and_then(|json| {
+                        serde_json::from_str(&json).map_err(|error| {
+                            Failure::Plain(format!("unexpected response from the shards: {error}"))
+                        })
+                    })
+                }
+            };
+            // With a newer map, the request may concern other shards.
+            let is_misdirected =
+                matches!(&result, Err(Failure::Plain(text)) if text.contains("(wrong_shard)"));
+            let is_outdated = route.is_api() && self.map_version() != map.map(|map| map.version);
+            if !is_outdated || (is_change && !is_misdirected) {
+                return result;
+            }
+        }
+    }
+
+    /// A request to one daemon or shard, which is not routed.
+    pub(super) fn call_one<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        route: &Route,
+        body: &Bytes,
+        is_change: bool,
+    ) -> Result<T, Failure> {
+        let no_response = |failure: Failure| match is_change {
+            true => failure.note("if the request arrived, it may have been applied"),
+            false => failure,
+        };
+        let labelled = |failure: Failure| failure.reword(|text| self.label(text));
         let mut retries = 0;
         loop {
-            let response = self.send(method, route, body.clone()).map_err(no_response)?;
+            let response = self.send(method, route, body.clone()).map_err(no_response).map_err(labelled)?;
             if response.headers().contains_key("x-comb-truncated") {
                 warn("the daemon lists only the partitions with the largest backlog (limits.list_rows)");
             }
             if response.status().is_success() {
-                return serde_json::from_slice(response.body()).map_err(|_| self.rejection(&response));
+                return serde_json::from_slice(response.body())
+                    .map_err(|_| labelled(self.rejection(&response)));
             }
             let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();
             if error["code"] != "overloaded" || retries == RETRIES {
-                return Err(self.rejection(&response));
+                return Err(labelled(self.rejection(&response)));
             }
             retries += 1;
             std::thread::sleep(Duration::from_secs(1));

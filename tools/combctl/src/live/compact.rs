@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
 use super::print::{self, Column, count, number, plain, rows, size};
@@ -43,7 +43,17 @@ pub(super) fn status(client: &Client) -> Result<Value, Failure> {
 
 impl Compact {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let before = status(&session.client)?;
+        let shards = session.client.shards(None, None)?;
+        let mut all = shards.iter().map(status).collect::<Result<Vec<_>, _>>()?;
+        let is_sharded = session.client.map().is_some();
+        let before = match is_sharded {
+            false => all.pop().unwrap_or_default(),
+            true => json!({
+                "reclaimableBytes": all.iter().map(|it| number(&it["reclaimableBytes"])).sum::<u64>(),
+                "recoveryWindowSeconds": all.iter().map(|it| number(&it["recoveryWindowSeconds"])).max(),
+                "shards": all,
+            }),
+        };
         if number(&before["recoveryWindowSeconds"]) > 0 {
             warn(&format!(
                 "the directory will grow at first: the recovery window keeps the old files for {}, or until the disk needs the space",
@@ -54,27 +64,40 @@ impl Compact {
         let action = format!("{verb}, and free about {}", size(&before["reclaimableBytes"]));
         let plan = Plan { action, details: String::new(), affected: before };
         self.confirm.only_if(false).run(session, plan, || {
-            let (mut last, missing) = self.follow(&session.client)?;
-            missing.iter().for_each(|text| warn(text));
-            last["complete"] = missing.is_empty().into();
-            let headline = match (missing.is_empty(), self.erase) {
-                (false, _) => "Not complete.".to_owned(),
-                (true, true) => "Erased the deleted data.".to_owned(),
-                (true, false) => {
-                    format!("Compacted the log; {} is still reclaimable.", size(&last["reclaimableBytes"]))
-                }
+            let (begun, mut reports, mut parts) = (Instant::now(), Vec::new(), Vec::new());
+            for client in &shards {
+                let (mut last, missing) = self.follow(client, begun)?;
+                missing.iter().for_each(|text| warn(&client.label(text)));
+                last["complete"] = missing.is_empty().into();
+                parts.push(client.label(&match (missing.is_empty(), self.erase) {
+                    (false, _) => "Not complete.".to_owned(),
+                    (true, true) => "Erased the deleted data.".to_owned(),
+                    (true, false) => {
+                        format!(
+                            "Compacted the log; {} is still reclaimable.",
+                            size(&last["reclaimableBytes"])
+                        )
+                    }
+                }));
+                parts.extend(self.erase.then(|| remaining_copies(&last["erasure"])));
+                reports.push(last);
+            }
+            let is_complete = reports.iter().all(|report| report["complete"] == true);
+            let report = if is_sharded {
+                json!({"complete": is_complete, "shards": reports})
+            } else {
+                reports.remove(0)
             };
-            let kept = if self.erase { remaining_copies(&last["erasure"]) } else { String::new() };
-            print::result(session.output, &last, &[headline, kept]).map(|_| missing.is_empty())
+            print::result(session.output, &report, &parts).map(|_| is_complete)
         })
     }
 
     /// Starts the work and waits for it. Returns the last status, and what is incomplete.
-    fn follow(&self, client: &Client) -> Result<(Value, Vec<String>), Failure> {
+    fn follow(&self, client: &Client, begun: Instant) -> Result<(Value, Vec<String>), Failure> {
         let route = Route::api(&["compaction"]).with("erase", self.erase);
         let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
-        let (mut id, progress, begun) = (start()?, Progress::new("compacting"), Instant::now());
-        let (mut active, mut noticed) = (begun, begun);
+        let (mut id, progress) = (start()?, Progress::new("compacting"));
+        let (mut active, mut noticed) = (Instant::now(), Instant::now());
         loop {
             std::thread::sleep(Duration::from_millis(200));
             let now = match status(client) {

@@ -55,7 +55,8 @@ impl Confirm {
         plan: Plan,
         apply: impl FnOnce() -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
-        self.run_on(&session.client.url, session.output, plan, apply)
+        let prefix = if session.client.map().is_some() { "the sharded deployment of " } else { "" };
+        self.run_on(&format!("{prefix}{}", session.client.url), session.output, plan, apply)
     }
 
     /// The same for a target that the prompt names, such as a directory.

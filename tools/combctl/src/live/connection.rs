@@ -23,12 +23,15 @@ use crate::output::warn;
 const DEFAULT_URL: &str = "http://127.0.0.1:6632";
 
 // No `Debug`, because it holds the token.
-#[derive(Args, Default)]
+#[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Connection to a daemon")]
 pub(crate) struct Connection {
     /// URL of the daemon [env: COMB_URL] [default: 127.0.0.1:6632]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
+    /// Address only this shard of a sharded deployment.
+    #[arg(long, global = true, value_name = "N")]
+    pub(crate) shard: Option<u8>,
     /// Bearer token; visible in the process list [env: COMB_TOKEN]
     #[arg(long = "token", global = true, value_name = "TOKEN")]
     bearer_token: Option<String>,

@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
-use super::input::name;
+use super::input::{self, name};
 use super::print::{self, Column, plain, rows, short};
 use super::{Client, Route, Session, groups};
 use crate::failure::Failure;
@@ -24,6 +24,8 @@ const CONTROLLED: &[Column] = &[
 pub(super) fn describe(status: &Value) -> String {
     let pause =
         status["pausedUntil"].as_str().map_or("paused".into(), |until| format!("paused until {until}"));
+    let pause =
+        if status["pausedOnlyOnSomeShards"] == true { format!("{pause} on some shards") } else { pause };
     let limit =
         |name: &str, unit: &str| status["limits"][name].as_number().map(|limit| format!("{limit}{unit}"));
     let parts = [
@@ -200,6 +202,11 @@ impl Command {
         match self {
             Command::Pause { target, until, reason, create } => {
                 target.status(client, *create)?;
+                // All shards get the same time.
+                let end = |text| {
+                    Some(jiff::Timestamp::now().checked_add(input::duration(text).ok()?).ok()?.to_string())
+                };
+                let until = client.map().and(until.as_deref()).and_then(end).or(until.clone());
                 target.change(session, Method::POST, "pause", &json!({"until": until, "reason": reason}))
             }
             Command::Resume(target) => {

@@ -1,6 +1,6 @@
 //! `combctl dlq`
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, text};
-use super::{Client, Route, Session, groups, queues};
+use super::{Client, Route, Session, deployment, groups, queues};
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -136,6 +136,10 @@ impl Letter {
         json!(self.fields)
     }
 
+    fn failed_at(&self) -> Option<Timestamp> {
+        self.fields.get("failedAt")?.as_str()?.parse().ok()
+    }
+
     fn json(&self) -> String {
         with_raw(&self.fields(), "data", self.data.get())
     }
@@ -147,19 +151,30 @@ struct Page {
     total: u64,
 }
 
-/// The dead letters that matched a filter when the first page was read.
+/// The dead letters of one daemon or shard that matched a filter when the first page was read.
 struct Search<'a> {
-    client: &'a Client,
+    client: Client,
     queue: Option<&'a str>,
     filter: Filter,
 }
 
 impl<'a> Search<'a> {
-    fn new(client: &'a Client, queue: Option<&'a str>, filter: &Filter) -> Result<Search<'a>, Failure> {
+    /// A search for each shard that can have such dead letters.
+    fn all(client: &Client, queue: Option<&'a str>, filter: &Filter) -> Result<Vec<Search<'a>>, Failure> {
         if let Some(queue) = queue {
             queues::require(client, queue)?;
         }
-        Ok(Search { client, queue, filter: filter.clone() })
+        let shards = client.shards(queue, filter.partition.as_deref())?;
+        Ok(shards.into_iter().map(|client| Search { client, queue, filter: filter.clone() }).collect())
+    }
+
+    /// The same, with failed replays in place of a transaction id that nothing matches.
+    fn with_replays(
+        client: &Client,
+        queue: Option<&'a str>,
+        filter: &Filter,
+    ) -> Result<Vec<Search<'a>>, Failure> {
+        Search::all(client, queue, filter)?.into_iter().map(Search::or_replay).collect()
     }
 
     /// If nothing matches the transaction id, selects the failed replay of that message instead. The daemon indexes
@@ -172,7 +187,7 @@ impl<'a> Search<'a> {
         }
         let filter = Filter { transaction_id: None, ..self.filter.clone() };
         let mut replays = BTreeSet::new();
-        Search { filter, ..self }.scan(PAGE_ROWS, |letter| {
+        scan(&mut [Search { filter, client: self.client.clone(), ..self }], PAGE_ROWS, |letter| {
             let fields = letter.fields();
             if fields["originalTransactionId"] == id {
                 replays.insert(text(&fields["transactionId"]).to_owned());
@@ -200,13 +215,17 @@ impl<'a> Search<'a> {
     }
 
     fn page(&mut self, offset: u64, limit: usize) -> Result<Page, Failure> {
-        let page: Page =
+        let mut page: Page =
             self.client.get(&self.route(&["dlq"]).with("offset", offset).with("limit", limit))?;
+        if let Some(shard) = self.client.number() {
+            page.messages
+                .iter_mut()
+                .for_each(|letter| _ = letter.fields.insert("shard".into(), shard.into()));
+        }
         if offset == 0 {
             // Later failures must not shift pages, be purged unseen or be replayed in a loop. The cutoff comes from
             // the daemon, whose clock may differ; `failedAt` is truncated to milliseconds.
-            let newest =
-                page.messages.first().and_then(|letter| time(text(&letter.fields()["failedAt"])).ok());
+            let newest = page.messages.first().and_then(Letter::failed_at);
             let cutoff = newest
                 .and_then(|time| time.checked_add(Duration::from_millis(1)).ok())
                 .unwrap_or(Timestamp::UNIX_EPOCH);
@@ -214,43 +233,63 @@ impl<'a> Search<'a> {
         }
         Ok(page)
     }
+}
 
-    /// Visits dead letters until `proceed` returns false, and returns the one at which it did.
-    fn scan(
-        &mut self,
-        rows: usize,
-        mut proceed: impl FnMut(&Letter) -> Result<bool, Failure>,
-    ) -> Result<Option<Letter>, Failure> {
-        let mut offset = 0;
-        loop {
-            let page = self.page(offset, rows)?;
-            offset += page.messages.len() as u64;
-            let is_last = page.messages.is_empty() || offset >= page.total;
-            for letter in page.messages {
-                if !proceed(&letter)? {
-                    return Ok(Some(letter));
-                }
-            }
-            if is_last {
-                return Ok(None);
+/// Visits dead letters, newest first, until `proceed` returns false, and returns the one at which it did.
+fn scan(
+    searches: &mut [Search<'_>],
+    rows: usize,
+    mut proceed: impl FnMut(&Letter) -> Result<bool, Failure>,
+) -> Result<Option<Letter>, Failure> {
+    // For each search: the letters that are not visited yet, and the offset of its next page.
+    let mut pages: Vec<_> = searches.iter().map(|_| (VecDeque::new(), Some(0))).collect();
+    loop {
+        for (search, (letters, next)) in searches.iter_mut().zip(&mut pages) {
+            if let Some(offset) = next.filter(|_| letters.is_empty()) {
+                let page = search.page(offset, rows)?;
+                *next = Some(offset + page.messages.len() as u64)
+                    .filter(|next| (offset + 1..page.total).contains(next));
+                letters.extend(page.messages);
             }
         }
+        let newest = pages
+            .iter_mut()
+            .map(|(letters, _)| letters)
+            .max_by_key(|letters| letters.front().map(Letter::failed_at));
+        let Some(letter) = newest.and_then(VecDeque::pop_front) else { return Ok(None) };
+        if !proceed(&letter)? {
+            return Ok(Some(letter));
+        }
     }
+}
+
+/// The first page of each search, as one page.
+fn first_pages(searches: &mut [Search<'_>], limit: usize) -> Result<Page, Failure> {
+    let mut all = Page { messages: Vec::new(), total: 0 };
+    for search in searches {
+        let page = search.page(0, limit)?;
+        all.total += page.total;
+        all.messages.extend(page.messages);
+    }
+    all.messages.sort_by_key(|letter| std::cmp::Reverse(letter.failed_at()));
+    all.messages.truncate(limit);
+    Ok(all)
 }
 
 /// Finds one dead letter by its transaction id or its own id.
 fn find(client: &Client, queue: Option<&str>, id: &str) -> Result<Letter, Failure> {
     let by_transaction = Filter { transaction_id: Some(id.to_owned()), ..Filter::default() };
-    let search = || Search::new(client, queue, &by_transaction);
-    let mut page = search()?.page(0, 1)?;
+    let mut page = first_pages(&mut Search::all(client, queue, &by_transaction)?, 1)?;
     if page.total == 0 {
         if let Ok(id) = uuid::Uuid::try_parse(id.trim()).map(|id| id.to_string())
-            && let Some(letter) = Search::new(client, queue, &Filter::default())?
-                .scan(PAGE_ROWS, |letter| Ok(letter.fields()["id"] != id))?
+            && let Some(letter) =
+                scan(&mut Search::all(client, queue, &Filter::default())?, PAGE_ROWS, |letter| {
+                    Ok(letter.fields()["id"] != id)
+                })?
         {
             return Ok(letter);
         }
-        page = search()?.or_replay()?.page(0, 1)?;
+        page = first_pages(&mut Search::with_replays(client, queue, &by_transaction)?, 1)?;
     }
     if page.total > 1 {
         return Err(Failure::Plain(format!(
@@ -278,9 +317,8 @@ impl Command {
         match self {
             Command::List { queue, filter, paging } => {
                 let mut listing = Listing::new(*output, "dead letters", LIST, paging.limit());
-                Search::new(client, queue.as_deref(), filter)?
-                    .or_replay()?
-                    .scan(paging.page(), |letter| listing.add(letter.fields(), letter.json()))?;
+                let mut searches = Search::with_replays(client, queue.as_deref(), filter)?;
+                scan(&mut searches, paging.page(), |letter| listing.add(letter.fields(), letter.json()))?;
                 listing.finish()
             }
             Command::Show { id, queue } => {
@@ -296,11 +334,24 @@ impl Command {
             }
             Command::Replay(replay) => replay.run(session),
             Command::Purge { queue, filter, confirm } => {
-                let mut search = Search::new(client, Some(queue), filter)?.or_replay()?;
-                let Page { messages, total } = search.page(0, PREVIEW_ROWS)?;
+                let mut searches = Search::with_replays(client, Some(queue), filter)?;
+                let Page { messages, total } = first_pages(&mut searches, PREVIEW_ROWS)?;
                 let action = format!("delete {} of queue {queue:?}", count(total, "dead letter"));
                 confirm.run(session, plan(action, &messages, total), || {
-                    let response = client.change(Method::DELETE, &search.route(&["dlq"]), "")?;
+                    let mut responses = Vec::new();
+                    for search in &searches {
+                        let response = search.client.change(Method::DELETE, &search.route(&["dlq"]), "");
+                        let reached: Vec<u8> = responses.iter().map(|(shard, _)| *shard).collect();
+                        let response = response.map_err(|failure| match reached.as_slice() {
+                            [] => failure,
+                            _ => failure.note(format!(
+                                "the purge reached {}; repeat the command for the rest",
+                                deployment::named(&reached)
+                            )),
+                        })?;
+                        responses.push((search.client.number().unwrap_or_default(), response));
+                    }
+                    let response = deployment::merge(&responses);
                     let deleted = count(number(&response["deleted"]), "dead letter");
                     print::result(*output, &response, &[format!("Deleted {deleted}.")])
                 })
@@ -331,47 +382,74 @@ impl Replay {
                 "this replay also reaches the groups that completed the messages; to avoid that, add --scope group",
             );
         }
+        if let Some((map, into)) = self.into.as_ref().and_then(|into| Some((client.discover().ok()??, into)))
+            && map.shards_of(into) != map.shards_of(&self.queue)
+        {
+            return Err(Failure::Plain(format!(
+                "a dead letter cannot move to another shard; choose a queue with the same shards as {:?}, or push \
+                     the payloads of `combctl dlq list --json`",
+                self.queue
+            )));
+        }
         let body = json!({"queue": self.into, "partition": self.into_partition, "scope": self.scope()});
         if let Some(id) = &self.id {
             let letter = find(client, Some(&self.queue), id)?;
             let route = Route::api(&["dlq", text(&letter.fields()["id"]), "replay"]);
+            let owner = client.of(&letter.fields());
             return self.confirm.run(session, self.plan(&[letter], 1), || {
-                let response = client.change(Method::POST, &route, body)?;
+                self.create_destination(client)?;
+                let response = owner.change(Method::POST, &route, body)?;
                 response["warning"].as_str().into_iter().for_each(warn);
                 let is_moved = response["result"] == "moved";
                 report(session, is_moved.into(), (!is_moved).into())
             });
         }
-        let mut search = Search::new(client, Some(&self.queue), &self.filter)?.or_replay()?;
-        let matched = search.page(0, 1)?.total;
-        let total = self.limit.map_or(matched, |limit| matched.min(limit.get()));
-        let sample = search.page(matched - total, PREVIEW_ROWS)?.messages;
+        let (mut parts, mut sample, mut total) = (Vec::new(), Vec::new(), 0);
+        for mut search in Search::with_replays(client, Some(&self.queue), &self.filter)? {
+            let matched = search.page(0, 1)?.total;
+            let share = self.limit.map_or(matched, |limit| matched.min(limit.get() - total));
+            sample.extend(search.page(matched - share, PREVIEW_ROWS)?.messages);
+            total += share;
+            parts.push((search, share));
+        }
+        sample.truncate(PREVIEW_ROWS);
         self.confirm.run(session, self.plan(&sample, total), || {
+            self.create_destination(client)?;
             let progress = Progress::new("replaying");
             let (mut replayed, mut duplicates) = (0, 0);
-            while replayed + duplicates < total {
-                let stopped = |failure: Failure, replayed| {
-                    failure.note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
-                };
-                let route = search.route(&["dlq", "replay"]).with("limit", total - replayed);
-                let response = client
-                    .change(Method::POST, &route, &body)
-                    .map_err(|failure| stopped(failure, replayed))?;
-                response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
-                replayed += number(&response["replayed"]);
-                // Duplicates are kept, so each request counts them again.
-                duplicates = number(&response["duplicates"]);
-                progress.set(replayed, total);
-                if let Some(error) = response["error"].as_str() {
-                    return Err(stopped(Failure::Unavailable(error.to_owned()), replayed));
+            for (search, share) in &parts {
+                let (end, mut kept) = (replayed + share, 0);
+                while replayed + kept < end {
+                    let stopped = |failure: Failure, replayed| {
+                        failure
+                            .note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
+                    };
+                    let route = search.route(&["dlq", "replay"]).with("limit", end - replayed);
+                    let response = search
+                        .client
+                        .change(Method::POST, &route, &body)
+                        .map_err(|failure| stopped(failure, replayed))?;
+                    response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
+                    replayed += number(&response["replayed"]);
+                    // Duplicates are kept, so each request counts them again.
+                    kept = number(&response["duplicates"]);
+                    progress.set(replayed, total);
+                    if let Some(error) = response["error"].as_str() {
+                        return Err(stopped(Failure::Unavailable(search.client.label(error)), replayed));
+                    }
+                    if number(&response["replayed"]) == 0 {
+                        break;
+                    }
                 }
-                if number(&response["replayed"]) == 0 {
-                    break;
-                }
+                duplicates += kept;
             }
             drop(progress);
             report(session, replayed, duplicates)
         })
+    }
+
+    fn create_destination(&self, client: &Client) -> Result<(), Failure> {
+        self.into.iter().try_for_each(|queue| deployment::spread::configure(client, queue, true))
     }
 
     fn plan(&self, sample: &[Letter], total: u64) -> Plan {

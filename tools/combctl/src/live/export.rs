@@ -6,7 +6,7 @@ use comb::types::WallTime;
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
-use super::{Client, Connection, input};
+use super::{Client, Connection, deployment, input};
 use crate::export::{Head, Printer, Selection};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -30,8 +30,13 @@ pub(crate) fn export(
             "--seq reads the log's files; use --data, or select by --since or --offsets".into(),
         ));
     }
-    let client = &Client::new(&connection.live_url(), connection)?;
     let (only, mut after) = (selection.partition.as_deref(), selection.after.as_ref());
+    let shards = Client::routing(&connection.live_url(), connection)?.shards(Some(&selection.queue), only)?;
+    let [client] = shards.as_slice() else {
+        return Err(deployment::needs_one_shard(
+            "an export has the offsets of one shard, and this queue is spread",
+        ));
+    };
     let partitions = Partitions { client, queue: &selection.queue, only };
     if let Some(after) = after {
         // Each fails if its partition does not exist.

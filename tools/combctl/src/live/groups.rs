@@ -13,7 +13,7 @@ use super::input::{name, time};
 use super::partitions::{Partitions, Position};
 use super::print::{self, Column, count, number, plain, rows, seconds, text};
 use super::subscriptions::Selection;
-use super::{Client, Route, Session, contracts, controls, queues};
+use super::{Client, Route, Session, contracts, controls, deployment, queues};
 use crate::failure::Failure;
 use crate::output::{Output, warn};
 
@@ -340,31 +340,42 @@ impl Seek {
 
     fn plan(&self, client: &Client, position: &Position) -> Result<Plan, Failure> {
         let Seek { group, queue, .. } = self;
-        let cursors = found(cursors(client, queue, group))?;
+        let mut cursors = found(cursors(client, queue, group))?;
         if cursors.is_none() && !self.create {
             queues::require(client, queue)?;
             return Err(missing(Some(queue), group).note("to register it, add --create"));
         }
         let (mut moves, mut total, mut unknown, mut skipped, mut repeated) = (Vec::new(), 0, 0, 0, 0);
-        let partitions = Partitions { client, queue, only: self.partition.as_deref() };
-        partitions.pages(None, |mut page| {
-            let starts: Vec<_> = page.iter().map(|partition| partition.next).collect();
-            partitions.locate(&mut page, position)?;
-            for (partition, start) in page.iter().zip(starts) {
-                let from = cursors
-                    .as_ref()
-                    .map_or(Some(start), |cursors| Some(start.max(*cursors.get(&partition.name)?)));
-                unknown += u64::from(from.is_none());
-                skipped += from.map_or(0, |from| partition.next.saturating_sub(from));
-                repeated += from.map_or(0, |from| from.saturating_sub(partition.next));
-                if from != Some(partition.next) {
-                    total += 1;
-                    moves.push(json!({"partition": partition.name, "from": from, "to": partition.next}));
-                }
+        let only = self.partition.as_deref();
+        let shards = Partitions { client, queue, only }.shards()?;
+        if only.is_some() && shards.len() > 1 {
+            return Err(deployment::needs_one_shard("several shards have a partition with this name"));
+        }
+        for shard in &shards {
+            let partitions = Partitions { client: shard, queue, only };
+            // The names of automatic partitions repeat on each shard.
+            if client.map().is_some() {
+                cursors = found(self::cursors(shard, queue, group))?;
             }
-            moves.truncate(PREVIEW_ROWS);
-            Ok(true)
-        })?;
+            partitions.pages(None, |mut page| {
+                let starts: Vec<_> = page.iter().map(|partition| partition.next).collect();
+                partitions.locate(&mut page, position)?;
+                for (partition, start) in page.iter().zip(starts) {
+                    let from = cursors
+                        .as_ref()
+                        .map_or(Some(start), |cursors| Some(start.max(*cursors.get(&partition.name)?)));
+                    unknown += u64::from(from.is_none());
+                    skipped += from.map_or(0, |from| partition.next.saturating_sub(from));
+                    repeated += from.map_or(0, |from| from.saturating_sub(partition.next));
+                    if from != Some(partition.next) {
+                        total += 1;
+                        moves.push(json!({"partition": partition.name, "from": from, "to": partition.next}));
+                    }
+                }
+                moves.truncate(PREVIEW_ROWS);
+                Ok(true)
+            })?;
+        }
         let mut action = format!(
             "move group {group:?} in queue {queue:?}, skipping {} and redelivering {repeated}",
             count(skipped, "message")

@@ -8,6 +8,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use super::deployment::shard_of;
 use super::document::Document;
 use super::input::name;
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, size, text};
@@ -279,7 +280,7 @@ fn purge(
 ) -> Result<bool, Failure> {
     let (mut versions, mut sample) = (Vec::new(), Vec::new());
     keys(&session.client, namespace, prefix, true, PAGE_ROWS).walk(|Record { fields, .. }| {
-        versions.push((text(&fields["key"]).to_owned(), number(&fields["version"])));
+        versions.push((shard_of(&fields), (text(&fields["key"]).to_owned(), number(&fields["version"]))));
         sample.extend((sample.len() < PREVIEW_ROWS).then_some(fields));
         Ok(true)
     })?;
@@ -291,9 +292,9 @@ fn purge(
     };
     confirm.only_if(total > 0).run(session, plan, || {
         let mut deleted = 0;
-        for batch in versions.chunks(OPERATIONS_PER_REQUEST) {
+        for (client, batch) in session.client.batches(versions, OPERATIONS_PER_REQUEST) {
             let delete = |(key, version): &(String, u64)| json!({"op": "delete", "ns": namespace, "key": key, "expect": version});
-            let results = apply(&session.client, &batch.iter().map(delete).collect::<Value>().to_string())
+            let results = apply(&client, &batch.iter().map(delete).collect::<Value>().to_string())
                 .map_err(|failure| failure.note(format!("{deleted} of {total} keys are deleted")))?;
             deleted += results.iter().filter(|result| result.fields["applied"] == true).count() as u64;
         }

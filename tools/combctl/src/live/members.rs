@@ -75,7 +75,7 @@ Example:
 
 impl Command {
     pub(crate) fn run(&self, connection: &Connection, output: Output) -> Result<bool, Failure> {
-        let session = &Session::new(connection, output)?;
+        let session = &Session { client: Session::new(connection, output)?.client.alone(), output };
         match self {
             Command::Status { wait, allow } => status::run(session, wait.unwrap_or_default(), allow),
             Command::Add { address, wait } => add(session, address, *wait),

@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::fetch::{self, Entry, RESPONSE_BYTES, Record};
 use super::input::{name, time};
 use super::partitions::{Partition, Partitions, Position};
-use super::{Session, groups, print};
+use super::{Client, Session, groups, print};
 use crate::failure::Failure;
 use crate::output::{Lines, warn};
 
@@ -51,9 +51,13 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    fn start(&self, session: &Session) -> Result<Option<Position>, Failure> {
+    fn partitions<'a>(&'a self, client: &'a Client) -> Partitions<'a> {
+        Partitions { client, queue: &self.queue, only: self.partition.as_deref() }
+    }
+
+    fn start(&self, client: &Client) -> Result<Option<Position>, Failure> {
         if let Some(group) = &self.group {
-            return Ok(Some(Position::Cursors(groups::cursors(&session.client, &self.queue, group)?)));
+            return Ok(Some(Position::Cursors(groups::cursors(client, &self.queue, group)?)));
         }
         let position = self.offset.map(Position::Offset).or(self.since.map(Position::Time));
         Ok(position.or(self.last.map(Position::BeforeEnd)).or(self.from_start.then_some(Position::Start)))
@@ -61,7 +65,7 @@ impl Selection {
 }
 
 struct Reader<'a> {
-    partitions: Partitions<'a>,
+    queue: &'a str,
     is_json: bool,
     is_raw: bool,
     limit: u64,
@@ -71,13 +75,9 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(session: &'a Session, selection: &'a Selection, default_limit: u64) -> Reader<'a> {
+    fn new(session: &Session, selection: &'a Selection, default_limit: u64) -> Reader<'a> {
         Reader {
-            partitions: Partitions {
-                client: &session.client,
-                queue: &selection.queue,
-                only: selection.partition.as_deref(),
-            },
+            queue: &selection.queue,
             is_json: session.output.is_json,
             is_raw: selection.raw,
             limit: selection.limit.map_or(default_limit, NonZeroU64::get),
@@ -87,8 +87,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Prints messages and advances the partitions, until they are at their end or the limit is reached.
-    fn drain(&mut self, page: &mut [Partition]) -> Result<(), Failure> {
-        let Partitions { client, queue, .. } = self.partitions;
+    fn drain(&mut self, client: &Client, page: &mut [Partition]) -> Result<(), Failure> {
+        let queue = self.queue;
         loop {
             let unread: Vec<_> = page.iter_mut().filter(|partition| partition.next < partition.end).collect();
             if unread.is_empty() || self.fetched >= self.limit {
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
             let line = if self.is_raw {
                 payload
             } else if self.is_json {
-                record.head(self.partitions.queue, partition).line(&payload)
+                record.head(self.queue, partition).line(&payload)
             } else if record.headers.is_empty() {
                 format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}")
             } else {
@@ -173,17 +173,20 @@ pub(super) fn next_offset(
 }
 
 pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Result<bool, Failure> {
-    let start = selection.start(session)?.unwrap_or(Position::Start);
     let mut reader =
         Reader::new(session, selection, if all || selection.last.is_some() { u64::MAX } else { PEEK_LIMIT });
     let mut has_more = false;
-    reader.partitions.pages(None, |mut page| {
-        reader.partitions.locate(&mut page, &start)?;
-        reader.drain(&mut page)?;
-        let has_unread = page.iter().any(|partition| partition.next < partition.end);
-        has_more = reader.fetched + u64::from(has_unread) > reader.limit;
-        Ok(!has_more)
-    })?;
+    for client in &selection.partitions(&session.client).shards()? {
+        let (partitions, start) =
+            (selection.partitions(client), selection.start(client)?.unwrap_or(Position::Start));
+        partitions.pages(None, |mut page| {
+            partitions.locate(&mut page, &start)?;
+            reader.drain(client, &mut page)?;
+            let has_unread = page.iter().any(|partition| partition.next < partition.end);
+            has_more |= reader.fetched + u64::from(has_unread) > reader.limit;
+            Ok(!has_more)
+        })?;
+    }
     if reader.fetched == 0 {
         warn("no messages found");
     } else if has_more && selection.limit.is_none() {
@@ -193,35 +196,41 @@ pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Resul
 }
 
 pub(super) fn tail(session: &Session, selection: &Selection) -> Result<bool, Failure> {
-    let start = selection.start(session)?.unwrap_or(Position::BeforeEnd(0));
     let mut reader = Reader::new(session, selection, u64::MAX);
     // Keyed by id, because a recreated partition has the same name and starts at offset 0 again.
     let mut offsets = HashMap::new();
-    reader.partitions.pages(None, |mut page| {
-        reader.partitions.locate(&mut page, &start)?;
-        offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
-        Ok(true)
-    })?;
+    for client in &selection.partitions(&session.client).shards()? {
+        let (partitions, start) =
+            (selection.partitions(client), selection.start(client)?.unwrap_or(Position::BeforeEnd(0)));
+        partitions.pages(None, |mut page| {
+            partitions.locate(&mut page, &start)?;
+            offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
+            Ok(true)
+        })?;
+    }
     warn(&format!("following queue {:?}; press Ctrl-C to stop", selection.queue));
-    let (mut since, mut is_retrying) = (None, false);
+    let shards = session.client.shards(Some(&selection.queue), selection.partition.as_deref())?;
+    let mut shards: Vec<_> = shards.iter().map(|client| (client, None::<String>, false)).collect();
     loop {
         let (started, fetched) = (Instant::now(), reader.fetched);
-        let round = reader.partitions.pages(since.as_deref(), |mut page| {
-            for partition in &mut page {
-                partition.next = *offsets.get(&partition.id).unwrap_or(&partition.next);
-            }
-            let drained = reader.drain(&mut page);
-            offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
-            drained.map(|()| reader.fetched < reader.limit)
-        });
-        match round {
-            Ok(safe_time) => (since, is_retrying) = (Some(safe_time), false),
-            Err(Failure::Unavailable(cause) | Failure::NotFound(cause)) => {
-                if !std::mem::replace(&mut is_retrying, true) {
-                    warn(&format!("{cause}; retrying"));
+        for (client, since, is_retrying) in &mut shards {
+            let round = selection.partitions(client).pages(since.as_deref(), |mut page| {
+                for partition in &mut page {
+                    partition.next = *offsets.get(&partition.id).unwrap_or(&partition.next);
                 }
+                let drained = reader.drain(client, &mut page);
+                offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
+                drained.map(|()| reader.fetched < reader.limit)
+            });
+            match round {
+                Ok(safe_time) => (*since, *is_retrying) = (Some(safe_time), false),
+                Err(Failure::Unavailable(cause) | Failure::NotFound(cause)) => {
+                    if !std::mem::replace(is_retrying, true) {
+                        warn(&format!("{cause}; retrying"));
+                    }
+                }
+                Err(failure) => return Err(failure),
             }
-            Err(failure) => return Err(failure),
         }
         // Listing a queue with very many partitions is expensive, so an idle one is polled less often.
         let pause = if reader.fetched == fetched { started.elapsed() * 10 } else { Duration::ZERO };

@@ -11,6 +11,7 @@ mod contracts;
 mod controls;
 mod decisions;
 mod demo;
+pub(crate) mod deployment;
 mod dlq;
 mod document;
 mod edits;
@@ -159,7 +160,7 @@ struct Session {
 
 impl Session {
     fn new(connection: &Connection, output: Output) -> Result<Session, Failure> {
-        Ok(Session { client: Client::new(&connection.live_url(), connection)?, output })
+        Ok(Session { client: Client::routing(&connection.live_url(), connection)?, output })
     }
 }
 
@@ -167,6 +168,13 @@ impl Command {
     /// Runs the command. `Ok(false)` is exit status 1.
     pub(crate) fn run(&self, connection: &Connection, output: Output) -> Result<bool, Failure> {
         let session = &Session::new(connection, output)?;
+        if matches!(self, Command::Demo(_) | Command::Migrate(_))
+            && matches!(session.client.discover(), Ok(Some(_)))
+        {
+            return Err(deployment::needs_one_shard(
+                "this command cannot spread queues over a sharded deployment",
+            ));
+        }
         match self {
             Command::Status(command) => command.run(session),
             Command::Queues(command) => command.run(session),

@@ -309,12 +309,13 @@ impl Compensate {
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (client, id) = (&session.client, self.id.to_string());
         let (operation, by) = (get(client, &id)?, self.operator.name(client)?);
+        let owner = client.of(&operation);
         let action = format!("record compensation {:?} for operation {id} as {by:?}", self.result_id);
         let body =
             json!({"resultId": self.result_id, "source": self.source, "reason": self.reason, "by": by});
         self.confirm.run(session, Plan { action, details: describe(&operation), affected: operation }, || {
             let response =
-                client.change(Method::POST, &Route::api(&["operations", &id, "compensate"]), body)?;
+                owner.change(Method::POST, &Route::api(&["operations", &id, "compensate"]), body)?;
             print::result(
                 session.output,
                 &response,
@@ -412,7 +413,7 @@ pub(super) fn describe(operation: &Value) -> String {
 
 fn show(Session { client, output }: &Session, id: &str) -> Result<bool, Failure> {
     let mut operation = get(client, id)?;
-    let statement: Value = client.get(&Route::api(&["operations", id, "statement"]))?;
+    let statement: Value = client.of(&operation).get(&Route::api(&["operations", id, "statement"]))?;
     let parts = [plain(&statement["statement"]), describe(&operation)];
     if let Some(operation) = operation.as_object_mut() {
         operation.insert("statement".into(), statement);

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::print::{number, rows, text};
-use super::{Client, Route, queues};
+use super::{Client, Route, deployment, queues};
 use crate::failure::Failure;
 
 /// The offsets `next..end` of a partition. A listing returns all that are retained.
@@ -37,6 +37,21 @@ pub(super) struct Partitions<'a> {
 }
 
 impl Partitions<'_> {
+    /// A client for each shard that has some of these partitions. The other methods need such a client.
+    pub(super) fn shards(self) -> Result<Vec<Client>, Failure> {
+        let shards = self.client.shards(Some(self.queue), self.only)?;
+        if shards.len() == 1 {
+            return Ok(shards);
+        }
+        let probe = |client: Client| {
+            (0, Partitions { client: &client, ..self }.pages(None, |_| Ok(false)).map(|_| client))
+        };
+        Ok(deployment::complete(shards.into_iter().map(probe).collect())?
+            .into_iter()
+            .map(|it| it.1)
+            .collect())
+    }
+
     /// Calls `each` with pages of the partitions written `since` a time, until it returns false. Returns the
     /// `since` with which a later call misses no write.
     pub(super) fn pages(

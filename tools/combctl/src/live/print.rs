@@ -65,8 +65,12 @@ fn cell((_, pointer, format): &Column, row: &Value) -> String {
     format(row.pointer(pointer).unwrap_or(&Value::Null))
 }
 
-/// A table; empty if there are no rows.
+/// A table; empty if there are no rows. Rows that come from one of several shards show its number.
 pub(super) fn table(columns: &[Column], rows: &[Value]) -> String {
+    let shard: Option<Column> =
+        rows.iter().any(|row| row["shard"].is_u64()).then_some((">SHARD", "/shard", plain));
+    let columns: Vec<_> =
+        shard.filter(|_| !columns.is_empty()).into_iter().chain(columns.iter().copied()).collect();
     let mut table = Table::new(&columns.iter().map(|column| column.0).collect::<Vec<_>>());
     for row in rows {
         table.row(columns.iter().map(|column| cell(column, row)).collect::<Vec<_>>());
@@ -117,7 +121,10 @@ pub(super) fn one_line(json: &str) -> String {
 /// Prints a response or its description, and the daemon's warnings on standard error.
 pub(super) fn result(output: Output, response: &Value, parts: &[String]) -> Result<bool, Failure> {
     rows(&response["warnings"]).iter().chain([&response["warning"]]).filter_map(Value::as_str).for_each(warn);
-    if output.is_json { output.json(response) } else { output.text(&sections(parts)) }?;
+    let reached = serde_json::from_value::<Vec<u8>>(response["shardsReached"].clone());
+    let reached =
+        reached.map(|shards| format!("Reached {}.\n", super::deployment::named(&shards))).unwrap_or_default();
+    if output.is_json { output.json(response) } else { output.text(&(sections(parts) + &reached)) }?;
     Ok(true)
 }
 

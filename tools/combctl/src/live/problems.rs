@@ -21,6 +21,11 @@ fn severity(problem: &Value) -> Severity {
     Severity::from_str(text(&problem["severity"]), false).unwrap_or(Severity::Critical)
 }
 
+pub(super) fn order(problem: &Value) -> (Severity, String) {
+    (severity(problem), text(&problem["code"]).to_owned())
+}
+
+#[derive(Default)]
 pub(super) struct Found {
     pub(super) rows: Vec<Value>,
     omitted: u64,
@@ -42,7 +47,7 @@ pub(super) fn fetch(client: &Client, health: &Value) -> Found {
             all.push(problem.clone());
         }
     }
-    all.sort_by_key(|problem| (severity(problem), text(&problem["code"]).to_owned()));
+    all.sort_by_key(order);
     let is_from_leader = leader.is_some() || health["raft"]["leader"] == true;
     let list = leader.or(own).unwrap_or_default();
     let lacks_queues = serves && list["queuesChecked"] == false;
@@ -63,11 +68,16 @@ pub(super) fn codes(problems: &Value) -> String {
 }
 
 impl Found {
+    pub(super) fn of(rows: Vec<Value>) -> Found {
+        Found { rows, ..Found::default() }
+    }
+
     pub(super) fn reaches(&self, threshold: Severity) -> bool {
         self.rows.iter().any(|problem| severity(problem) <= threshold)
     }
 
-    pub(super) fn print(&self) {
+    pub(super) fn print(&self, client: &Client) {
+        let warn = |text: &str| warn(&client.label(text));
         let mut omitted = self.omitted;
         for alike in self.rows.chunk_by(|one, other| one["code"] == other["code"]) {
             omitted += alike.len().saturating_sub(PRINTED_PER_CODE) as u64;

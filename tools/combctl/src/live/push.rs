@@ -1,7 +1,7 @@
 //! `combctl push`
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,10 +13,11 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::deployment::spread::{self, Counts, Stored};
 use super::input::{self, name};
 use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
-use super::{Route, Session, timers};
+use super::{Client, Route, Session, deployment, timers};
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
@@ -69,6 +70,8 @@ pub(crate) struct Push {
     /// Skip the first N messages, to resume a push that failed.
     #[arg(long, default_value_t = 0, value_name = "N")]
     skip: usize,
+    #[command(flatten)]
+    stored: Stored,
     /// Maximum messages per request.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     batch: u16,
@@ -79,17 +82,34 @@ pub(crate) struct Push {
     csv: Csv,
 }
 
+struct Message {
+    partition: String,
+    /// Empty if the input has none.
+    id: String,
+    payload: String,
+}
+
+/// What the daemon has confirmed.
+#[derive(Default)]
+struct Tally {
+    sent: usize,
+    duplicates: u64,
+    partitions: BTreeSet<String>,
+    last: Value,
+}
+
 impl Push {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let (items, partitions) = self.items()?;
+        let (client, mut messages) = (&session.client, self.messages()?);
+        let mut stored = self.stored.counts(client)?;
         if self.dry_run {
-            items
-                .iter()
-                .skip(self.skip)
-                .try_for_each(|item| session.output.text(&(print::one_line(item) + "\n")))?;
+            let parts = self.split(client, &mut messages, self.skip, &stored);
+            for message in parts.into_values().flatten() {
+                session.output.text(&(print::one_line(&self.item(message)) + "\n"))?;
+            }
             return Ok(true);
         }
-        if items.len() >= MANY_MESSAGES
+        if messages.len() >= MANY_MESSAGES
             && self.partition_field.is_none()
             && self.partition == "Default"
             && !self.is_spread(session)
@@ -98,45 +118,38 @@ impl Push {
                 "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them, and so does the queue option autoPartitions",
             );
         }
-        let (mut requested, mut partitions) = (partitions.iter().skip(self.skip), BTreeSet::new());
-        let batch_max = if self.is_delayed() { timers::OPERATIONS_PER_REQUEST } else { usize::MAX };
-        let progress = Progress::new("pushing");
-        let (mut sent, mut duplicates, mut response) = (0, 0, Value::Null);
-        let mut request_bytes = REQUEST_BYTES;
-        while self.skip + sent < items.len() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            for item in items.iter().skip(self.skip + sent).take(batch_max.min(self.batch.into())) {
-                if !batch.is_empty() && bytes + item.len() > request_bytes {
-                    break;
+        let (progress, total) = (Progress::new("pushing"), messages.len());
+        let (mut tally, mut skip) = (Tally::default(), self.skip);
+        let failure = loop {
+            let (map, mut failed) = (client.map(), Vec::new());
+            // A shard that fails does not stop the others.
+            for (shard, part) in self.split(client, &mut messages, skip, &stored) {
+                let before = tally.sent;
+                let advance = |sent| progress.set((self.skip + sent) as u64, total as u64);
+                failed.push((shard, self.send_all(client, shard, &part, &mut tally, advance)));
+                match map.as_ref().filter(|map| map.shards_of(&self.queue).len() > 1) {
+                    Some(_) => stored.add(shard, tally.sent - before),
+                    None => skip += tally.sent - before,
                 }
-                bytes += item.len();
-                batch.push(item.as_str());
             }
-            response = match self.send(session, &batch.join(",")) {
-                Ok(response) => response,
-                Err(Failure::TooLarge(_)) if batch.len() > 1 => {
-                    request_bytes = bytes / 2;
-                    continue;
-                }
-                Err(failure) if sent == 0 => return Err(failure),
-                Err(failure) => {
-                    let skip = self.skip + sent;
-                    return Err(
-                        failure.note(format!("earlier messages are stored, so resume with --skip {skip}"))
-                    );
-                }
-            };
-            sent += batch.len();
-            duplicates +=
-                rows(&response).iter().filter(|result| result["status"] == "duplicate").count() as u64;
-            for (result, requested) in rows(&response).iter().zip(&mut requested) {
-                partitions.insert(result["partition"].as_str().unwrap_or(requested).to_owned());
-                result["warning"].as_str().into_iter().for_each(warn);
+            match deployment::complete(failed) {
+                // The rejection has brought a newer map.
+                Err(Failure::Plain(_)) if client.map_version() != map.map(|map| map.version) => {}
+                result => break result.err(),
             }
-            progress.set((self.skip + sent) as u64, items.len() as u64);
-        }
+        };
         drop(progress);
-        let (stored, last) = (sent as u64 - duplicates, rows(&response).last().unwrap_or(&Value::Null));
+        if let Some(failure) = failure {
+            return Err(match (tally.sent, stored.option()) {
+                (0, _) => failure,
+                (_, None) => {
+                    failure.note(format!("earlier messages are stored, so resume with --skip {skip}"))
+                }
+                (_, Some(option)) => failure.note(format!("{stored}, so resume with --skip {skip} {option}")),
+            });
+        }
+        let Tally { sent, duplicates, partitions, last } = tally;
+        let stored = sent as u64 - duplicates;
         let place = match partitions.first().filter(|_| partitions.len() == 1) {
             // `autoPartitions` chooses the partition when the timer fires.
             Some(only) if self.is_delayed() && only == "Default" => format!("queue {:?}", self.queue),
@@ -169,10 +182,79 @@ impl Push {
         self.delay.is_some() || self.at.is_some()
     }
 
+    /// The messages that are not stored yet, by shard.
+    fn split<'a>(
+        &self,
+        client: &Client,
+        messages: &'a mut [Message],
+        skip: usize,
+        stored: &Counts,
+    ) -> BTreeMap<u8, Vec<&'a Message>> {
+        let (map, mut stored, mut parts) = (client.map(), stored.clone(), BTreeMap::<_, Vec<_>>::new());
+        for (index, message) in messages.iter_mut().enumerate().skip(skip) {
+            let Message { partition, id, payload } = message;
+            let shard = map.as_ref().map_or(0, |map| {
+                spread::route(map, &self.queue, partition, id, &[&index.to_string(), payload])
+            });
+            if !stored.take(shard) {
+                parts.entry(shard).or_default().push(&*message);
+            }
+        }
+        parts
+    }
+
+    /// Sends messages in order to one daemon or shard.
+    fn send_all(
+        &self,
+        client: &Client,
+        shard: u8,
+        mut messages: &[&Message],
+        tally: &mut Tally,
+        advance: impl Fn(usize),
+    ) -> Result<(), Failure> {
+        let batch_max = if self.is_delayed() { timers::OPERATIONS_PER_REQUEST } else { usize::MAX };
+        let (mut request_bytes, mut is_configured) = (REQUEST_BYTES, false);
+        while !messages.is_empty() {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            for item in messages.iter().take(batch_max.min(self.batch.into())).map(|it| self.item(it)) {
+                if !batch.is_empty() && bytes + item.len() > request_bytes {
+                    break;
+                }
+                bytes += item.len();
+                batch.push(item);
+            }
+            let response = match self.send(&client.shard(shard), &batch.join(",")) {
+                Err(Failure::TooLarge(_)) if batch.len() > 1 => {
+                    request_bytes = bytes / 2;
+                    continue;
+                }
+                Err(Failure::Plain(text)) if text.contains("(queue_not_configured)") && !is_configured => {
+                    spread::configure(client, &self.queue, true).map_err(|cause| cause.note(text))?;
+                    is_configured = true;
+                    continue;
+                }
+                response => response?,
+            };
+            for (result, message) in rows(&response).iter().zip(messages) {
+                tally.duplicates += u64::from(result["status"] == "duplicate");
+                tally
+                    .partitions
+                    .insert(result["partition"].as_str().unwrap_or(&message.partition).to_owned());
+                result["warning"].as_str().into_iter().for_each(warn);
+            }
+            tally.last = rows(&response).last().cloned().unwrap_or_default();
+            tally.sent += batch.len();
+            messages = &messages[batch.len()..];
+            advance(tally.sent);
+        }
+        Ok(())
+    }
+
     /// Sends items that are separated by commas, and returns the array of their results.
-    fn send(&self, session: &Session, items: &str) -> Result<Value, Failure> {
+    fn send(&self, client: &Client, items: &str) -> Result<Value, Failure> {
         let post = |route, list| {
-            session.client.change(Method::POST, &Route::api(&[route]), format!("{{\"{list}\":[{items}]}}"))
+            let body = format!("{{\"{list}\":[{items}]}}");
+            client.call_one::<Value>(&Method::POST, &Route::api(&[route]), &body.into(), true)
         };
         if !self.is_delayed() {
             return post("push", "items");
@@ -186,7 +268,8 @@ impl Push {
     }
 
     /// The item of a push request, or the timer operation of a delayed one.
-    fn item(&self, partition: &str, id: Option<String>, payload: &str) -> String {
+    fn item(&self, Message { partition, id, payload }: &Message) -> String {
+        let id = Some(id.clone()).filter(|id| !id.is_empty());
         let mut item = self.headers.added_to(json!({"queue": self.queue, "partition": partition}));
         match (self.delay, self.at) {
             (Some(delay), _) => item["delayMs"] = timers::millis(delay).into(),
@@ -201,8 +284,8 @@ impl Push {
         with_raw(&item, "data", payload)
     }
 
-    /// Reads and validates all messages, and returns them as the items of a request, with their partitions.
-    fn items(&self) -> Result<(Vec<String>, Vec<String>), Failure> {
+    /// Reads and validates all messages.
+    fn messages(&self) -> Result<Vec<Message>, Failure> {
         if self.payload.is_none() && self.file.is_none() && std::io::stdin().is_terminal() {
             return Err(Failure::Plain(
                 "no payload; pass it as an argument, with --file or on standard input".into(),
@@ -259,7 +342,7 @@ impl Push {
             };
             let id = id_field.as_ref().map(value_of).transpose()?.or_else(|| self.transaction_id.clone());
             let partition = partition_field.as_ref().map_or_else(|| Ok(self.partition.clone()), value_of)?;
-            Ok((self.item(&partition, id, payload), partition))
+            Ok(Message { partition, id: id.unwrap_or_default(), payload: payload.to_string() })
         };
         payloads.iter().enumerate().map(item).collect()
     }

@@ -1,5 +1,7 @@
 //! `combctl status`
 
+mod shards;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -94,31 +96,51 @@ fn state(health: &Value) -> &str {
     }
 }
 
+/// The status of one daemon or shard.
+struct Report {
+    json: Value,
+    problems: problems::Found,
+    /// The command's result.
+    result: Result<bool, Failure>,
+}
+
+/// Whether the daemon serves requests.
+fn serves(health: &Value) -> bool {
+    matches!(text(&health["phase"]), "ready" | "full")
+}
+
 impl Status {
-    pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
-        let started = Instant::now();
-        let threshold = self.fail_on.or(self.wait.is_none().then_some(Severity::Critical));
-        let passes = |health: &Value, found: &problems::Found| {
-            state(health) == "ready" && threshold.is_none_or(|threshold| !found.reaches(threshold))
-        };
-        let (problems, health) = loop {
+    fn threshold(&self) -> Option<Severity> {
+        self.fail_on.or(self.wait.is_none().then_some(Severity::Critical))
+    }
+
+    fn passes(&self, health: &Value, found: &problems::Found) -> bool {
+        state(health) == "ready" && self.threshold().is_none_or(|threshold| !found.reaches(threshold))
+    }
+
+    /// Waits as long as the options say, and returns the problems and the health of one daemon or shard.
+    fn check(&self, client: &Client, started: Instant) -> Result<(problems::Found, Value), Failure> {
+        loop {
             let checked = health(client).map(|health| (problems::fetch(client, &health), health));
             let wait = match &checked {
-                Ok((found, health)) if passes(health, found) => match threshold {
+                Ok((found, health)) if self.passes(health, found) => match self.threshold() {
                     Some(_) if found.is_checking => self.wait.unwrap_or(CHECK_WAIT),
                     _ => Duration::ZERO,
                 },
                 _ => self.wait.unwrap_or_default(),
             };
             if started.elapsed() >= wait {
-                break checked?;
+                return checked;
             }
             std::thread::sleep(Duration::from_millis(200));
-        };
+        }
+    }
+
+    /// Reads the statistics of one daemon or shard.
+    fn report(&self, client: &Client, (problems, health): (problems::Found, Value)) -> Report {
         let is_ready = state(&health) == "ready";
-        let overview = matches!(text(&health["phase"]), "ready" | "full")
-            .then(|| client.get::<Value>(&Route::api(&["resources", "overview"])))
-            .transpose();
+        let overview =
+            serves(&health).then(|| client.get::<Value>(&Route::api(&["resources", "overview"]))).transpose();
         // The health report is public, so it is printed even if the statistics are denied.
         let numbers = overview.as_ref().ok().and_then(Option::as_ref);
         // An older daemon does not have this route.
@@ -126,30 +148,47 @@ impl Status {
             Some(_) => found(client.get::<Value>(&Route::api(&["status", "memory"]))),
             None => Ok(None),
         };
-        let used = memory.as_ref().ok().and_then(Option::as_ref);
         // A scoped token may not read it.
         let compaction = numbers.and_then(|_| super::compact::status(client).ok());
-        let report = json!({
+        let json = json!({
             "url": client.url,
             "ready": is_ready,
             "state": if is_ready && problems.reaches(Severity::Critical) { "degraded" } else { state(&health) },
             "problems": problems.rows,
             "health": health,
             "overview": numbers,
-            "memory": used,
+            "memory": memory.as_ref().ok(),
             "compaction": compaction,
         });
-        let numbers = numbers.map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
-        let [limit, parts] = used.map(memory_sections).unwrap_or_default();
-        let disk = compaction.map(|it| print::summary(DISK, &it)).unwrap_or_default();
+        let is_undecided = self.fail_on.is_some() && problems.is_checking;
+        Report {
+            json,
+            result: overview.and(memory).map(|_| self.passes(&health, &problems) && !is_undecided),
+            problems,
+        }
+    }
+
+    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let (Session { client, output }, started) = (session, Instant::now());
+        let checked = self.check(&client.alone(), started)?;
+        if serves(&checked.1)
+            && let Ok(Some(map)) = client.discover()
+        {
+            return shards::run(self, session, &map, started);
+        }
+        let Report { json: report, problems, result } = self.report(client, checked);
+        let (health, part) =
+            (&report["health"], |key: &str| Some(&report[key]).filter(|part| !part.is_null()));
+        let numbers = part("overview").map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
+        let [limit, parts] = part("memory").map(memory_sections).unwrap_or_default();
+        let disk = part("compaction").map(|it| print::summary(DISK, it)).unwrap_or_default();
         print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, disk, limit, parts])?;
-        problems.print();
+        problems.print(client);
         // Release 0.2.0 has no list.
         if health["problems"].is_null() {
             let texts = rows(&health["encryptionErrors"]).iter().chain(rows(&report["overview"]["warnings"]));
             health["cause"].as_str().into_iter().chain(texts.map(text)).for_each(warn);
         }
-        let is_undecided = self.fail_on.is_some() && problems.is_checking;
-        overview.and(memory).map(|_| passes(&health, &problems) && !is_undecided)
+        result
     }
 }

@@ -90,13 +90,9 @@ impl Command {
                 let stream = stream.get(session)?;
                 print::result(*output, &stream, &[print::summary(SUMMARY, &stream)])
             }
-            Command::State { stream, partition, prefix, paging } => state(
-                session,
-                &stream.get(session)?["queryId"],
-                partition.as_deref(),
-                prefix.as_deref(),
-                paging,
-            ),
+            Command::State { stream, partition, prefix, paging } => {
+                state(session, &stream.get(session)?, partition.as_deref(), prefix.as_deref(), paging)
+            }
             Command::Reset { stream, confirm } => {
                 confirm.run(session, stream.plan(session, "reset")?, || {
                     // A reset is a registration, so it must repeat the latest definition.
@@ -108,12 +104,18 @@ impl Command {
                         "config_hash": current["configHash"],
                         "reset": true,
                     });
-                    let response = client.change(Method::POST, &Route::root("/streams/v1/queries"), body)?;
+                    let response = client.of(&current).change(
+                        Method::POST,
+                        &Route::root("/streams/v1/queries"),
+                        body,
+                    )?;
                     print::result(*output, &response, &[format!("Reset stream {:?}.", stream.name)])
                 })
             }
             Command::Delete { stream, confirm } => {
-                confirm.run(session, stream.plan(session, "delete")?, || {
+                let plan = stream.plan(session, "delete")?;
+                let client = client.of(&plan.affected);
+                confirm.run(session, plan, || {
                     let response =
                         client.change(Method::DELETE, &Route::api(&["streams", &stream.name]), "")?;
                     print::result(*output, &response, &[format!("Deleted stream {:?}.", stream.name)])
@@ -143,12 +145,13 @@ impl Stream {
 
 fn state(
     session: &Session,
-    query: &Value,
+    stream: &Value,
     only: Option<&str>,
     prefix: Option<&str>,
     paging: &Paging,
 ) -> Result<bool, Failure> {
-    let read = |path, body: Value| session.client.query::<Page>(&Route::root(path), &body);
+    let (client, query) = (session.client.of(stream), &stream["queryId"]);
+    let read = |path, body: Value| client.query::<Page>(&Route::root(path), &body);
     let mut listing = Listing::new(session.output, "state rows", STATE, paging.limit());
     let partitions = |after: &Option<String>| {
         read("/streams/v1/state/partitions", json!({"query_id": query, "after": after}))

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::client::found;
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use super::deployment::shard_of;
 use super::document::Document;
 use super::input::{self, name};
 use super::print::{self, Column, PAGE_ROWS, Paging, count, plain, rows, short, text};
@@ -286,7 +287,7 @@ fn withdraw(
     };
     confirm.run(session, plan, || {
         let operation = json!({"op": "withdraw", "queue": queue, "txn": id, "partition": timer["partition"]});
-        let result = &apply(&session.client, json!([operation]))?["results"][0];
+        let result = &apply(&session.client.of(timer), json!([operation]))?["results"][0];
         if result["ok"] != true {
             return Err(missing());
         }
@@ -298,7 +299,7 @@ fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confi
     let (mut keys, mut sample) = (Vec::new(), Vec::new());
     record::pages(session, Route::api(&["timers", queue]).optional("prefix", prefix), PAGE_ROWS).walk(
         |timer| {
-            keys.push(text(&timer.fields["timerKey"]).to_owned());
+            keys.push((shard_of(&timer.fields), text(&timer.fields["timerKey"]).to_owned()));
             sample.extend((sample.len() < PREVIEW_ROWS).then_some(timer.fields));
             Ok(true)
         },
@@ -311,9 +312,9 @@ fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confi
     };
     confirm.only_if(total > 0).run(session, plan, || {
         let mut cancelled = 0;
-        for batch in keys.chunks(OPERATIONS_PER_REQUEST) {
+        for (client, batch) in session.client.batches(keys, OPERATIONS_PER_REQUEST) {
             let operations = batch.iter().map(|key| json!({"op": "cancel", "queue": queue, "timerKey": key}));
-            let response = apply(&session.client, operations.collect())
+            let response = apply(&client, operations.collect())
                 .map_err(|failure| failure.note(format!("{cancelled} of {total} timers are cancelled")))?;
             cancelled +=
                 rows(&response["results"]).iter().filter(|result| result["ok"] == true).count() as u64;

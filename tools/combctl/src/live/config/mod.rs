@@ -13,6 +13,7 @@ use self::batch::Batch;
 use self::file::Config;
 use self::plan::{Change, Phase, Planned, Planner};
 use super::confirm::{Confirm, Plan};
+use super::deployment::differences;
 use super::print::{self, count};
 use super::{Client, Session, edits, policies};
 use crate::failure::Failure;
@@ -67,7 +68,11 @@ impl Command {
             Command::Export => {
                 let config = Config::export(session)?;
                 let text = if session.output.is_json { String::new() } else { config.to_toml()? };
-                print::result(session.output, &json!(config), &[text])
+                let differences = differences::find(&session.client)?;
+                differences.values().for_each(|difference| warn(difference));
+                // The file has neither pauses nor registrations.
+                let is_exact = differences.keys().all(|(kind, ..)| matches!(*kind, "pause" | "registration"));
+                print::result(session.output, &json!(config), &[text]).map(|_| is_exact)
             }
             Command::Diff(source) => {
                 let planned = source.planner(session)?.plan()?;

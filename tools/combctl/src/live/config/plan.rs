@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::batch::Batch;
 use super::file::{ByGroup, Config, Table};
 use crate::failure::Failure;
+use crate::live::deployment::{self, differences};
 use crate::live::print::{count, number, rows, text};
 use crate::live::record::Record;
 use crate::live::schedules::{self, definition};
@@ -104,7 +105,14 @@ impl std::fmt::Display for Item {
     }
 }
 
+/// The items that differ between shards.
+type Uneven = BTreeMap<differences::Item, String>;
+
 impl Item {
+    fn is_in(&self, uneven: &Uneven) -> bool {
+        uneven.contains_key(&(self.kind, self.name.clone(), self.group.clone()))
+    }
+
     fn change(
         &self,
         (exists, is_wanted): (bool, bool),
@@ -217,9 +225,13 @@ fn differs(old: Option<&Table>, new: Option<&Table>) -> bool {
 impl Planner<'_> {
     pub(super) fn plan(&self) -> Result<Planned, Failure> {
         let stored = Config::outline(self.session)?;
+        let uneven = &differences::find(&self.session.client)?;
         let (mut batch, mut bodies) = (Batch::default(), BTreeMap::new());
         for (item, old, new) in pairs(&stored, &self.wanted) {
-            if item.kind == "policy" && (new.is_some() || self.prune) && differs(old, new) {
+            if item.kind == "policy"
+                && (new.is_some() || self.prune)
+                && (differs(old, new) || item.is_in(uneven))
+            {
                 batch.policies.insert(item.name, json!(new));
             } else if item.kind == "queue" && new.is_some() {
                 let body = self.queue_request(&item.name, json!(new));
@@ -231,9 +243,9 @@ impl Planner<'_> {
         }
         batch.queues.extend(bodies.values().cloned());
         match batch.preview(&self.session.client) {
-            Ok(effect) => self.compare(&stored, &bodies, effect),
+            Ok(effect) => self.compare(&stored, uneven, &bodies, effect),
             // Separate previews name the invalid item.
-            Err(failure) => self.compare(&stored, &bodies, None).and(Err(failure)),
+            Err(failure) => self.compare(&stored, uneven, &bodies, None).and(Err(failure)),
         }
     }
 
@@ -241,10 +253,12 @@ impl Planner<'_> {
     fn compare(
         &self,
         stored: &Config,
+        uneven: &Uneven,
         bodies: &BTreeMap<String, Value>,
         effect: Option<Value>,
     ) -> Result<Planned, Failure> {
-        let (mut changes, mut warnings, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut changes, mut warnings, mut unlisted) =
+            (Vec::new(), Vec::from_iter(uneven.values().cloned()), Vec::new());
         for (item, old, new) in pairs(stored, &self.wanted) {
             let is_pruned = match item.kind {
                 "queue" => false,
@@ -256,7 +270,7 @@ impl Planner<'_> {
                 continue;
             }
             // Without a change, a read-only token is enough.
-            if item.kind != "queue" && !differs(old, new) {
+            if item.kind != "queue" && !differs(old, new) && !item.is_in(uneven) {
                 continue;
             }
             let has_queue = [stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
@@ -268,11 +282,17 @@ impl Planner<'_> {
                 }
                 ("contract", Some(group)) => self.contract(&item, group, old, new, stored),
                 ("schedule", Some(name)) => self.schedule(&item, name, old, new, effect.is_some()),
-                (_, Some(group)) => limits(&item, group, old, new),
+                (_, Some(group)) => limits(&self.session.client, &item, group, old, new),
             };
-            let change = change
+            let mut change = change
                 .map_err(|failure| failure.note(format!("check {item}{}", quoting_hint(&item, new))))?;
-            if !change.values.is_empty() || (item.kind == "queue" && change.action == "create") {
+            if item.is_in(uneven) {
+                change.summary += ", which differs between the shards";
+            }
+            if !change.values.is_empty()
+                || item.is_in(uneven)
+                || (item.kind == "queue" && change.action == "create")
+            {
                 changes.push(change);
             }
         }
@@ -422,7 +442,13 @@ impl Planner<'_> {
     }
 }
 
-fn limits(item: &Item, group: &str, old: Option<&Table>, new: Option<&Table>) -> Result<Change, Failure> {
+fn limits(
+    client: &Client,
+    item: &Item,
+    group: &str,
+    old: Option<&Table>,
+    new: Option<&Table>,
+) -> Result<Change, Failure> {
     let mut body = json!({});
     for (key, value) in new.into_iter().flatten().filter(|(_, value)| !value.is_null()) {
         let rate = value.as_f64().filter(|rate| (0.01..=1e6).contains(rate));
@@ -436,6 +462,9 @@ fn limits(item: &Item, group: &str, old: Option<&Table>, new: Option<&Table>) ->
                 )));
             }
         };
+    }
+    if let Some(map) = client.map() {
+        deployment::limits::share(&map, Some(&item.name), &body, 0)?;
     }
     let route = Route::api(&["consumer-groups", group, "queues", &item.name, "limits"]);
     Ok(item.change(

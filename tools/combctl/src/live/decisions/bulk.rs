@@ -14,6 +14,7 @@ use super::list::{self, Named};
 use crate::failure::Failure;
 use crate::live::client::found;
 use crate::live::confirm::{Confirm, Plan, preview};
+use crate::live::deployment::shard_of;
 use crate::live::input::{name, time};
 use crate::live::operations::{Filter, Scope, get, keyword};
 use crate::live::print::{self, Column, PAGE_ROWS, count, plain, short, text};
@@ -105,7 +106,7 @@ impl Matching {
 
 /// The decision for one operation. It names the attempt and fence that the user checked, or else the current ones.
 fn plan(operation: &Value, named: &Named) -> Value {
-    json!({
+    let mut planned = json!({
         "id": operation["id"],
         "queue": operation["queue"],
         "group": operation["group"],
@@ -115,7 +116,11 @@ fn plan(operation: &Value, named: &Named) -> Value {
         "attemptId": named.attempt.as_deref().or(operation["attempt"]["id"].as_str()),
         "fence": named.fence.or(operation["fence"].as_u64()),
         "resultId": named.result_id,
-    })
+    });
+    if let Some(shard) = operation.get("shard") {
+        planned["shard"] = shard.clone();
+    }
+    planned
 }
 
 /// The operations of a bulk decision.
@@ -210,7 +215,9 @@ fn send(
     results: &mut Vec<Value>,
 ) -> Result<(), Failure> {
     let progress = Progress::new("deciding");
-    for (batch, done) in planned.chunks(BATCH_STEPS).zip((0..).step_by(BATCH_STEPS)) {
+    let mut done = 0;
+    for (client, batch) in client.batches(planned.iter().map(|it| (shard_of(it), it)).collect(), BATCH_STEPS)
+    {
         progress.set(done as u64, planned.len() as u64);
         let steps = batch.iter().map(|planned| {
             let own = ["attemptId", "fence", "resultId"].map(|field| (field, planned[field].clone()));
@@ -228,6 +235,7 @@ fn send(
                 .enumerate()
                 .map(|(index, planned)| result(step, planned, &response["results"][index])),
         );
+        done += batch.len();
     }
     Ok(())
 }

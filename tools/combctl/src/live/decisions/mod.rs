@@ -228,8 +228,8 @@ impl Decision {
         id: &str,
         terminates: bool,
     ) -> Result<bool, Failure> {
-        let client = &session.client;
-        let operation = get(client, id)?;
+        let operation = get(&session.client, id)?;
+        let client = &session.client.of(&operation);
         let by = self.operator.name(client)?;
         let attempt = self.attempt.as_deref().or(operation["attempt"]["id"].as_str());
         let body = step.body(&by, [("attemptId", attempt.into()), ("fence", operation["fence"].clone())]);

@@ -107,5 +107,12 @@ pub(in crate::live) fn request(definition: &Value) -> String {
 
 /// Has the daemon validate a request, and returns the schedule that it would store.
 pub(in crate::live) fn check(client: &Client, route: &Route, body: &str) -> Result<Value, Failure> {
-    client.dry_run::<Record>(Method::PUT, route, body).map(|schedule| schedule.fields)
+    let checked = match client.dry_run::<Record>(Method::PUT, route, body) {
+        // The shard checks this last. Setting the schedule creates the spread queue.
+        Err(Failure::Plain(text)) if text.contains("(queue_not_configured)") => {
+            serde_json::from_str(body).map_err(|_| Failure::Plain(text))
+        }
+        checked => checked,
+    };
+    checked.map(|schedule| schedule.fields)
 }

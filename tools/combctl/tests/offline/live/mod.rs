@@ -13,6 +13,7 @@ mod operations;
 pub(crate) mod problems;
 mod schedules;
 mod security;
+mod sharded;
 mod state;
 mod transfer;
 

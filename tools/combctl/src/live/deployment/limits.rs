@@ -1,0 +1,91 @@
+//! Divides limits and quotas among shards, because each shard enforces its own.
+//!
+//! The quotas `queues` and `contracts` are not divided: a spread queue counts on each of its shards.
+
+use comb::config::parse;
+use comb::unstable::shards::ShardMap;
+use serde_json::Value;
+
+use super::{placements, union};
+use crate::failure::Failure;
+use crate::live::print::{rows, text};
+
+const BACKLOG: &str = "/options/maxBacklog";
+const RATE: &str = "ratePerSecond";
+
+/// The objects that have limits, and the limits.
+const LIMITS: [(&str, &str); 8] = [
+    ("", RATE),
+    ("", "concurrency"),
+    (BACKLOG, "messages"),
+    (BACKLOG, "bytes"),
+    ("/quotas", "storedBytes"),
+    ("/quotas", "partitions"),
+    ("/quotas", "kvBytes"),
+    ("/quotas", "timerBytes"),
+];
+
+/// The daemon keeps three decimals of a rate.
+pub(super) fn rate(thousandths: u64) -> Value {
+    if thousandths.is_multiple_of(1000) {
+        (thousandths / 1000).into()
+    } else {
+        (thousandths as f64 / 1000.0).into()
+    }
+}
+
+/// The lists of shards that the queues of a policy can have.
+fn placements_of<'a>(map: &'a ShardMap, policy: &Value) -> Vec<&'a [u8]> {
+    let of_pattern = |pattern: &str| match pattern.split_once('*') {
+        Some((prefix, _)) => placements(map, prefix),
+        None => vec![map.shards_of(pattern)],
+    };
+    rows(&policy["queues"]).iter().map(text).flat_map(of_pattern).collect()
+}
+
+/// One shard's version of the options or group limits of `queue`, or without a queue, of a policy. The shares add up to
+/// the total. A shard that holds none of a policy's queues gets the policy without its limits.
+pub(in crate::live) fn share(
+    map: &ShardMap,
+    queue: Option<&str>,
+    total: &Value,
+    shard: u8,
+) -> Result<Value, Failure> {
+    let lists = queue.map_or_else(|| placements_of(map, total), |queue| vec![map.shards_of(queue)]);
+    let (shards, mut body) = (union(&lists), total.clone());
+    let (count, position) = (shards.len() as u64, shards.iter().position(|other| *other == shard));
+    for (object, key) in LIMITS {
+        let Some(limit) = total.pointer(object).and_then(|object| object.get(key)) else { continue };
+        let (amount, minimum) = match (key, limit.as_str()) {
+            (RATE, _) => (limit.as_f64().map(|rate| (rate * 1000.0).round() as u64), 10),
+            (_, Some(size)) if key.to_lowercase().ends_with("bytes") => (parse::size(size).ok(), 1),
+            _ => (limit.as_u64(), 1),
+        };
+        // The daemon rejects an invalid value, and 0 means the same on every shard.
+        let Some(amount) = amount.filter(|amount| *amount > 0 && count > 0) else { continue };
+        let name = format!("{object}/{key}").replace('/', ".").split_off(1);
+        if object == BACKLOG && lists.iter().any(|list| list.len() < shards.len()) {
+            return Err(Failure::Plain(format!(
+                "{name} cannot be divided, because the policy's patterns match queues on different shards; use a \
+                 separate policy for the names of each rule"
+            )));
+        }
+        let unit = |amount: u64| if key == RATE { rate(amount) } else { amount.into() };
+        if amount < minimum * count && count > 1 {
+            let least = unit(minimum * count);
+            return Err(Failure::Plain(format!(
+                "{name} = {limit} is too small to divide among {count} shards; use at least {least}"
+            )));
+        }
+        let (object, key) =
+            if position.is_none() && object == BACKLOG { ("/options", "maxBacklog") } else { (object, key) };
+        let Some(Value::Object(object)) = body.pointer_mut(object) else { continue };
+        match position {
+            Some(index) => {
+                object.insert(key.into(), unit(amount / count + u64::from((index as u64) < amount % count)))
+            }
+            None => object.remove(key),
+        };
+    }
+    Ok(body)
+}

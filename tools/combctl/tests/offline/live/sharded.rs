@@ -1,0 +1,282 @@
+//! Operating a deployment of two shards as one system.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+use crate::ctl::ctl;
+
+const PARTITIONS: usize = 8;
+
+/// `orders*` and `auto*` are spread, and `pinned*` is on shard 1. The command line uses shard 1's URL.
+async fn deploy() -> (Cli, [Lane; 2]) {
+    let lanes = [(); 2].map(|()| Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "orders"));
+    let mut shards = Vec::new();
+    for Lane { api, .. } in &lanes {
+        shards.push(json!({"id": api.get("/api/v1/shards").await.json()["id"], "urls": [api.daemon.url()]}));
+    }
+    let rules = json!([
+        {"prefix": "orders", "shards": [0, 1]},
+        {"prefix": "auto", "shards": [0, 1], "autoPartitions": true},
+        {"prefix": "pinned", "shards": [1]},
+    ]);
+    let map = json!({"deployment": "test", "version": 1, "shards": shards, "rules": rules});
+    for (shard, lane) in lanes.iter().enumerate() {
+        assert_eq!(lane.api.put("/api/v1/shards", &json!({"shard": shard, "map": map})).await.status, 200);
+    }
+    (Cli::of(&lanes[1]), lanes)
+}
+
+fn payloads(count: usize) -> String {
+    (0..count).map(|n| format!("{}\n", json!({"n": n, "p": format!("p{}", n % PARTITIONS)}))).collect()
+}
+
+/// Checks that both shards hold a part of the payloads, each once and in the order of its partition.
+fn assert_holds(cli: &Cli, queue: &str, count: usize) {
+    let stored = cli.feed(&format!("peek {queue} --all --json"), "", 0).lines();
+    let mut numbers: Vec<_> = stored.iter().map(|it| it["payload"]["n"].as_u64().unwrap() as usize).collect();
+    for (message, n) in stored.iter().zip(&numbers).filter(|_| !queue.starts_with("auto")) {
+        assert_eq!(message["offset"], n / PARTITIONS, "{message}");
+    }
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..count));
+    let own = cli.json(&format!("queues show {queue} --shard 0"))["totals"]["total"].as_u64().unwrap();
+    assert!((1..count as u64).contains(&own), "{own}");
+}
+
+fn resumption(error: &str) -> &str {
+    error.split_once("resume with ").unwrap_or_else(|| panic!("{error}")).1.trim()
+}
+
+/// On each shard, the value at a pointer into a command's output.
+fn shares(cli: &Cli, line: &str, pointer: &str) -> [Value; 2] {
+    [0, 1].map(|shard| {
+        cli.json(&format!("{line} --shard {shard}")).pointer(pointer).cloned().unwrap_or_default()
+    })
+}
+
+#[tokio::test]
+async fn a_push_is_routed_and_resumes_exactly_after_a_shard_was_down() {
+    let (cli, lanes) = deploy().await;
+    lanes[0].api.daemon.kill();
+    cli.fails("push orders 1 -p p1", 5, "shard 0");
+    lanes[0].api.daemon.restart_in_place();
+    cli.text("queues configure orders --shard 1 leaseTime=77");
+    cli.text("queues configure auto");
+    for (queue, option) in [("orders", " --partition-field p"), ("auto", "")] {
+        let push = format!("push {queue} --batch 7{option}");
+        lanes[0].api.daemon.kill();
+        let error = cli.feed(&push, payloads(40), 5).error;
+        assert!(error.contains("shard 0: cannot reach") && error.contains("shard 1 has stored"), "{error}");
+        lanes[0].api.daemon.restart_in_place();
+        cli.feed(&format!("{push} {}", resumption(&error)), payloads(40), 0);
+        assert_holds(&cli, queue, 40);
+    }
+    assert_eq!(shares(&cli, "queues show orders", "/options/leaseTime"), [77, 77]);
+    assert_eq!(cli.json("status --fail-on critical")["overview"]["messages"]["total"], 80);
+    assert_eq!(cli.json("config export")["queues"]["orders"]["leaseTime"], 77);
+    cli.fails("export orders", 2, "--shard");
+    cli.fails("demo --seconds 0", 2, "--shard");
+    cli.fails("verify --shard 1", 2, "remove --shard");
+    cli.fails("queues list --shard 2", 2, "no shard 2");
+}
+
+#[tokio::test]
+async fn imports_and_replays_resume_without_deduplication() {
+    let (cli, lanes) = deploy().await;
+    let source = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "source");
+    Cli::of(&source).feed("push source --partition-field p", payloads(40), 0);
+    let lines = Cli::of(&source).text("export source");
+    let (data, directory) = (source.api.daemon.data(), tempfile::tempdir().unwrap());
+    let (url, progress) = (lanes[0].api.daemon.url(), directory.path().join("progress"));
+    let replay = format!("--data {} replay source", data.display());
+    for (queue, command) in [
+        ("orders1", "import -".to_owned()),
+        ("orders2", replay.clone()),
+        ("orders3", format!("{replay} --progress-file {}", progress.display())),
+    ] {
+        // Under its contract, shard 1 rejects these transaction ids.
+        cli.text(&format!("queues configure {queue} dedupWindowSeconds=0"));
+        cli.text(&format!("contracts set {queue} g requiredEffect=x --shard 1"));
+        let command = format!("{command} --to {url} --into {queue} --batch 27");
+        let error = cli.feed(&command, &lines, 2).error;
+        assert!(error.contains("shard 1") && error.contains("--stored"), "{error}");
+        cli.text(&format!("contracts delete {queue} g --yes"));
+        let options = if queue == "orders3" { String::new() } else { format!(" {}", resumption(&error)) };
+        cli.feed(&format!("{command}{}", options.replace('"', "")), &lines, 0);
+        assert_holds(&cli, queue, 40);
+    }
+    let import = format!("import - --to {url} --into orders4");
+    assert_eq!(cli.feed(&import, &lines, 0).out, "stored: 40, there already: 0\n");
+    assert_eq!(cli.feed(&import, &lines, 0).out, "stored: 0, there already: 40\n");
+}
+
+#[tokio::test]
+async fn listings_and_controls_cover_all_shards_or_name_the_missing_one() {
+    let (cli, lanes) = deploy().await;
+    cli.feed("push orders --partition-field p --id-field p", payloads(PARTITIONS), 0);
+    cli.text("push pinned 1");
+    assert!(cli.text("groups seek g -q orders --to-start --create --yes").contains("Reached shards 0, 1"));
+    assert_eq!(cli.rows("queues list")[0]["partitions"], PARTITIONS);
+    assert_eq!(cli.rows("groups list")[0]["totalLag"], PARTITIONS);
+    assert_eq!(cli.rows("groups lag g").len(), PARTITIONS);
+    assert_eq!(cli.json("status")["overview"]["queues"], 2);
+    for n in 0..PARTITIONS {
+        assert_eq!(cli.rows(&format!("find p{n}")).len(), 1);
+        cli.text(&format!("groups dead-letter g -q orders -p p{n} --yes"));
+    }
+    let letters = cli.rows("dlq list");
+    assert!(
+        letters.iter().rev().enumerate().all(|(n, it)| it["transactionId"] == format!("p{n}")),
+        "{letters:?}"
+    );
+    cli.text(&format!("dlq replay orders --id {} --yes", letters[0]["id"].as_str().unwrap()));
+    assert_eq!(cli.json("dlq replay orders --limit 5 --yes")["replayed"], 5);
+    cli.fails("dlq replay orders --into pinned --yes", 2, "another shard");
+    assert_eq!(cli.destroy("dlq purge orders", "dlq list")["deadLetters"], 2);
+    assert_eq!(cli.destroy("groups seek g -q orders --to-end", "groups lag g")["skipped"], 6);
+    assert_eq!(cli.feed("tail orders --from-start --limit 14 --raw", "", 0).lines().len(), 14);
+    cli.text("groups pause g -q orders --until 1h");
+    let [first, second] = shares(&cli, "groups controls", "/0/pausedUntil");
+    assert!(first.is_string() && first == second);
+    cli.text("groups rename g h --shard 0 --yes");
+    cli.text("groups rename g h --yes");
+    assert_eq!(shares(&cli, "groups list", "/0/name"), ["h", "h"]);
+    assert_eq!(cli.json("compact")["shards"].as_array().unwrap().len(), 2);
+
+    lanes[0].api.daemon.kill();
+    for line in [
+        "queues list",
+        "groups list",
+        "find p1",
+        "dlq list",
+        "operations list",
+        "peek orders",
+        "config export",
+    ] {
+        let said = cli.feed(line, "", 5);
+        assert!(said.out.is_empty() && said.error.contains("shard 0"), "{line}: {said:?}");
+    }
+    cli.fails("queues delete orders --yes", 5, "shard 0");
+    let status = cli.feed("status --json", "", 5).json();
+    assert_eq!((&status["state"], &status["shards"][1]["ready"]), (&json!("shard 0 missing"), &json!(true)));
+    assert_eq!(cli.text("peek pinned --raw"), "1\n");
+    lanes[0].api.daemon.restart_in_place();
+    cli.text("queues delete-partition orders p0 --yes");
+    cli.destroy("queues delete orders", "queues list");
+    cli.fails("queues show orders", 3, "no queue");
+}
+
+#[tokio::test]
+async fn limits_are_divided_and_differences_are_reported_and_repaired() {
+    let (cli, _lanes) = deploy().await;
+    cli.text("queues configure orders maxBacklog.messages=101 maxBacklog.bytes=2MiB");
+    assert_eq!(shares(&cli, "queues show orders", "/options/maxBacklog/messages"), [51, 50]);
+    assert_eq!(
+        cli.json("queues show orders")["options"]["maxBacklog"],
+        json!({"messages": 101, "bytes": 2 << 20})
+    );
+    cli.fails("groups limit g -q orders --create --concurrency 1", 2, "use at least 2");
+    assert!(
+        cli.text("groups limit g -q orders --create --rate 5 --concurrency 3").contains("5/s, 3 at once")
+    );
+    assert_eq!(shares(&cli, "groups controls", "/0/limits/ratePerSecond"), [2.5, 2.5]);
+    cli.text("policies set all --queues * quotas.partitions=100 quotas.queues=9");
+    cli.text("policies set one --queues pinned.* quotas.partitions=7");
+    assert_eq!(shares(&cli, "policies show all", "/quotas/partitions"), [50, 50]);
+    assert_eq!(cli.json("policies show all")["quotas"], json!({"partitions": 100, "queues": 9}));
+    assert_eq!(shares(&cli, "policies show one", "/quotas/partitions"), [Value::Null, 7.into()]);
+    cli.fails("policies set all options.maxBacklog.messages=10", 2, "separate policy");
+    cli.text("contracts set orders c requiredEffect=x start=new");
+    let [first, second] = shares(&cli, "groups list", "/0/subscriptionTimestamp");
+    assert!(first.is_string() && first == second, "{first} {second}");
+    cli.text("schedules set orders2 nightly --every 1h");
+    let file = cli.text("config export");
+    cli.feed("config diff -", &file, 0);
+
+    for change in [
+        "queues configure orders leaseTime=9",
+        "contracts set orders c requiredEffect=y --yes",
+        "groups limit g -q orders --rate none",
+        "policies delete one --yes",
+        "queues delete orders2 --yes",
+    ] {
+        cli.text(&format!("{change} --shard 1"));
+    }
+    let error = cli.feed("status --fail-on warning", "", 1).error;
+    assert_eq!(error.matches("shards_differ").count(), 5, "{error}");
+    assert!(error.contains("300 on shard 0, 9 on shard 1"), "{error}");
+    cli.fails("config export", 1, "is missing on shard 1");
+    cli.feed("config apply - --yes", &file, 0);
+    assert_eq!(cli.text("config export"), file);
+
+    let (fresh, _lanes) = deploy().await;
+    fresh.feed("config apply - --yes", &file, 0);
+    assert_eq!(fresh.text("config export"), file);
+}
+
+#[tokio::test]
+async fn operations_keys_timers_and_locks_are_found_on_their_shards() {
+    let (cli, lanes) = deploy().await;
+    cli.text("contracts set orders g requiredEffect=x");
+    cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    for lane in &lanes {
+        let query = [("consumerGroup", "g"), ("partitions", "8"), ("batch", "8"), ("wait", "false")];
+        assert!(!lane.api.pop("/api/v1/pop/queue/orders", &query).await.ids().is_empty());
+    }
+    let operations = cli.rows("operations list");
+    assert_eq!(operations.len(), PARTITIONS);
+    let id = operations.iter().find(|it| it["shard"] == 1).unwrap()["id"].as_str().unwrap();
+    cli.text(&format!("operations terminate {id} --reason test --by me --yes"));
+    let rest = cli.json("operations terminate --queue orders --state received --reason test --by me --yes");
+    assert_eq!(rest["applied"], PARTITIONS - 1);
+
+    for n in 0..PARTITIONS {
+        cli.text(&format!("kv put orders {{p{n}}}k 12345678901234567890123 --forever"));
+        cli.text(&format!("timers schedule orders2 {{p{n}}}t 1 --in 1h -p p{n}"));
+    }
+    assert!(cli.text("kv list orders --json").contains("12345678901234567890123"));
+    assert_eq!(cli.rows("kv list")[0]["keys"], PARTITIONS);
+    assert_eq!(cli.rows("kv list orders --limit 3")[2]["key"], "{p2}k");
+    assert_eq!(cli.json("kv purge orders --yes")["deleted"], PARTITIONS);
+    cli.text("timers cancel orders2 {p0}t --yes");
+    assert_eq!(cli.json("timers purge orders2 --yes")["cancelled"], PARTITIONS - 1);
+    // More than a page on each shard.
+    cli.feed("push auto --delay 1h --id-field n --batch 256", payloads(2200), 0);
+    let timers = cli.rows("timers list auto --all");
+    assert_eq!(timers.len(), 2200);
+    let timer = timers.iter().find(|it| it["shard"] == 1).unwrap();
+    cli.text(&format!("timers show auto {}", timer["timerKey"].as_str().unwrap()));
+    cli.text(&format!("timers cancel auto --id {} --yes", timer["txn"].as_str().unwrap()));
+    let acquire = json!({"operations": [{"op": "acquire", "name": "pinned.lock", "ttlSeconds": 600}]});
+    assert_eq!(lanes[1].api.post("/api/v1/locks", &acquire).await.status, 200);
+    assert_eq!(cli.rows("locks list").len(), 1);
+    assert_eq!(cli.json("locks release pinned.lock --yes")["released"], 1);
+
+    lanes[0].api.daemon.kill();
+    assert_eq!(cli.json(&format!("operations show {id}"))["state"], "terminal_failure");
+    cli.fails("operations show 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11", 5, "shard 0");
+}
+
+#[tokio::test]
+async fn a_restored_shard_is_operated_alone_and_a_stale_map_is_replaced() {
+    let (cli, lanes) = deploy().await;
+    cli.text("push pinned 1");
+    let mut map = lanes[0].api.get("/api/v1/shards").await.json()["map"].take();
+    map["version"] = 2.into();
+    map["rules"].as_array_mut().unwrap().push(json!({"prefix": "late", "shards": [1, 0]}));
+    assert_eq!(lanes[0].api.put("/api/v1/shards", &json!({"shard": 0, "map": map})).await.status, 200);
+    cli.fails("queues configure late", 2, "no other shard was changed");
+    cli.text("push unruled 1");
+
+    let directory = tempfile::tempdir().unwrap();
+    let copy = directory.path().join("copy");
+    assert_eq!(ctl(&lanes[1].api.daemon.data(), &["restore", copy.to_str().unwrap()]).status, 0);
+    let restored = Cli::of(&Lane::on(Arc::new(Daemon::start_on(&copy, SMALL_FILES)), "orders"));
+    assert_eq!(restored.rows("queues list").len(), 1);
+    restored.fails("push unruled 2", 5, "shard_inactive");
+    assert_eq!(cli.text("peek unruled --raw"), "1\n");
+}
