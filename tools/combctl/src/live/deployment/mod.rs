@@ -244,6 +244,7 @@ impl Client {
             map.and_then(|map| Some(format!("{}/{}", map.shards.get(shard)?.id, map.version)))
         };
         let (sent_header, urls) = (header(), lock(known).urls.get(shard).cloned().unwrap_or_default());
+        let version = lock(known).map.as_ref().map(|map| map.version);
         let mut outcome = Err(Failure::Unavailable("the map no longer has this shard".into()));
         for url in &urls {
             let named = sent_header.as_deref().filter(|_| request.1.is_api());
@@ -254,6 +255,12 @@ impl Client {
                     Ok(response) => match misdirection(&response) {
                         None if response.status() == 503 => (Ok(response), true),
                         None => return Ok(response),
+                        Some(body)
+                            if body["owner"].is_object() && body["map"]["version"].as_u64() < version =>
+                        {
+                            let cause = "its map is out of date; repeat the last `combctl shards` command";
+                            return Err(Failure::Plain(cause.into()));
+                        }
                         Some(body) if body["owner"].is_object() => return Ok(response),
                         Some(body) => {
                             lock(known).adopt(&body)?;

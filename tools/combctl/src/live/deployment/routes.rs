@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use comb::unstable::shards::{ShardMap, routing_key};
+use comb::unstable::shards::{ShardMap, routing_key, tag};
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -25,6 +25,7 @@ struct Names {
     queue: String,
     #[serde(alias = "name", alias = "timerKey")]
     key: String,
+    prefix: Option<String>,
     operations: Vec<Names>,
 }
 
@@ -110,7 +111,7 @@ impl Request<'_> {
 
     fn plan(&self, path: &[&str], queue: Option<&str>, names: &Names) -> Result<Plan, Failure> {
         let (map, name) = (self.map, queue.unwrap_or_default());
-        let of_queue = holders(map, queue, None);
+        let (of_queue, prefix) = (holders(map, queue, None), names.prefix.as_deref().unwrap_or_default());
         let of_timer = |key| map.rule(name).map_or(0, |rule| rule.shard(Some(routing_key(key))));
         let of_prefix = || union(&placements(map, &self.route.parameter("prefix").unwrap_or_default()));
         Ok(match *path {
@@ -132,15 +133,21 @@ impl Request<'_> {
             ["operations"] => Plan::Pages(of_queue, &["id"]),
             ["operations" | "streams", _, ..] if self.method == Method::GET => Plan::Search,
             ["resources", "timers"] | ["resources", "kv", "namespaces"] => Plan::Counts,
+            ["resources", "kv", "list"] if tag(prefix).is_some() => {
+                Plan::Pages(vec![map.owner_of_key(name, prefix)], &[])
+            }
             ["timers", _] | ["schedules" | "streams"] | ["resources", "kv", "list"] => {
                 Plan::Pages(of_queue, BY_NAME)
             }
             ["locks"] | ["ephemeral", "queues"] if self.method == Method::GET => {
                 Plan::Pages(of_prefix(), BY_NAME)
             }
-            // The key of a delayed push does not determine its shard.
-            ["timers", _, key] if key.starts_with("push:") => Plan::Each(of_queue),
-            ["timers", _, key] => Plan::One(of_timer(key)),
+            ["timers", _, key] => match delayed(key) {
+                // The key of a delayed push can lack its partition.
+                Some((_, partition)) if partition.is_empty() => Plan::Each(of_queue),
+                Some((id, partition)) => Plan::One(map.owner_of_message(name, &partition, &id)),
+                None => Plan::One(of_timer(key)),
+            },
             ["timers"] => Plan::One(of_timer(&names.key)),
             ["schedules", _, schedule, ..] => Plan::One(map.owner_of_schedule(name, schedule)),
             ["kv", namespace, key] => Plan::One(map.owner_of_key(namespace, key)),
@@ -202,6 +209,7 @@ impl Request<'_> {
             match send(shard) {
                 // An earlier run of the command may have deleted or renamed the item there.
                 result @ (Ok(_) | Err(Failure::NotFound(_))) => results.push((shard, result)),
+                Err(failure) if shards.len() == 1 => return Err(failure),
                 Err(failure) if index == 0 => return Err(failure.note("no other shard was changed")),
                 Err(failure) => {
                     let (reached, rest) = (named(&shards[..index]), named(&shards[index..]));
@@ -306,6 +314,12 @@ impl Request<'_> {
         let pages = complete(self.client.on_each(&holders(self.map, None, None), read))?;
         Ok(merge(&Vec::from_iter(pages.into_iter().flat_map(|(_, pages)| pages))).to_string())
     }
+}
+
+/// The transaction id and the partition in the timer key of a delayed push.
+fn delayed(key: &str) -> Option<(String, String)> {
+    let unescaped = |text: &str| text.replace("%3A", ":").replace("%25", "%");
+    key.strip_prefix("push:")?.split_once(':').map(|(id, partition)| (unescaped(id), unescaped(partition)))
 }
 
 /// Where the lists have the position of their next page.

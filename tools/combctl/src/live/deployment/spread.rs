@@ -94,28 +94,34 @@ pub(crate) fn configure(client: &Client, queue: &str, may_create: bool) -> Resul
     let Some(shards) = client.map().map(|map| map.shards_of(queue).to_vec()).filter(|it| it.len() > 1) else {
         return Ok(());
     };
-    let mut body = json!({"queue": queue});
+    let body = json!({"queue": queue});
     let previews =
         client.on_each(&shards, |_, client| client.query::<Value>(&queues::preview_route(), &body));
-    match previews.iter().find_map(|(_, preview)| preview.as_ref().ok().filter(|it| it["exists"] == true)) {
-        Some(existing) => {
+    let existing =
+        previews.iter().find_map(|(_, preview)| preview.as_ref().ok().filter(|it| it["exists"] == true));
+    match existing {
+        None if !may_create => return Ok(()),
+        // The first shard may have the queue, with its options.
+        None if previews[0].1.is_err() => return complete(previews).map(drop),
+        _ => {}
+    }
+    for (shard, preview) in &previews {
+        let Some(preview) = preview.as_ref().ok().filter(|preview| preview["exists"] == false) else {
+            continue;
+        };
+        let mut body = body.clone();
+        if let Some(existing) = existing {
             body["options"] = existing["own"].clone();
-            // Otherwise an option that is off would get the other daemon's default.
+            // An option that is off must not get this daemon's default, and the default delay must not be enforced.
             for (key, off) in queues::optional_options() {
-                if body["options"][key].is_null() {
+                if body["options"][key].is_null()
+                    && (key == "retryDelayEnforced" || !preview["own"][key].is_null())
+                {
                     body["options"][key] = off;
                 }
             }
         }
-        None if !may_create => return Ok(()),
-        // The first shard may have the queue with other options.
-        None if previews[0].1.is_err() => return complete(previews).map(drop),
-        None => {}
-    }
-    for (shard, preview) in previews {
-        if preview.is_ok_and(|preview| preview["exists"] == false) {
-            client.shard(shard).change(Method::POST, &Route::api(&["configure"]), &body)?;
-        }
+        client.shard(*shard).change(Method::POST, &Route::api(&["configure"]), body)?;
     }
     Ok(())
 }

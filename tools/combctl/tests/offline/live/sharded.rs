@@ -31,7 +31,7 @@ async fn deploy() -> (Cli, [Lane; 2]) {
 }
 
 fn payloads(count: usize) -> String {
-    (0..count).map(|n| format!("{}\n", json!({"n": n, "p": format!("p{}", n % PARTITIONS)}))).collect()
+    (0..count).map(|n| format!("{}\n", json!({"n": n, "p": format!("{}p", n % PARTITIONS)}))).collect()
 }
 
 /// Checks that both shards hold a part of the payloads, each once and in the order of its partition.
@@ -62,7 +62,7 @@ fn shares(cli: &Cli, line: &str, pointer: &str) -> [Value; 2] {
 async fn a_push_is_routed_and_resumes_exactly_after_a_shard_was_down() {
     let (cli, lanes) = deploy().await;
     lanes[0].api.daemon.kill();
-    cli.fails("push orders 1 -p p1", 5, "shard 0");
+    cli.fails("push orders 1 -p 0p", 5, "shard 0");
     lanes[0].api.daemon.restart_in_place();
     cli.text("queues configure orders --shard 1 leaseTime=77");
     cli.text("queues configure auto");
@@ -125,24 +125,26 @@ async fn listings_and_controls_cover_all_shards_or_name_the_missing_one() {
     assert_eq!(cli.rows("groups lag g").len(), PARTITIONS);
     assert_eq!(cli.json("status")["overview"]["queues"], 2);
     for n in 0..PARTITIONS {
-        assert_eq!(cli.rows(&format!("find p{n}")).len(), 1);
-        cli.text(&format!("groups dead-letter g -q orders -p p{n} --yes"));
+        assert_eq!(cli.rows(&format!("find {n}p")).len(), 1);
+        cli.text(&format!("groups dead-letter g -q orders -p {n}p --yes"));
     }
     let letters = cli.rows("dlq list");
     assert!(
-        letters.iter().rev().enumerate().all(|(n, it)| it["transactionId"] == format!("p{n}")),
+        letters.iter().rev().enumerate().all(|(n, it)| it["transactionId"] == format!("{n}p")),
         "{letters:?}"
     );
     cli.text(&format!("dlq replay orders --id {} --yes", letters[0]["id"].as_str().unwrap()));
     assert_eq!(cli.json("dlq replay orders --limit 5 --yes")["replayed"], 5);
     cli.fails("dlq replay orders --into pinned --yes", 2, "another shard");
     assert_eq!(cli.destroy("dlq purge orders", "dlq list")["deadLetters"], 2);
-    assert_eq!(cli.destroy("groups seek g -q orders --to-end", "groups lag g")["skipped"], 6);
+    assert_eq!(cli.json("groups seek g -q orders --to-end --dry-run")["affected"]["skipped"], 6);
     assert_eq!(cli.feed("tail orders --from-start --limit 14 --raw", "", 0).lines().len(), 14);
     cli.text("groups pause g -q orders --until 1h");
     let [first, second] = shares(&cli, "groups controls", "/0/pausedUntil");
     assert!(first.is_string() && first == second);
-    cli.text("groups rename g h --shard 0 --yes");
+    cli.text("groups seek h -q orders --to-end --create --yes --shard 1");
+    cli.fails("groups rename g h --yes", 2, "reached shard 0; repeat the command for shard 1");
+    cli.text("groups delete h --yes --shard 1");
     cli.text("groups rename g h --yes");
     assert_eq!(shares(&cli, "groups list", "/0/name"), ["h", "h"]);
     assert_eq!(cli.json("compact")["shards"].as_array().unwrap().len(), 2);
@@ -151,7 +153,7 @@ async fn listings_and_controls_cover_all_shards_or_name_the_missing_one() {
     for line in [
         "queues list",
         "groups list",
-        "find p1",
+        "find 2p",
         "dlq list",
         "operations list",
         "peek orders",
@@ -164,8 +166,9 @@ async fn listings_and_controls_cover_all_shards_or_name_the_missing_one() {
     let status = cli.feed("status --json", "", 5).json();
     assert_eq!((&status["state"], &status["shards"][1]["ready"]), (&json!("shard 0 missing"), &json!(true)));
     assert_eq!(cli.text("peek pinned --raw"), "1\n");
+    assert!(cli.rows("groups list -q pinned").is_empty());
     lanes[0].api.daemon.restart_in_place();
-    cli.text("queues delete-partition orders p0 --yes");
+    cli.text("queues delete-partition orders 0p --yes");
     cli.destroy("queues delete orders", "queues list");
     cli.fails("queues show orders", 3, "no queue");
 }
@@ -225,7 +228,7 @@ async fn operations_keys_timers_and_locks_are_found_on_their_shards() {
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
     for lane in &lanes {
         let query = [("consumerGroup", "g"), ("partitions", "8"), ("batch", "8"), ("wait", "false")];
-        assert!(!lane.api.pop("/api/v1/pop/queue/orders", &query).await.ids().is_empty());
+        assert!(!lane.api.pop("/queue/orders", &query).await.ids().is_empty());
     }
     let operations = cli.rows("operations list");
     assert_eq!(operations.len(), PARTITIONS);
@@ -235,14 +238,14 @@ async fn operations_keys_timers_and_locks_are_found_on_their_shards() {
     assert_eq!(rest["applied"], PARTITIONS - 1);
 
     for n in 0..PARTITIONS {
-        cli.text(&format!("kv put orders {{p{n}}}k 12345678901234567890123 --forever"));
-        cli.text(&format!("timers schedule orders2 {{p{n}}}t 1 --in 1h -p p{n}"));
+        cli.text(&format!("kv put orders {{{n}p}}k 12345678901234567890123 --forever"));
+        cli.text(&format!("timers schedule orders2 {{{n}p}}t 1 --in 1h -p {n}p"));
     }
     assert!(cli.text("kv list orders --json").contains("12345678901234567890123"));
     assert_eq!(cli.rows("kv list")[0]["keys"], PARTITIONS);
-    assert_eq!(cli.rows("kv list orders --limit 3")[2]["key"], "{p2}k");
+    assert_eq!(cli.rows("kv list orders --limit 3")[2]["key"], "{2p}k");
     assert_eq!(cli.json("kv purge orders --yes")["deleted"], PARTITIONS);
-    cli.text("timers cancel orders2 {p0}t --yes");
+    cli.text("timers cancel orders2 {0p}t --yes");
     assert_eq!(cli.json("timers purge orders2 --yes")["cancelled"], PARTITIONS - 1);
     // More than a page on each shard.
     cli.feed("push auto --delay 1h --id-field n --batch 256", payloads(2200), 0);
@@ -262,15 +265,25 @@ async fn operations_keys_timers_and_locks_are_found_on_their_shards() {
 }
 
 #[tokio::test]
-async fn a_restored_shard_is_operated_alone_and_a_stale_map_is_replaced() {
+async fn stale_maps_wrong_urls_and_restored_shards_are_not_followed() {
     let (cli, lanes) = deploy().await;
     cli.text("push pinned 1");
     let mut map = lanes[0].api.get("/api/v1/shards").await.json()["map"].take();
     map["version"] = 2.into();
     map["rules"].as_array_mut().unwrap().push(json!({"prefix": "late", "shards": [1, 0]}));
     assert_eq!(lanes[0].api.put("/api/v1/shards", &json!({"shard": 0, "map": map})).await.status, 200);
-    cli.fails("queues configure late", 2, "no other shard was changed");
+    cli.fails("queues configure late", 2, "shard 1: its map is out of date");
+    // Shard 0's first URLs lead to nothing, and to a daemon that is not a shard.
+    let [stopped, stranger] = [(); 2].map(|()| Arc::new(Daemon::start(SMALL_FILES)));
+    stopped.kill();
+    map["version"] = 3.into();
+    map["shards"][0]["urls"] = json!([stopped.url(), stranger.url(), lanes[0].api.daemon.url()]);
+    for (shard, lane) in lanes.iter().enumerate() {
+        assert_eq!(lane.api.put("/api/v1/shards", &json!({"shard": shard, "map": map})).await.status, 200);
+    }
     cli.text("push unruled 1");
+    assert_eq!(cli.json("status")["state"], "ready");
+    assert!(Cli::of(&Lane::on(stranger, "orders")).rows("queues list").is_empty());
 
     let directory = tempfile::tempdir().unwrap();
     let copy = directory.path().join("copy");
