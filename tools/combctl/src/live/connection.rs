@@ -30,8 +30,8 @@ pub(crate) struct Connection {
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
     /// Address only this shard of a sharded deployment.
-    #[arg(long, global = true, value_name = "N")]
-    pub(crate) shard: Option<u8>,
+    #[arg(long = "shard", global = true, value_name = "N")]
+    pub(crate) only_shard: Option<u8>,
     /// Bearer token; visible in the process list [env: COMB_TOKEN]
     #[arg(long = "token", global = true, value_name = "TOKEN")]
     bearer_token: Option<String>,

@@ -98,7 +98,7 @@ impl Client {
             urls: Vec::new(),
             secure: None,
         })));
-        let Some(shard) = connection.shard else { return Ok(client) };
+        let Some(shard) = connection.only_shard else { return Ok(client) };
         let cause = match client.discover()? {
             Some(map) if usize::from(shard) < map.shards.len() => return Ok(client.shard(shard)),
             Some(map) => format!("there is no shard {shard}; use --shard 0 to {}", map.shards.len() - 1),
@@ -258,7 +258,7 @@ impl Client {
                         Some(body)
                             if body["owner"].is_object() && body["map"]["version"].as_u64() < version =>
                         {
-                            let cause = "its map is out of date; repeat the last `combctl shards` command";
+                            let cause = "its map is out of date; run `combctl shards sync`";
                             return Err(Failure::Plain(cause.into()));
                         }
                         Some(body) if body["owner"].is_object() => return Ok(response),
