@@ -110,7 +110,7 @@ pub(crate) struct Client {
     pub(super) scope: Scope,
     pub(super) pool: Pool,
     authorization: Option<HeaderValue>,
-    timeout: Duration,
+    pub(super) timeout: Duration,
     runtime: Arc<Runtime>,
 }
 

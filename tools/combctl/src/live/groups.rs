@@ -355,8 +355,8 @@ impl Seek {
         let (mut moves, mut total, mut unknown, mut skipped, mut repeated) = (Vec::new(), 0, 0, 0, 0);
         let only = self.partition.as_deref();
         let shards = Partitions { client, queue, only }.shards()?;
-        if only.is_some() && shards.len() > 1 {
-            return Err(deployment::needs_one_shard("several shards have a partition with this name"));
+        if only.is_some() && client.shards(Some(queue), only)?.len() > 1 {
+            return Err(deployment::needs_one_shard("each shard has an automatic partition with this name"));
         }
         for shard in &shards {
             let partitions = Partitions { client: shard, queue, only };

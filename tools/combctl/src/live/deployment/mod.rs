@@ -11,6 +11,7 @@ mod routes;
 pub(crate) mod spread;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use comb::unstable::shards::{ShardMap, is_keyless};
@@ -23,11 +24,16 @@ use super::client::{NoResponse, Pool};
 use super::{Client, Connection, Route};
 use crate::failure::Failure;
 
+/// How long the other shards get to say that the first map is out of date.
+const CONFIRMATION: Duration = Duration::from_secs(1);
+
 /// What all clients of a command know about the deployment.
 pub(super) struct Known {
     connection: Connection,
     /// The URL that the user gave.
     given: String,
+    /// The id of the shard at that URL.
+    given_id: Option<String>,
     /// Whether that daemon has said if it is a shard.
     has_responded: bool,
     /// It is a restored copy, whose map describes other daemons.
@@ -68,8 +74,10 @@ impl Known {
         }
         self.urls = map.shards.iter().map(|shard| shard.urls.clone()).collect();
         // The given URL can be a tunnel or a proxy, and the only way to its shard.
-        let own = response["shard"].as_u64().filter(|_| self.map.is_none());
-        if let Some(urls) = own.and_then(|own| self.urls.get_mut(own as usize)) {
+        let own = response["shard"].as_u64().and_then(|own| map.shards.get(own as usize));
+        let id = self.given_id.get_or_insert_with(|| own.map(|own| own.id.clone()).unwrap_or_default());
+        if let Some(urls) = map.shards.iter().position(|shard| shard.id == *id).map(|own| &mut self.urls[own])
+        {
             urls.retain(|url| *url != self.given);
             urls.insert(0, self.given.clone());
         }
@@ -92,6 +100,7 @@ impl Client {
         client.scope = Scope::All(Arc::new(Mutex::new(Known {
             connection: connection.clone(),
             given: client.url.clone(),
+            given_id: None,
             has_responded: false,
             is_inactive: false,
             map: None,
@@ -124,7 +133,7 @@ impl Client {
             && !lock(known).has_responded
         {
             match self.alone().get(&Route::api(&["shards"])) {
-                Ok(response) => lock(known).adopt(&response)?,
+                Ok(response) => self.learn(known, &response)?,
                 Err(failure @ Failure::Unavailable(_)) => return Err(failure),
                 // Released daemons lack the route.
                 Err(_) => {}
@@ -132,6 +141,24 @@ impl Client {
             lock(known).has_responded = true;
         }
         Ok(self.map())
+    }
+
+    /// Takes the map of the given URL, or a newer one of another shard: a daemon that was replaced by a restored copy
+    /// and started again still serves its old map.
+    fn learn(&self, known: &Mutex<Known>, response: &Value) -> Result<(), Failure> {
+        lock(known).adopt(response)?;
+        let urls = lock(known).urls.concat();
+        let ask = |url: &String| {
+            let mut other = self.alone();
+            (other.url, other.pool, other.timeout) =
+                (url.clone(), self.pool_for(known, url).ok()?, CONFIRMATION);
+            let response = other.send(&Method::GET, &Route::api(&["shards"]), Bytes::new()).ok()?;
+            lock(known).adopt(&serde_json::from_slice(response.body()).ok()?).ok()
+        };
+        std::thread::scope(|scope| {
+            urls.iter().filter(|url| **url != self.url).for_each(|url| drop(scope.spawn(|| ask(url))));
+        });
+        Ok(())
     }
 
     /// A client that addresses only one daemon or shard.
@@ -217,7 +244,7 @@ impl Client {
                 let response = exchange(Some("none"))?;
                 match misdirection(&response) {
                     None => lock(known).has_responded |= response.status().is_success(),
-                    Some(body) if body["code"] == "wrong_shard" => lock(known).adopt(&body)?,
+                    Some(body) if body["code"] == "wrong_shard" => self.learn(known, &body)?,
                     Some(_) => {
                         lock(known).is_inactive = true;
                         return exchange(None);

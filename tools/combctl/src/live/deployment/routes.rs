@@ -133,8 +133,14 @@ impl Request<'_> {
             ["operations"] => Plan::Pages(of_queue, &["id"]),
             ["operations" | "streams", _, ..] if self.method == Method::GET => Plan::Search,
             ["resources", "timers"] | ["resources", "kv", "namespaces"] => Plan::Counts,
-            ["resources", "kv", "list"] if tag(prefix).is_some() => {
+            ["resources", "kv", "list"]
+                if tag(prefix).is_some() || (prefix.starts_with("comb-shard-") && prefix.contains(':')) =>
+            {
                 Plan::Pages(vec![map.owner_of_key(name, prefix)], &[])
+            }
+            // Outbox relays keep a receipt on each shard.
+            ["resources", "kv", "list"] if name == "comb-outbox" && prefix.is_empty() => {
+                Plan::Pages(holders(map, None, None), BY_NAME)
             }
             ["timers", _] | ["schedules" | "streams"] | ["resources", "kv", "list"] => {
                 Plan::Pages(of_queue, BY_NAME)

@@ -288,8 +288,19 @@ async fn stale_maps_wrong_urls_and_restored_shards_are_not_followed() {
     let directory = tempfile::tempdir().unwrap();
     let copy = directory.path().join("copy");
     assert_eq!(ctl(&lanes[1].api.daemon.data(), &["restore", copy.to_str().unwrap()]).status, 0);
-    let restored = Cli::of(&Lane::on(Arc::new(Daemon::start_on(&copy, SMALL_FILES)), "orders"));
+    let successor = Lane::on(Arc::new(Daemon::start_on(&copy, SMALL_FILES)), "orders");
+    let restored = Cli::of(&successor);
     assert_eq!(restored.rows("queues list").len(), 1);
     restored.fails("push unruled 2", 5, "shard_inactive");
     assert_eq!(cli.text("peek unruled --raw"), "1\n");
+
+    // The copy replaces shard 1, whose old daemon still runs with the old map.
+    map["version"] = 4.into();
+    map["shards"][1] =
+        json!({"id": successor.api.get("/api/v1/shards").await.json()["id"], "urls": [restored.url]});
+    for (shard, lane) in [&lanes[0], &successor].into_iter().enumerate() {
+        assert_eq!(lane.api.put("/api/v1/shards", &json!({"shard": shard, "map": map})).await.status, 200);
+    }
+    cli.text("push pinned 2");
+    assert_eq!(restored.text("peek pinned --raw"), "1\n2\n");
 }
