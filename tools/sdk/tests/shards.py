@@ -22,7 +22,7 @@ Table = dict[str, Any]
 
 def owner(key: str, shards: int = 2) -> int:
     """The shard of a routing key under a rule for all shards."""
-    return zlib.crc32(key.encode()) % 1024 * shards // 1024
+    return zlib.crc32(key.encode()) % 1024 % shards
 
 
 def names(shard: int, count: int, prefix: str = "p") -> list[str]:

@@ -42,7 +42,7 @@ class Rule(NamedTuple):
         return len(self.shards) > 1
 
     def shard(self, key: str) -> int:
-        return self.shards[zlib.crc32(key.encode(errors="replace")) % SLOTS * len(self.shards) // SLOTS]
+        return self.shards[zlib.crc32(key.encode(errors="replace")) % SLOTS % len(self.shards)]
 
     def routes_by_id(self, partition: str) -> bool:
         return self.auto_partitions and _is_keyless(str(partition or ""))

@@ -48,7 +48,7 @@ export function isSpread(map: KnownMap, queue: string): boolean {
 
 export function ownerOfKey(map: KnownMap, queue: string, key: string): number {
   const shards = shardsOf(map, queue);
-  return shards[shards.length > 1 ? Math.floor((slot(key) * shards.length) / SLOTS) : 0]!;
+  return shards[shards.length > 1 ? slot(key) % shards.length : 0]!;
 }
 
 function isKeyless(partition = ""): boolean {
