@@ -402,6 +402,7 @@ impl<F: Fs> Maintenance<F> {
         if let Some(older) = self.writing.take() {
             older.abandon(&self.fs);
         }
+        self.allow_checkpoint()?;
         self.writing = Some(Writing::begin(&self.fs, &self.layout, seq)?);
         Ok(())
     }
@@ -423,6 +424,10 @@ impl<F: Fs> Maintenance<F> {
         let Some(writing) = self.writing.take_if(|writing| writing.seq == seq) else {
             return Err(io::Error::other("the checkpoint was abandoned before it was complete"));
         };
+        if let Err(error) = self.allow_checkpoint() {
+            writing.abandon(&self.fs);
+            return Err(error);
+        }
         writing.end(&self.fs, &self.layout, ending)?;
         // The one before is the last that is known to be whole: a damaged one is not kept by name.
         let previous = self.checkpoints.last().map_or(Seq(0), |(seq, _)| *seq);

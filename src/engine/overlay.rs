@@ -103,6 +103,13 @@ impl View {
         View { disk: OsFs::buffered(), shared }
     }
 
+    /// The same files without what was written to this view.
+    #[cfg(feature = "unstable")]
+    #[must_use]
+    pub fn unchanged(&self) -> View {
+        View::new(self.shared.horizon.clone())
+    }
+
     /// Whether a file was written to in this view.
     #[cfg(feature = "unstable")]
     #[must_use]

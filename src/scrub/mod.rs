@@ -213,12 +213,14 @@ impl Scrub {
             if earlier == Some(position)
                 && let Some(problem) = latest
             {
+                let is_lost =
+                    live.table.as_ref().is_some_and(|it| it.check_complete().is_err() && it.is_lost());
                 if let Some(table) = &live.table {
                     table.degrade(&problem);
                     // This wakes the storage thread, which starts the rewrite.
                     self.files.get(file)?;
                 }
-                self.report(file, position, problem);
+                self.report(file, position, problem, is_lost);
                 return Ok(());
             }
             if latest.is_some() {
@@ -271,7 +273,7 @@ impl Scrub {
         Some(self.progress.corrupt.remove(index).finding)
     }
 
-    fn report(&mut self, file: FileId, position: Position, problem: String) {
+    fn report(&mut self, file: FileId, position: Position, problem: String, is_table_lost: bool) {
         let is_remote = matches!(file.kind, Kind::Segment | Kind::Index)
             && self.files.status.tier.repair(FileNumber(file.number));
         let finding = Finding {
@@ -281,6 +283,8 @@ impl Scrub {
                 "no message is lost, and the daemon fetches this file from the archive again; check the disk"
             } else if self.files.status.member_log.get().is_some() {
                 MEMBER_REMEDY
+            } else if is_table_lost {
+                "both copies of this partition table are corrupt; check the disk, and restart the daemon, which rebuilds the table if the log allows it (docs/RUNBOOKS.md#a-partition-table-is-damaged)"
             } else {
                 file.kind.remedy()
             }

@@ -227,6 +227,10 @@ impl MemoryGuard<State> for Guard<'_> {
         Ok(())
     }
 
+    fn checks_tables(&self) -> bool {
+        self.focus.is_none()
+    }
+
     fn spans<'m>(&self, state: &'m State) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
         Box::new(state.all_spans())
     }

@@ -36,6 +36,11 @@ pub(crate) trait MemoryGuard<M> {
         Ok(())
     }
 
+    /// Whether to verify the tables that the older checkpoint could replace.
+    fn checks_tables(&self) -> bool {
+        true
+    }
+
     /// The spans of such a machine's partitions, including those in tables.
     fn spans<'m>(&self, _machine: &'m M) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
         Box::new(std::iter::empty())
@@ -116,7 +121,7 @@ pub(crate) fn read_only<M: Machine + Default, F: Fs>(
     guard: &mut dyn MemoryGuard<M>,
 ) -> Result<M, RecoveryError> {
     let superblock = open_superblock(fs, layout, LogId(0), crate::format::FORMAT_VERSION)?;
-    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), guard)?;
+    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, &|_, _| (), guard, false)?;
     recovery.index_segments()?;
     recovery.replay()?;
     Ok(recovery.machine)

@@ -34,7 +34,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
         let mut failure = None;
         for seq in [block.checkpoint, block.previous_checkpoint] {
-            if seq == Seq(0) {
+            if seq == Seq(0) || (seq == block.checkpoint && self.is_newest_unread) {
                 continue;
             }
             let path = self.layout.checkpoint(seq);
@@ -93,12 +93,14 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 Ok(())
             };
             self.has_spans = false;
+            let mut tables = Vec::new();
             decoder.for_each_located(|record, end| {
                 self.checks.check(&mut machine)?;
                 if !keeps_tables {
                     expander.push(record, &mut |record| apply(&mut machine, record))?;
                 } else if !manifest.collect(record) {
                     if !manifest.files.is_empty() {
+                        tables.clone_from(&manifest.files);
                         self.checks.guard.open_tables(
                             &mut machine,
                             std::mem::take(&mut manifest).decode()?,
@@ -113,6 +115,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             })?;
             expander.finish(&mut |record| apply(&mut machine, record))?;
             self.machine = machine;
+            self.tables = if seq == self.superblock.0.checkpoint { tables } else { Vec::new() };
             self.checkpoint_bytes = decoder.header().file_bytes;
         }
         Ok(info)

@@ -29,12 +29,14 @@ use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::machine::Machine;
 use crate::engine::reasons::RecordFile;
 use crate::engine::superblock;
+use crate::engine::tables::fallback::find_rebuildable;
 use crate::format::DecodeError;
 use crate::format::checkpoint::CheckpointInfo;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, SealBody};
 use crate::format::run::Runs;
 use crate::format::superblock::Superblock;
+use crate::format::table::manifest::TableFile;
 use crate::index::runs::Place;
 use crate::index::sizes::RunSizes;
 use crate::io::{Fs, FsFile as _, OpenMode};
@@ -114,29 +116,25 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     (version, replayable): (u16, std::ops::Range<Seq>),
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
     layout.create(fs)?;
-    let superblock = open_superblock(fs, layout, new_log, version)?;
-    let mut recovery = Recovery::<M, F>::begin(fs, layout, settings, superblock, progress, guard)?;
-    // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
-    let first = recovery.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
-    let cursors = recovery.cursors.iter().map(|open| open.number).filter(|number| *number >= first);
-    let cursors: Vec<FileNumber> = cursors.collect();
-    recovery.check_numbers(FileKind::Cursor, first, &cursors)?;
-    let segments: Vec<FileNumber> = recovery.segments.iter().map(|open| open.number).collect();
-    recovery.check_numbers(FileKind::Segment, FileNumber(1), &segments)?;
-    recovery.index_segments()?;
-    recovery.replay()?;
-    recovery.check_written()?;
-    let is_complete = recovery
-        .check_caught_up()
-        .and_then(|()| recovery.machine.verify().map_err(|error| recovery.incomplete(error)))
-        .and_then(|()| recovery.check_rebuilt());
-    if let Err(error) = is_complete {
-        return Err(recovery.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
-    }
-    recovery.checks.complete(&mut recovery.machine)?;
-    recovery.judge_tail(version, &replayable)?;
-    recovery.redo.write(fs, layout)?;
-    recovery.finish(version)
+    let superblock = || open_superblock(fs, layout, new_log, version);
+    let (found, checks_tables) = (superblock()?, guard.checks_tables());
+    let newest = Recovery::<M, F>::begin(fs, layout, settings, found, progress, guard, false)?;
+    let tables = if checks_tables { &newest.tables[..] } else { &[] };
+    let Some(lost) = find_rebuildable(fs, layout, &found.0, tables) else {
+        return newest.complete(version, &replayable);
+    };
+    drop(newest);
+    tracing::error!("{lost}. Its partitions are now rebuilt from the older checkpoint and the log");
+    let mut attempt = |skips_newest| {
+        Recovery::<M, F>::begin(fs, layout, settings, superblock()?, progress, guard, skips_newest)?
+            .complete(version, &replayable)
+    };
+    attempt(true).or_else(|error| {
+        tracing::error!(
+            "the partition table cannot be rebuilt, so requests for some partitions fail: {error}"
+        );
+        attempt(false)
+    })
 }
 
 fn open_superblock<F: Fs>(
@@ -187,7 +185,9 @@ struct Recovery<'a, M, F: Fs> {
     checkpoint_bytes: u64,
     /// The checkpoint has supplied the spans of the segments before it.
     has_spans: bool,
-    /// Reading the newest checkpoint failed, but may succeed at the next start.
+    /// The tables of the newest checkpoint, if the machine leaves partitions in them.
+    tables: Vec<TableFile>,
+    /// Reading the newest checkpoint or one of its tables failed, but may succeed at the next start.
     is_newest_unread: bool,
     checkpoints: Vec<(Seq, FileNumber)>,
     /// Last seq that is whole.
@@ -227,6 +227,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         superblock: (Superblock, usize),
         progress: Progress<'a>,
         guard: &'a mut dyn MemoryGuard<M>,
+        skips_newest: bool,
     ) -> Result<Recovery<'a, M, F>, RecoveryError> {
         let log = superblock.0.log;
         let mut recovery = Recovery {
@@ -243,7 +244,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             checkpoint: None,
             checkpoint_bytes: 0,
             has_spans: false,
-            is_newest_unread: false,
+            tables: Vec::new(),
+            is_newest_unread: skips_newest,
             checkpoints: Vec::new(),
             last_seq: Seq(0),
             log_time: LogTime(0),
@@ -307,6 +309,35 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             );
         }
         Ok(recovery)
+    }
+
+    /// Replays the log after the loaded checkpoint, checks the result, and repairs the tail.
+    fn complete(
+        mut self,
+        version: u16,
+        replayable: &std::ops::Range<Seq>,
+    ) -> Result<Recovered<M, F::File>, RecoveryError> {
+        // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
+        let first = self.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
+        let cursors = self.cursors.iter().map(|open| open.number).filter(|number| *number >= first);
+        let cursors: Vec<FileNumber> = cursors.collect();
+        self.check_numbers(FileKind::Cursor, first, &cursors)?;
+        let segments: Vec<FileNumber> = self.segments.iter().map(|open| open.number).collect();
+        self.check_numbers(FileKind::Segment, FileNumber(1), &segments)?;
+        self.index_segments()?;
+        self.replay()?;
+        self.check_written()?;
+        let is_complete = recovery
+            .check_caught_up()
+            .and_then(|()| self.machine.verify().map_err(|error| self.incomplete(error)))
+            .and_then(|()| self.check_rebuilt());
+        if let Err(error) = is_complete {
+            return Err(self.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
+        }
+        self.checks.complete(&mut self.machine)?;
+        self.judge_tail(version, replayable)?;
+        self.redo.write(self.fs, self.layout)?;
+        self.finish(version)
     }
 
     /// Whether the loaded checkpoint does not need a file, which only waits for its removal.

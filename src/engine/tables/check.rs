@@ -111,6 +111,14 @@ impl Table {
         Box::new(blocks.flatten().map(Ok).chain([Err(error)]))
     }
 
+    /// Fails unless every block is valid in at least one copy.
+    pub(crate) fn check_complete(&self) -> io::Result<()> {
+        const CHUNK_BYTES: usize = 1 << 20;
+        (0..self.file.bytes)
+            .step_by(CHUNK_BYTES)
+            .try_for_each(|at| self.read_valid(at, CHUNK_BYTES).map(drop))
+    }
+
     /// Up to `bytes` bytes of the file as it was written. Each block comes from a copy in which it is valid.
     pub(crate) fn read_valid(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let end = self.file.bytes.min(position + bytes as u64);

@@ -3,6 +3,7 @@
 
 pub(crate) mod check;
 pub(crate) mod expand;
+pub(super) mod fallback;
 pub(crate) mod fetch;
 pub(crate) mod read;
 pub(crate) mod work;
@@ -98,13 +99,18 @@ pub(crate) fn manifest_of(
     let (file, mut manifest) =
         (fs.open(&layout.checkpoint(seq), OpenMode::Read)?, EncodedManifest::default());
     let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+    let mut is_complete = false;
     let collected = Decoder::new(read, file.bytes()?, log, seq).and_then(|mut decoder| {
         decoder.for_each_record(|record| {
-            manifest.collect(record);
-            Ok(())
+            // The manifest comes first, and only an error ends the walk.
+            is_complete = !manifest.collect(record);
+            if is_complete { Err("the end of the manifest".into()) } else { Ok(()) }
         })
     });
-    collected.map(|()| manifest).map_err(io::Error::other)
+    match collected {
+        Err(error) if !is_complete => Err(io::Error::other(error)),
+        _ => Ok(manifest),
+    }
 }
 
 /// Removes the tables that neither kept checkpoint needs. Call it only before any new table is written.

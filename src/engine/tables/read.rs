@@ -64,7 +64,7 @@ impl Table {
     }
 
     pub(crate) fn degrade(&self, cause: impl fmt::Display) {
-        if !self.is_degraded.swap(true, Relaxed) {
+        if !self.is_degraded.swap(true, Relaxed) && !self.is_lost() {
             tracing::error!(
                 table = self.file.number,
                 "one copy of a partition table is unusable, so the other one is used: {cause}; check the disk"

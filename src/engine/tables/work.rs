@@ -28,6 +28,8 @@ pub(crate) enum TableJob {
     Release(u64),
     /// A checkpoint that needs these tables has begun.
     Listed(Seq, Vec<TableFile>),
+    /// All tables in use that have a block which is corrupt in both copies.
+    Lost(Vec<u64>),
 }
 
 /// The result of a job, with the number of its table.
@@ -47,6 +49,7 @@ pub(in crate::engine) struct TableWork {
     writers: Vec<Writer>,
     released: Vec<u64>,
     listed: BTreeMap<Seq, Vec<TableFile>>,
+    pub(super) lost: Vec<u64>,
 }
 
 impl TableWork {
@@ -84,6 +87,7 @@ impl<F: Fs> Maintenance<F> {
                     has_released = true;
                 }
                 TableJob::Listed(seq, files) => drop(work.listed.insert(seq, files)),
+                TableJob::Lost(numbers) => work.lost = numbers,
             }
         }
         // Requests can be waiting for the memory of new rows, so those go first.

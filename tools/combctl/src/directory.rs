@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use crate::failure::Failure;
 use crate::history::{History, hide_obsolete};
 use crate::member::{self, Until};
 use crate::messages::Messages;
+use crate::output::warn;
 use crate::progress::Progress;
 use crate::view::{Horizon, Retired as _, View};
 
@@ -270,6 +271,15 @@ impl Directory {
             crate::remote::check_reachable()?;
         }
         let mut recovered = recovered?;
+        if recovered.report.checkpoint < block.checkpoint {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| {
+                warn(&format!(
+                    "{} or one of its partition tables is corrupt, so the state was rebuilt from earlier files; check the disk, and run `combctl verify`",
+                    layout.checkpoint(block.checkpoint).display()
+                ));
+            });
+        }
         // The newest stamp may be the version of a deleted key, which only the checkpoint's footer remembers.
         recovered.machine.last_stamp = recovered.machine.last_stamp.max(recovered.last_stamp);
         let active = &recovered.parts.segments.active;

@@ -52,10 +52,9 @@ pub(crate) fn recover_state(
     progress: Progress<'_>,
 ) -> Result<Recovered<State, ViewFile>, RecoveryError> {
     let settings = broker_settings(&Config::defaults()).engine;
-    let is_complete = || {
-        let tables = TableFiles::listed(view, layout, block.log, block.checkpoint);
-        !tables.is_empty() && tables.iter().all(TableFiles::is_complete)
-    };
+    let is_complete =
+        |seq| TableFiles::listed(view, layout, block.log, seq).iter().all(TableFiles::is_complete);
+    let all = || recover(view, layout, &settings, block.log, progress);
     let paged = |focus| recover_focused(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
     if let Loading::Only(queue, name) = CURRENT.get()
         && let Ok(mut recovered) = paged(Some((queue, name)))
@@ -65,10 +64,20 @@ pub(crate) fn recover_state(
     }
     match CURRENT.get() {
         Loading::Paged => paged(None),
-        Loading::Checked | Loading::Only(..) if is_complete() => paged(None),
-        Loading::All | Loading::Checked | Loading::Only(..) => {
-            recover(view, layout, &settings, block.log, progress)
+        Loading::Checked | Loading::Only(..) => {
+            let kept = [block.checkpoint, block.previous_checkpoint];
+            let Some(complete) = kept.into_iter().find(|seq| is_complete(*seq)) else { return all() };
+            // Recovery chooses the checkpoint itself.
+            match paged(None) {
+                Ok(it) if it.report.checkpoint == complete || is_complete(it.report.checkpoint) => {
+                    return Ok(it);
+                }
+                Err(error) if kept.into_iter().all(is_complete) => return Err(error),
+                unusable => drop(unusable),
+            }
+            all()
         }
+        Loading::All => all(),
         Loading::Salvage => recover_salvaging(view, layout, &settings, block.log, progress),
     }
 }

@@ -179,11 +179,13 @@ impl Check {
     }
 
     fn checkpoints(&mut self, block: &Superblock) {
+        // Recovery removes a checkpoint that it cannot use.
+        let view = self.view.unchanged();
         let named = [block.checkpoint, block.previous_checkpoint].into_iter().filter(|seq| *seq > Seq(0));
         for seq in named {
             let path = self.layout.checkpoint(seq);
-            let bytes = self.view.open(&path, OpenMode::Read).and_then(|file| file.bytes());
-            match checkpoint_info(&self.view, &self.layout, self.log, seq) {
+            let bytes = view.open(&path, OpenMode::Read).and_then(|file| file.bytes());
+            match checkpoint_info(&view, &self.layout, self.log, seq) {
                 Ok(_) => self.count(bytes.unwrap_or(0)),
                 Err(error) => {
                     let what = match error {
@@ -202,10 +204,12 @@ impl Check {
 
     /// Both copies of every table that a kept checkpoint needs.
     fn tables(&mut self, block: &Superblock) {
-        let mut seen = std::collections::BTreeSet::new();
+        let (view, mut seen) = (self.view.unchanged(), std::collections::BTreeSet::new());
         for seq in [block.checkpoint, block.previous_checkpoint] {
             let is_used = self.directory.as_ref().is_none_or(|directory| directory.report.checkpoint == seq);
-            for table in TableFiles::listed(&self.view, &self.layout, self.log, seq) {
+            let is_skipped =
+                self.directory.as_ref().is_some_and(|directory| directory.report.checkpoint < seq);
+            for table in TableFiles::listed(&view, &self.layout, self.log, seq) {
                 self.lacks_partitions |= is_used && !table.is_complete();
                 // A daemon may have replaced it meanwhile.
                 let is_gone = || {
@@ -216,7 +220,7 @@ impl Check {
                 if !seen.insert(table.paths.clone()) {
                     continue;
                 }
-                let invalid = table.check(&self.view);
+                let invalid = table.check(&view);
                 (self.files, self.bytes) = (self.files + 2, self.bytes + 2 * table.bytes);
                 if invalid.is_empty() || is_gone() {
                     continue;
@@ -224,13 +228,19 @@ impl Check {
                 let cost = match (!table.is_complete()).then(|| table.lost_rows()) {
                     None => "nothing: the other copy has these blocks, and the daemon replaces the table"
                         .to_owned(),
-                    Some(_) if !is_used => "nothing yet: startup uses the other checkpoint".to_owned(),
+                    Some(_) if is_skipped && !self.is_needed(&table) => {
+                        "nothing: a start rebuilds this table from the log; start or restart the daemon"
+                            .to_owned()
+                    }
+                    Some(_) if !is_used && !is_skipped => {
+                        "nothing yet: startup uses the other checkpoint".to_owned()
+                    }
                     Some((0, 0)) => {
                         "no partition, but requests can fail; stop the daemon and run `combctl salvage`"
                             .to_owned()
                     }
                     Some((partitions, letters)) => format!(
-                        "{letters} dead letters, and the names and cursors of {partitions} partitions; restore a backup, or run `combctl salvage`"
+                        "{letters} dead letters, and the names and cursors of {partitions} partitions; copy this file from a backup that has it, restore a backup, or run `combctl salvage`"
                     ),
                 };
                 for (path, position, error) in invalid {
@@ -248,6 +258,12 @@ impl Check {
                 }
             }
         }
+    }
+
+    /// Whether the checkpoint that a start would use lists a table.
+    fn is_needed(&self, table: &TableFiles) -> bool {
+        let used = self.directory.as_ref().map_or(Seq(0), |directory| directory.report.checkpoint);
+        TableFiles::listed(&self.view, &self.layout, self.log, used).iter().any(|it| it.paths == table.paths)
     }
 
     /// What a start would cut, which the recovery in memory has copied to its quarantine.

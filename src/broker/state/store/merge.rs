@@ -30,6 +30,8 @@ pub(super) struct Merge {
     pub(super) retry: Option<LogTime>,
     /// The last round of erasure, and the tables that it has rewritten.
     outdated: (u64, Vec<u64>),
+    /// The lost tables that the maintenance thread knows of.
+    lost: Vec<u64>,
 }
 
 impl Store {
@@ -88,6 +90,10 @@ impl Store {
         }
     }
 
+    pub(super) fn lost_tables(&self) -> Vec<u64> {
+        self.tables().filter(|table| table.is_lost()).map(|table| table.file.number).collect()
+    }
+
     /// Starts the background work that the tables need.
     pub(in crate::broker) fn tend_tables(&mut self) {
         if self.merge.retry.is_none() {
@@ -96,6 +102,11 @@ impl Store {
         self.release_empty_tables();
         // The largest first, because most searches end there.
         self.tables.sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
+        let lost = self.lost_tables();
+        if lost != self.merge.lost {
+            self.jobs.push(TableJob::Lost(lost.clone()));
+            self.merge.lost = lost;
+        }
         self.tend_filters();
         let inputs = if self.merge.running.is_none() { self.merge_inputs() } else { Vec::new() };
         let inputs: Vec<_> =

@@ -319,7 +319,7 @@ impl Store {
                 .filter(|table| table.is_degraded())
                 .map(|table| table.file.number)
                 .collect(),
-            lost: self.tables().filter(|table| table.is_lost()).map(|table| table.file.number).collect(),
+            lost: self.lost_tables(),
             repaired: self.merge.repaired,
             loaded: self.loads.loaded,
             blocking_loads: self.loads.blocking,

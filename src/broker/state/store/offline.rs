@@ -125,9 +125,7 @@ impl TableFiles {
     /// Whether every block is valid in at least one copy.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        (0..self.bytes)
-            .step_by(CHUNK_BYTES)
-            .all(|position| self.table.read_valid(position, CHUNK_BYTES).is_ok())
+        self.table.check_complete().is_ok()
     }
 
     /// The numbers of partitions and of dead letters that the checkpoint needs from it and that neither copy has.
