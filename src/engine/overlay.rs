@@ -1,10 +1,10 @@
-//! A data directory as it is, with whatever is written to it kept in memory.
+//! A data directory as it is, with whatever is written to it kept in memory, or in a temporary file if it is large.
 //!
 //! Purpose: the library's own recovery can run over it, which cuts, repairs and builds indexes as a start would, and
 //! nothing on disk changes.
 //!
 //! Invariants:
-//! - Nothing is ever written, created, renamed or removed on disk.
+//! - Nothing is ever written, created, renamed or removed in the directory.
 //! - A compressed file appears uncompressed, so a daemon may compress it at any time.
 //! - Of a directory that a daemon writes to, no more is seen than what was durable when it was opened (`Horizon`).
 //!
@@ -13,16 +13,21 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
 use crate::format::file_header::FileHeader;
+use crate::io::remote::Scratch;
 use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
 use crate::log::content::Content;
 use crate::sync::Mutex;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Writes of this size go to the temporary file. Tables and indexes are written in larger parts.
+const LARGE_WRITE_BYTES: usize = 256 << 10;
 
 /// Connects a stub to its archive.
 type Attach = fn(&Content<DirectFile>) -> io::Result<()>;
@@ -65,6 +70,30 @@ struct Shared {
     horizon: Horizon,
     /// What differs from the disk, by path. `None`: it was removed.
     nodes: Mutex<HashMap<PathBuf, Option<Arc<Node>>>>,
+    /// Created by the first large write.
+    scratch: OnceLock<Option<Scratch>>,
+    scratch_bytes: AtomicU64,
+}
+
+impl Shared {
+    /// Appends large data to the temporary file, and returns its position. After a failure the data stays in memory.
+    fn set_aside(&self, data: &[u8]) -> Option<u64> {
+        if data.len() < LARGE_WRITE_BYTES || data.iter().all(|byte| *byte == 0) {
+            return None;
+        }
+        let scratch = self.scratch.get_or_init(|| Scratch::create(&std::env::temp_dir()).ok()).as_ref()?;
+        let position = self.scratch_bytes.fetch_add(data.len() as u64, Relaxed);
+        scratch.write(position, data).ok().map(|()| position)
+    }
+}
+
+/// The new content of a block.
+#[derive(Clone, Debug)]
+enum Block {
+    Zeros,
+    InMemory(Bytes),
+    /// At this position of the temporary file.
+    SetAside(u64),
 }
 
 /// A file that was written to, or made.
@@ -78,8 +107,8 @@ struct Node {
 #[derive(Debug, Default)]
 struct Changes {
     bytes: u64,
-    /// By number of the block; `None` for zeros.
-    blocks: BTreeMap<u64, Option<Bytes>>,
+    /// By number of the block.
+    blocks: BTreeMap<u64, Block>,
 }
 
 impl View {
@@ -93,13 +122,14 @@ impl View {
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
-            let blocks = BTreeMap::from([(0, Some(Bytes::from(header.encode())))]);
+            let blocks = BTreeMap::from([(0, Block::InMemory(Bytes::from(header.encode())))]);
             let changes = Mutex::new(Changes { bytes: header.file_bytes, blocks });
             let on_disk = path.is_file().then(|| path.clone());
             (path.clone(), Some(Arc::new(Node { on_disk, changes })))
         });
         let nodes = Mutex::new(made_up.collect());
-        let shared = Arc::new(Shared { horizon, nodes });
+        let shared =
+            Arc::new(Shared { horizon, nodes, scratch: OnceLock::new(), scratch_bytes: AtomicU64::new(0) });
         View { disk: OsFs::buffered(), shared }
     }
 
@@ -177,6 +207,7 @@ pub struct ViewFile {
     /// Bytes that the disk is believed for.
     believed: u64,
     node: Arc<Node>,
+    shared: Arc<Shared>,
 }
 
 impl ViewFile {
@@ -232,9 +263,13 @@ impl ReadAt for ViewFile {
                 at(from)..at(to)
             };
             let Some(target) = data.get_mut(within(position)) else { continue };
-            match block.as_ref().and_then(|block| block.get(within(begins))) {
-                Some(source) => target.copy_from_slice(source),
-                None => target.fill(0),
+            match (block, self.shared.scratch.get()) {
+                (Block::SetAside(at), Some(Some(scratch))) => scratch.read(at + from - begins, target)?,
+                (Block::InMemory(block), _) => match block.get(within(begins)) {
+                    Some(source) => target.copy_from_slice(source),
+                    None => target.fill(0),
+                },
+                _ => target.fill(0),
             }
         }
         Ok(data.into())
@@ -255,10 +290,14 @@ impl FsFile for ViewFile {
     }
 
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
-        let mut changes = self.node.changes.lock();
-        for (number, block) in (position / BLOCK..).zip(data.as_slice().chunks(BLOCK_BYTES)) {
-            let is_blank = block.iter().all(|byte| *byte == 0);
-            changes.blocks.insert(number, (!is_blank).then(|| Bytes::copy_from_slice(block)));
+        let (aside, mut changes) = (self.shared.set_aside(data.as_slice()), self.node.changes.lock());
+        for (index, block) in (0..).zip(data.as_slice().chunks(BLOCK_BYTES)) {
+            let block = match aside {
+                Some(start) => Block::SetAside(start + index * BLOCK),
+                None if block.iter().all(|byte| *byte == 0) => Block::Zeros,
+                None => Block::InMemory(Bytes::copy_from_slice(block)),
+            };
+            changes.blocks.insert(position / BLOCK + index, block);
         }
         changes.bytes = changes.bytes.max(position + data.len() as u64);
         Ok(())
@@ -287,7 +326,7 @@ impl Fs for View {
         let believed = node.on_disk.as_ref().and_then(|path| self.shared.horizon.ends.get(path));
         let believed = believed.copied().unwrap_or(u64::MAX);
         let believed = believed.min(disk.as_ref().map_or(Ok(0), |disk| disk.bytes())?);
-        Ok(ViewFile { path: path.to_owned(), disk, believed, node })
+        Ok(ViewFile { path: path.to_owned(), disk, believed, node, shared: Arc::clone(&self.shared) })
     }
 
     fn create_dir(&self, _path: &Path) -> io::Result<()> {
@@ -349,5 +388,25 @@ impl Fs for View {
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_writes_leave_memory_and_read_back_between_small_ones() {
+        let view = View::new(Horizon::default());
+        let file = view.open(Path::new("no-such-directory/table"), OpenMode::Create).unwrap();
+        let mut bytes: Vec<u8> = (0..2 * LARGE_WRITE_BYTES).map(|at| (at % 251) as u8).collect();
+        for (at, half) in (0..).step_by(LARGE_WRITE_BYTES).zip(bytes.chunks(LARGE_WRITE_BYTES)) {
+            file.write_at(at, &AlignedBuf::from(half)).unwrap();
+        }
+        file.write_at(BLOCK, &AlignedBuf::zeroed(BLOCK_BYTES)).unwrap();
+        bytes.splice(BLOCK_BYTES..2 * BLOCK_BYTES, [0; BLOCK_BYTES]);
+        assert_eq!(view.shared.scratch_bytes.load(Relaxed), bytes.len() as u64);
+        assert!(bytes.ends_with(&file.read_at(100, bytes.len() - 100).unwrap()));
     }
 }

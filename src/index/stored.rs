@@ -32,4 +32,12 @@ impl Index {
         self.with_rows.insert(segment);
         self.unknown.remove(&segment);
     }
+
+    /// Counts a run that will not be looked up, without a row for it.
+    pub(crate) fn add_unlisted(&mut self, run: &crate::format::run::RunHeader, segment: FileNumber) {
+        if self.resident(segment).is_none() {
+            self.reopen(segment);
+        }
+        self.known(segment).messages += u64::from(run.count);
+    }
 }

@@ -9,7 +9,7 @@ use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::broker::state::memory::{Meter, READY_BYTES};
 use crate::broker::state::store::focus::Focus;
 use crate::engine::reasons::LongReasons;
-use crate::engine::recovery::bounded::{MemoryGuard, read_only};
+use crate::engine::recovery::bounded::{MemoryGuard, WithoutIndex, read_only};
 use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
 use crate::engine::tables::work::TableJob;
 use crate::engine::tables::{self, Directory};
@@ -75,30 +75,45 @@ pub fn recover_paged<F: Fs>(
     progress: Progress<'_>,
     version: u16,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
-    recover_focused(fs, layout, settings, new_log, progress, version, None)
+    let budget = Budget::default();
+    let mut guard = Guard::offline(fs, layout, &budget, new_log, version, Scope::Unlimited)?;
+    recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
 }
 
-/// Like [`recover_paged`]. With a `focus`, the state is valid only for reading the messages of that queue and partition.
+/// What the recovery of an offline command keeps in memory.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "for offline commands"))]
+pub enum Scope<'a> {
+    /// Every changed partition.
+    Unlimited,
+    /// Changed partitions move to new tables when they exceed a limit (`docs/adr/0098`). Unlike a daemon's, these tables
+    /// can refer to segments without an index file, so no checkpoint of the same directory may list them.
+    Within {
+        /// Their estimated memory.
+        bytes: u64,
+        /// Their number.
+        partitions: Option<usize>,
+    },
+    /// The state is valid only for reading the messages of this queue and partition.
+    Partition(&'a str, &'a str),
+}
+
+/// Like [`recover_paged`], within a scope. `salt` must be random, because it numbers the new tables.
 ///
 /// # Errors
 /// A start would be refused.
-pub fn recover_focused<F: Fs>(
+#[cfg(feature = "unstable")]
+pub fn recover_scoped<F: Fs>(
     fs: &F,
     layout: &Layout,
     settings: &EngineSettings,
-    new_log: LogId,
+    salt: LogId,
     progress: Progress<'_>,
-    version: u16,
-    focus: Option<(&str, &str)>,
+    scope: Scope<'_>,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
-    let budget = Budget::default();
-    let mut guard = Guard {
-        reasons: LongReasons::InMemory,
-        is_offline: true,
-        focus,
-        ..Guard::new(fs, layout, &budget, new_log, version)?
-    };
-    recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
+    let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
+    let mut guard = Guard::offline(fs, layout, &budget, salt, version, scope)?;
+    recover_within(fs, layout, settings, salt, progress, &mut guard, (version, Default::default()))
 }
 
 pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit) -> StartError {
@@ -129,9 +144,9 @@ struct Guard<'a> {
     /// Removes the tables of interrupted starts, which would otherwise fill the disk in a crash loop.
     cleanup: Option<Box<dyn FnOnce() + 'a>>,
     reasons: LongReasons,
-    /// The caller reads the public fields of the state.
-    is_offline: bool,
-    focus: Option<(&'a str, &'a str)>,
+    /// Set for an offline command, which reads the public fields of the state.
+    scope: Option<Scope<'a>>,
+    has_spilled: bool,
 }
 
 impl<'a> Guard<'a> {
@@ -155,9 +170,40 @@ impl<'a> Guard<'a> {
             // After an error, the running daemon removes them.
             cleanup: Some(Box::new(|| drop(tables::remove_unlisted(fs, layout)))),
             reasons: LongReasons::OnDisk,
-            is_offline: false,
-            focus: None,
+            scope: None,
+            has_spilled: false,
         })
+    }
+
+    fn offline(
+        fs: &'a impl Fs,
+        layout: &'a Layout,
+        budget: &'a Budget,
+        new_log: LogId,
+        version: u16,
+        scope: Scope<'a>,
+    ) -> io::Result<Guard<'a>> {
+        let guard = Guard::new(fs, layout, budget, new_log, version)?;
+        Ok(Guard { reasons: LongReasons::InMemory, scope: Some(scope), ..guard })
+    }
+
+    /// Keeps the partitions of an offline command within its scope.
+    fn spill_offline(&mut self, state: &mut State, is_complete: bool) {
+        let Some(Scope::Within { bytes, partitions }) = self.scope else { return };
+        let added = state.resident_count().saturating_sub(self.spilled_at);
+        if added as u64 * self.meter.measure(state, true).partition_bytes > bytes
+            || partitions.is_some_and(|most| added > most)
+            // The command needs memory of its own next.
+            || (is_complete && self.has_spilled)
+        {
+            self.spill_partitions(state);
+        }
+    }
+
+    fn spill_partitions(&mut self, state: &mut State) {
+        state.spill_partitions();
+        state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
+        (self.spilled_at, self.meter, self.has_spilled) = (state.resident_count(), Meter::default(), true);
     }
 
     fn spill_letters(&mut self, state: &mut State) {
@@ -179,9 +225,7 @@ impl<'a> Guard<'a> {
         }
         // A dead letter in memory keeps its partition there.
         self.spill_letters(state);
-        state.spill_partitions();
-        state.store.remove_spilled_tables(&self.copies.iter().map(|(number, _)| *number).collect::<Vec<_>>());
-        (self.spilled_at, self.meter) = (state.resident_count(), Meter::default());
+        self.spill_partitions(state);
         true
     }
 
@@ -203,8 +247,15 @@ impl MemoryGuard<State> for Guard<'_> {
         self.salt = self.salt.wrapping_add(1 << 32);
         state.store.attach(&self.directory, self.salt);
         state.set_format_version(self.version);
-        state.store.focus = self.focus.map(Focus::new);
-        state.allow_sharding(!self.is_offline);
+        match self.scope {
+            Some(Scope::Partition(queue, name)) => state.store.focus = Some(Focus::new((queue, name))),
+            Some(Scope::Within { partitions, .. }) => {
+                state.store.stores_unindexed = true;
+                partitions.inspect(|most| state.store.limits.fix(*most));
+            }
+            Some(Scope::Unlimited) | None => {}
+        }
+        state.allow_sharding(self.scope.is_none());
         true
     }
 
@@ -228,7 +279,7 @@ impl MemoryGuard<State> for Guard<'_> {
     }
 
     fn checks_tables(&self) -> bool {
-        self.focus.is_none()
+        !matches!(self.scope, Some(Scope::Partition(..)))
     }
 
     fn spans<'m>(&self, state: &'m State) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
@@ -236,6 +287,7 @@ impl MemoryGuard<State> for Guard<'_> {
     }
 
     fn fits(&mut self, state: &mut State, is_complete: bool) -> bool {
+        self.spill_offline(state, is_complete);
         let Some(limit) = self.budget.limit() else { return true };
         if is_complete {
             self.meter = Meter::default(); // counts every entry again
@@ -280,14 +332,18 @@ impl MemoryGuard<State> for Guard<'_> {
             return state
                 .index
                 .rows(segment)
-                .filter(|rows| self.is_offline && rows.bytes() > OFFLINE_ROWS_BYTES);
+                .filter(|rows| self.scope.is_some() && rows.bytes() > OFFLINE_ROWS_BYTES);
         };
         let is_short = state.index.resident_bytes() > shares.for_caches().min(shares.limit.bytes / 16);
         state.index.rows(segment).filter(|_| is_short || (state.can_page() && shares.fullness() > 0.5))
     }
 
-    fn writes_indexes(&self) -> bool {
-        !self.is_offline
+    fn without_index(&self) -> WithoutIndex {
+        match self.scope {
+            None => WithoutIndex::Write,
+            Some(Scope::Within { .. }) => WithoutIndex::DropRows,
+            Some(Scope::Unlimited | Scope::Partition(..)) => WithoutIndex::KeepRows,
+        }
     }
 
     fn forget_rows(&mut self, state: &mut State, segment: FileNumber) {

@@ -132,6 +132,11 @@ impl Machine for State {
                     return self.apply_run(run, ids, place);
                 }
             }
+            if run.partition < self.next_partition && self.store.focus.is_some() && run.form != RunForm::Bare
+            {
+                self.index.add_unlisted(run, place.segment);
+                return Ok(());
+            }
             if run.partition < self.next_partition {
                 // Deleted since. The index of its segment has the run all the same: that follows from the segment alone.
                 self.index.add(&mut Spans::default(), run, ids, place, false);

@@ -11,7 +11,7 @@ use crate::engine::{EngineSettings, index_file};
 use crate::format::table::manifest::Manifest;
 use crate::format::table::row::StoredSpan;
 use crate::index::rows::SegmentRows;
-use crate::io::{Fs, OpenMode};
+use crate::io::{Fs, OpenMode, remove_if_there};
 use crate::log::files::Layout;
 use crate::log::sealed::Sealed;
 use crate::types::{FileNumber, LogId, PartitionId};
@@ -61,13 +61,21 @@ pub(crate) trait MemoryGuard<M> {
         None
     }
 
-    /// Whether a missing index file may be written, so that its rows can leave memory.
-    fn writes_indexes(&self) -> bool {
-        true
+    /// What to do with surplus rows that no index file has.
+    fn without_index(&self) -> WithoutIndex {
+        WithoutIndex::Write
     }
 
     /// The segment has an index file now.
     fn forget_rows(&mut self, _machine: &mut M, _segment: FileNumber) {}
+}
+
+/// See [`MemoryGuard::without_index`].
+pub(crate) enum WithoutIndex {
+    Write,
+    KeepRows,
+    /// The first lookup builds the file from the segment.
+    DropRows,
 }
 
 /// No limit.
@@ -140,14 +148,15 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             let Some(rows) = self.checks.guard.surplus_rows(&self.machine, segment) else { return };
             self.left.pop_front();
-            let has_index = self.has_index(segment, &rows);
-            if !has_index && !self.checks.guard.writes_indexes() {
-                continue;
-            }
-            if !has_index
-                && let Err(error) =
-                    index_file::write(self.fs, self.layout, self.superblock.0.log, segment, &rows)
-            {
+            let result = match self.checks.guard.without_index() {
+                _ if self.has_index(segment, &rows) => Ok(()),
+                WithoutIndex::Write => {
+                    index_file::write(self.fs, self.layout, self.superblock.0.log, segment, &rows).map(drop)
+                }
+                WithoutIndex::KeepRows => continue,
+                WithoutIndex::DropRows => remove_if_there(self.fs, &self.layout.index(segment)),
+            };
+            if let Err(error) = result {
                 tracing::warn!(
                     "cannot write the index of segment {segment}, so it stays in memory: {error}; check the \
                      disk and its free space"

@@ -228,13 +228,23 @@ fn copy(
     create_data_dir(target)?;
     let (fs, to) = (OsFs::new(target)?, Layout::new(target));
     to.create(&fs)?;
-    let manifest =
-        comb::unstable::tables::copy_tables(&mut directory.state, directory.segment_end.0, &fs, &to)?;
+    // A daemon expects an index file for every segment that a table refers to, so the copy may need a new active segment.
+    let last = directory.segment_end.0;
+    let end = match comb::unstable::tables::is_stored_in(&directory.state, last) {
+        true => (last.next(), BLOCK_BYTES as u64),
+        false => directory.segment_end,
+    };
+    let manifest = comb::unstable::tables::copy_tables(&mut directory.state, end.0, &fs, &to)?;
     let copy = Copy { from: directory, fs, to, log };
-    let damaged = copy.segments(offloaded)?;
+    let damaged = copy.segments(offloaded, end.0)?;
     remote::check_reachable()?;
-    copy.cursor_file()?;
-    copy.checkpoint(FileNumber(1), &manifest)?;
+    if end.0 > last {
+        copy.empty_file(FileKind::Segment, last, end.0)?;
+    }
+    // What came before the cursor file is in the checkpoint.
+    let cursors = directory.layout.numbers(&directory.view, FileKind::Cursor)?.0;
+    copy.empty_file(FileKind::Cursor, cursors.last().copied().unwrap_or(FileNumber(1)), FileNumber(1))?;
+    copy.checkpoint(FileNumber(1), end, &manifest)?;
     let block = Superblock {
         generation: 1,
         log,
@@ -265,7 +275,7 @@ pub(crate) fn save_state(directory: &mut Directory) -> Result<(), Failure> {
     for number in layout.numbers(&copy.fs, FileKind::Checkpoint)?.0 {
         copy.fs.remove(&layout.path(FileKind::Checkpoint, number))?;
     }
-    copy.checkpoint(directory.cursor_file, &manifest)?;
+    copy.checkpoint(directory.cursor_file, directory.segment_end, &manifest)?;
     Ok(superblock::write(&copy.fs, layout, &mut block, |block| {
         (block.checkpoint, block.previous_checkpoint) = (seq, Seq(0))
     })?)
@@ -318,7 +328,8 @@ impl Copy<'_> {
         self.log != self.from.log()
     }
 
-    fn segments(&self, offloaded: Offloaded) -> Result<Vec<Damaged>, Failure> {
+    /// `next_active` is the segment in which a daemon on the copy continues.
+    fn segments(&self, offloaded: Offloaded, next_active: FileNumber) -> Result<Vec<Damaged>, Failure> {
         let mut damaged = Vec::new();
         let active = self.from.segment_end.0;
         let all = self.from.layout.numbers(&self.from.view, FileKind::Segment)?.0;
@@ -347,7 +358,7 @@ impl Copy<'_> {
                 ))
             })?;
             match copied {
-                _ if number == active => {}
+                _ if number == next_active => {}
                 None => {
                     let rebuilt = index_file::rebuild(&self.fs, &self.to, self.log, number);
                     rebuilt.map_err(|error| Failure::Plain(error.to_string()))?;
@@ -456,25 +467,23 @@ impl Copy<'_> {
         Ok(scan.damaged.first().copied().or(is_short.then_some((BLOCK_BYTES as u64, header.file_bytes))))
     }
 
-    /// The file in which the daemon goes on. What came before is in the checkpoint.
-    fn cursor_file(&self) -> Result<(), Failure> {
-        let numbers = self.from.layout.numbers(&self.from.view, FileKind::Cursor)?.0;
-        let number = numbers.last().copied().unwrap_or(FileNumber(1));
-        let path = self.from.layout.path(FileKind::Cursor, number);
-        let walk = Walk::open(
-            self.from.view.open(&path, OpenMode::Read)?,
-            self.from.log(),
-            FileKind::Cursor,
-            number,
-        )
-        .map_err(|error| Failure::file(&path, 0, error))?;
+    /// Creates a file in which a daemon continues, with the sizes of the source's file `like`.
+    fn empty_file(&self, kind: FileKind, like: FileNumber, number: FileNumber) -> Result<(), Failure> {
+        let path = self.from.layout.path(kind, like);
+        let walk = Walk::open(self.from.view.open(&path, OpenMode::Read)?, self.from.log(), kind, like)
+            .map_err(|error| Failure::file(&path, 0, error))?;
         let (epoch, after_seq) = (self.from.epoch, self.from.last_seq);
-        let header = FileHeader { log: self.log, number: FileNumber(1), epoch, after_seq, ..*walk.header() };
+        let header = FileHeader { log: self.log, number, epoch, after_seq, ..*walk.header() };
         Ok(prepare(&self.fs, &self.to, &header)?)
     }
 
-    fn checkpoint(&self, cursor_file: FileNumber, manifest: &[Record<'_>]) -> Result<(), Failure> {
-        let Directory { state, last_seq, log_time, epoch, segment_end, .. } = self.from;
+    fn checkpoint(
+        &self,
+        cursor_file: FileNumber,
+        segment_end: (FileNumber, u64),
+        manifest: &[Record<'_>],
+    ) -> Result<(), Failure> {
+        let Directory { state, last_seq, log_time, epoch, .. } = self.from;
         let mut writing = Writing::begin(&self.fs, &self.to, *last_seq)?;
         let mut encoder = Encoder::new(self.log, *last_seq);
         manifest.iter().for_each(|record| encoder.push_record(record));

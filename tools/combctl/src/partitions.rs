@@ -7,11 +7,10 @@ use comb::broker::state::State;
 use comb::config::Config;
 use comb::engine::Layout;
 use comb::engine::recovery::{Progress, Recovered, RecoveryError, recover};
-use comb::format::FORMAT_VERSION;
 use comb::format::superblock::Superblock;
-use comb::types::{PartitionId, QueueId};
+use comb::types::{LogId, PartitionId, QueueId};
 use comb::unstable::tables::{
-    TableFiles, is_on_disk, load_named, load_partitions, recover_focused, recover_salvaging,
+    Scope, TableFiles, is_on_disk, load_named, load_partitions, recover_salvaging, recover_scoped,
     release_partitions,
 };
 use comb::wiring::broker_settings;
@@ -22,8 +21,10 @@ use crate::view::{View, ViewFile};
 pub(crate) enum Loading {
     /// The state has every partition.
     All,
-    /// Stored partitions stay on disk, as in a daemon.
+    /// Stored partitions stay on disk, as in a daemon, and changed ones move to temporary tables if there are many.
     Paged,
+    /// Like `Paged` without temporary tables, for a state that is saved in its own directory.
+    InPlace,
     /// The default: `Paged` if the tables are complete. Otherwise `All`, which needs only their current rows.
     Checked,
     /// Like `Checked`, for reading the messages of this queue and partition and nothing else.
@@ -55,20 +56,27 @@ pub(crate) fn recover_state(
     let is_complete =
         |seq| TableFiles::listed(view, layout, block.log, seq).iter().all(TableFiles::is_complete);
     let all = || recover(view, layout, &settings, block.log, progress);
-    let paged = |focus| recover_focused(view, layout, &settings, block.log, progress, FORMAT_VERSION, focus);
+    let salt = || LogId(uuid::Uuid::new_v4().as_u128());
+    let scoped = |scope| recover_scoped(view, layout, &settings, salt(), progress, scope);
+    let partitions = std::env::var("COMB_MEMORY_PARTITIONS").ok().and_then(|text| text.parse().ok());
+    let limit = Scope::Within {
+        bytes: crate::sorter::partition_bytes(),
+        partitions: partitions.filter(|most| *most > 0),
+    };
     if let Loading::Only(queue, name) = CURRENT.get()
-        && let Ok(mut recovered) = paged(Some((queue, name)))
+        && let Ok(mut recovered) = scoped(Scope::Partition(queue, name))
         && load_named(&mut recovered.machine, queue, name).is_ok()
     {
         return Ok(recovered);
     }
     match CURRENT.get() {
-        Loading::Paged => paged(None),
+        Loading::Paged => scoped(limit),
+        Loading::InPlace => scoped(Scope::Unlimited),
         Loading::Checked | Loading::Only(..) => {
             let kept = [block.checkpoint, block.previous_checkpoint];
             let Some(complete) = kept.into_iter().find(|seq| is_complete(*seq)) else { return all() };
             // Recovery chooses the checkpoint itself.
-            match paged(None) {
+            match scoped(limit) {
                 Ok(it) if it.report.checkpoint == complete || is_complete(it.report.checkpoint) => {
                     return Ok(it);
                 }

@@ -182,7 +182,7 @@ fn import_in_doubt(
     in_doubt: &mut LostWork,
 ) -> Result<(), Failure> {
     crate::push::import_into(file, target, keys)?;
-    let mut copy = Directory::open(target)?;
+    let mut copy = Loading::InPlace.during(|| Directory::open(target))?;
     in_doubt.extend(&mut copy)?;
     save_state(&mut copy)?;
     Ok(fs::remove_file(file)?)

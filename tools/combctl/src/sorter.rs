@@ -21,6 +21,11 @@ pub(crate) fn buffer_bytes() -> usize {
     (*MEMORY_LIMIT / 64).min(8 << 20) as usize
 }
 
+/// The memory for the partitions that recovery changes.
+pub(crate) fn partition_bytes() -> u64 {
+    (*MEMORY_LIMIT / 6).min(48 << 20)
+}
+
 /// How much a sorter should put into the temporary directory.
 pub(crate) fn temporary_bytes() -> u64 {
     const TMPFS: u64 = 0x0102_1994;

@@ -287,7 +287,9 @@ impl State {
         if queue.partitions.len() < QUEUE_PARTITIONS_MIN && self.store.limits.fixed.is_none() {
             return Err(Obstacle::Held);
         }
-        if partition.spans.iter().rev().any(|span| !self.index.is_indexed(span.segment())) {
+        if !self.store.stores_unindexed
+            && partition.spans.iter().rev().any(|span| !self.index.is_indexed(span.segment()))
+        {
             return Err(Obstacle::Unindexed);
         }
         let holds = |group: &GroupId| {

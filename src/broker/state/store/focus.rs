@@ -1,7 +1,7 @@
 //! Recovers only what an offline command needs to read the messages of one partition (`docs/adr/0098`).
 //!
 //! The records that create other partitions are skipped, and stored ones are not loaded. Later records therefore treat
-//! them like partitions that have been deleted. Their runs still enter the index, which keeps the checks of segments valid.
+//! them like partitions that have been deleted. Their messages are still counted, which keeps the checks of segments valid.
 
 use crate::broker::protocol::step::Wait;
 use crate::broker::state::State;

@@ -172,6 +172,8 @@ pub(in crate::broker) struct Store {
     failure: Option<(String, LogTime)>,
     /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
     pub(super) is_read_only: bool,
+    /// An offline command also stores partitions whose segments have no index file, and builds that file when it needs it.
+    pub(in crate::broker) stores_unindexed: bool,
     /// An offline command needs only the messages of one partition.
     pub(in crate::broker) focus: Option<Box<focus::Focus>>,
     /// The first code that expected a partition in memory while it was on disk.

@@ -34,6 +34,12 @@ pub fn load_contracted(state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a stored partition has messages in a segment.
+#[must_use]
+pub fn is_stored_in(state: &State, segment: FileNumber) -> bool {
+    state.store.queues.values().any(|stored| stored.summary.segments.contains_key(&segment))
+}
+
 /// Like [`copy_tables`], for a checkpoint in the directory that has the tables.
 pub fn list_tables(state: &mut State, active_segment: FileNumber) -> Vec<Record<'static>> {
     state.store.freeze(&state.index, active_segment).records().collect()

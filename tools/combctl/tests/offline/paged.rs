@@ -1,6 +1,7 @@
 //! Commands that leave stored partitions on disk, and exports in log order.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use testkit::{Daemon, SMALL_FILES};
 use crate::ctl::{Said, ctl};
 use crate::lost_work::unowned;
 use crate::setups::{FIRST_SEGMENT, lane_on, small, target, write};
-use crate::tables::{PAGED, PARTITIONS, backed_up, fill, push_round, run, table};
+use crate::tables::{PAGED, PARTITIONS, backed_up, drain, fill, push_round, run, table};
 
 /// Each exported message as `partition:offset`, with a `!` if it repeats an id.
 fn places(data: &Path, lane: &Lane, flags: &[&str]) -> Vec<String> {
@@ -57,6 +58,39 @@ async fn selections_and_listings_cover_stored_partitions() {
     assert_eq!((column("queues", "messages"), column("groups", "waiting")), (vec![600], vec![599]));
     assert_eq!(column("queues", "bytes"), [column("partitions", "bytes").iter().sum::<u64>()]);
     assert_eq!(run(&data, &["inspect", "--queue", &lane.queue]).matches("\norder-").count(), 2 * PARTITIONS);
+}
+
+#[tokio::test]
+async fn changed_partitions_move_to_temporary_tables_without_changing_any_result() {
+    let (lane, data) = backed_up().await;
+    let lane = lane_on(Daemon::start_on(data.path(), SMALL_FILES), &lane);
+    // Each partition is changed again after it has moved, in sealed segments and in the active one.
+    for round in 1..6 {
+        push_round(&lane, round).await;
+    }
+    let first = lane.partition("order-7");
+    first.complete(&first.pop(2).await).await;
+    lane.api.daemon.kill();
+    let (data, (_home, backup)) = (lane.api.daemon.data(), target());
+    let limited = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_combctl"));
+        let said =
+            Said::of(command.env("COMB_MEMORY_PARTITIONS", "20").arg("--data").arg(&data).args(arguments));
+        assert_eq!(said.status, 0, "{said:?}");
+        said.out
+    };
+    let export = ["export", &lane.queue];
+    for arguments in [&export[..], &["inspect", "--queue", &lane.queue], &["verify"]] {
+        assert!(limited(arguments) == run(&data, arguments), "{arguments:?}");
+    }
+    limited(&["backup", backup.to_str().unwrap()]);
+    run(&backup, &["verify"]);
+    assert!(run(&backup, &export) == run(&data, &export));
+    let lane = lane_on(Daemon::start_on(&backup, SMALL_FILES), &lane);
+    assert!(metric(&lane.api, "queen_stored_partitions").await >= PARTITIONS as f64);
+    lane.partition("order-7").push(&["later"]).await;
+    lane.api.daemon.kill_and_restart_in_place();
+    assert_eq!(drain(&lane).await, 6 * PARTITIONS - 1);
 }
 
 #[tokio::test]

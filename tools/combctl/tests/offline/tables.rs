@@ -80,7 +80,7 @@ pub(crate) fn table(data: &Path) -> [String; 2] {
 }
 
 /// Consumes the queue, and returns the number of messages.
-async fn drain(lane: &Lane) -> usize {
+pub(crate) async fn drain(lane: &Lane) -> usize {
     let path = format!("/api/v1/pop/queue/{}?autoAck=true&batch=1000&partitions=64", lane.queue);
     let mut count = 0;
     loop {
