@@ -13,11 +13,12 @@ pub use crate::log::content::{Content, compress_segment};
 
 /// Partition tables, for offline commands.
 pub mod tables {
-    pub use crate::broker::runtime::start_memory::{Scope, recover_paged, recover_scoped};
+    pub use crate::broker::runtime::start_memory::{Scope, recover_paged, recover_scoped, replay_unchecked};
     pub use crate::broker::state::store::browse::{
         PartitionsBySegment, is_on_disk, load_letters, load_named, load_partitions, peek_partition,
         release_partitions,
     };
+    pub use crate::broker::state::store::expected::expected_messages;
     pub use crate::broker::state::store::offline::{
         TableFiles, copy_tables, is_stored_in, list_tables, load_contracted,
     };
@@ -47,15 +48,23 @@ pub fn estimate_sizes(index: &mut crate::index::Index, segment: crate::types::Fi
     index.set_unreadable(segment);
 }
 
-/// Like `index_file::gather`, with placeholders for the messages of `spans` that the frames lack.
+/// Like `index_file::gather`, with placeholders for the messages that the frames lack: those of the spans, and others up to the total.
 pub fn gather_index(
     fs: &crate::io::OsFs,
     layout: &crate::engine::Layout,
     (log, segment): (crate::types::LogId, crate::types::FileNumber),
     frames: impl Iterator<Item = std::io::Result<crate::log::walk::Found>>,
-    spans: &[crate::format::index::SpanRow],
+    expected: (&[crate::format::index::SpanRow], u64),
 ) -> std::io::Result<()> {
-    crate::engine::index_file::gather_spans(fs, layout, log, segment, frames, spans)
+    crate::engine::index_file::gather_spans(fs, layout, log, segment, frames, expected)
+}
+
+/// Checks every page of an index file.
+pub fn check_index(
+    file: view::ViewFile,
+    (log, segment): (crate::types::LogId, crate::types::FileNumber),
+) -> Result<(), crate::log::sealed::IndexError> {
+    crate::log::sealed::Sealed::open(file, log, segment)?.verify()
 }
 
 /// Passes each block of the index that a segment should have to `each`, and returns the number of its runs.

@@ -242,23 +242,25 @@ pub fn gather<F: Fs>(
     segment: FileNumber,
     frames: impl Iterator<Item = io::Result<Found>>,
 ) -> io::Result<()> {
-    gather_spans(fs, layout, log, segment, frames, &[])
+    gather_spans(fs, layout, log, segment, frames, (&[], 0))
 }
 
-/// Like [`gather`], with placeholders for the messages of `spans` that the frames lack.
+/// Like [`gather`], with placeholders for the messages of `spans` that the frames lack, and for as many deleted ones
+/// as make the total `messages`.
 pub(crate) fn gather_spans(
     fs: &impl Fs,
     layout: &Layout,
     log: LogId,
     segment: FileNumber,
     frames: impl Iterator<Item = io::Result<Found>>,
-    spans: &[SpanRow],
+    (spans, messages): (&[SpanRow], u64),
 ) -> io::Result<()> {
     let mut builder = Builder::new(log, segment);
     for found in frames {
         let _ = add_frame(&mut builder, &found?); // runs in front of the one that cannot be read are in
     }
     builder.fill_gaps(spans);
+    builder.fill_to(messages);
     store(fs, layout, segment, builder)
 }
 

@@ -120,6 +120,11 @@ impl Problem {
         Problem { remedy: remedy.into(), ..self }
     }
 
+    /// Takes the remedy and the runbook section of the problem that has caused this one.
+    pub(crate) fn caused_by(self, code: Code) -> Problem {
+        Problem { remedy: code.remedy().to_owned(), runbook: code.runbook(), ..self }
+    }
+
     pub(crate) fn forbidding_stop(self, forbids_stop: bool) -> Problem {
         Problem { forbids_stop, ..self }
     }

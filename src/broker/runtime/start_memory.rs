@@ -116,6 +116,21 @@ pub fn recover_scoped<F: Fs>(
     recover_within(fs, layout, settings, salt, progress, &mut guard, (version, Default::default()))
 }
 
+/// Applies the checkpoint and the log, without checking that the segments have all messages of the result.
+///
+/// # Errors
+/// They cannot be applied.
+#[cfg(feature = "unstable")]
+pub fn replay_unchecked(
+    fs: &impl Fs,
+    layout: &Layout,
+    settings: &EngineSettings,
+) -> Result<State, RecoveryError> {
+    let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
+    let mut guard = Guard::offline(fs, layout, &budget, LogId(0), version, Scope::Unlimited)?;
+    read_only(fs, layout, settings, &mut guard)
+}
+
 pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit) -> StartError {
     let needed = Limit::needed_for(state_bytes);
     let text = format!(

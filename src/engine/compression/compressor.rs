@@ -258,7 +258,11 @@ impl<F: Fs> Compressor<F> {
                 let cause = format!("segment {} could not be compressed: {error}", id.segment);
                 // `/health` is public, so it does not show where the data directory is.
                 let cause = cause.replace(&format!("{}/", self.layout.root().display()), "");
-                self.meters.problems.note(Code::CompressionFailing.because(cause));
+                let problem = Code::CompressionFailing.because(cause);
+                self.meters.problems.note(match error.kind() {
+                    io::ErrorKind::InvalidData => problem.split_remedy().caused_by(Code::Corrupt),
+                    _ => problem,
+                });
             }
         }
         self.publish();

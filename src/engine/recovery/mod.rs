@@ -327,7 +327,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         self.index_segments()?;
         self.replay()?;
         self.check_written()?;
-        let is_complete = recovery
+        let is_complete = self
             .check_caught_up()
             .and_then(|()| self.machine.verify().map_err(|error| self.incomplete(error)))
             .and_then(|()| self.check_rebuilt());

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::format::BLOCK_BYTES;
 use crate::format::run::Packing;
-use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset};
+use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
 
 /// Collects runs in commit order and writes the file.
 #[derive(Debug)]
@@ -45,8 +45,9 @@ impl Builder {
     /// placeholder points at the first frame header, where no run can be, so reading it reports corruption.
     pub(crate) fn fill_gaps(&mut self, spans: &[SpanRow]) {
         let known = self.runs.iter().filter(|run| !run.bare);
-        let known: BTreeMap<_, _> =
-            known.map(|run| ((run.partition, run.base), (run.count, run.created))).collect();
+        let known: BTreeMap<_, _> = known
+            .map(|run| ((run.partition, run.base), (Offset(run.base.0 + u64::from(run.count)), run.created)))
+            .collect();
         for span in spans.iter().filter(|span| !span.bare) {
             let mut run = RunRow {
                 partition: span.partition,
@@ -61,13 +62,28 @@ impl Builder {
                 packing: Packing::from_kib(0),
             };
             while run.base < span.end {
-                if let Some(&(count, created)) = known.get(&(run.partition, run.base)) {
-                    (run.base, run.created) = (Offset(run.base.0 + u64::from(count)), created);
+                // Retention can begin a span in the middle of a run.
+                let before = known.range((run.partition, Offset(0))..=(run.partition, run.base)).next_back();
+                if let Some((_, &(end, created))) = before.filter(|(_, (end, _))| *end > run.base) {
+                    (run.base, run.created) = (end, created);
                 } else {
                     self.push_run(run, &[(IdHash(run.base.0.into()), MessageId(0))]);
                     run.base = run.base.next();
                 }
             }
+        }
+    }
+
+    /// Adds placeholders that belong to no partition, until the index has this many messages with payloads.
+    pub(crate) fn fill_to(&mut self, messages: u64) {
+        const UNUSED: PartitionId = PartitionId(1 << 62);
+        let known: u64 = self.runs.iter().filter(|run| !run.bare).map(|run| u64::from(run.count)).sum();
+        if known < messages {
+            self.fill_gaps(&[SpanRow::placeholder(
+                UNUSED,
+                Offset(0)..Offset(messages - known),
+                Default::default(),
+            )]);
         }
     }
 

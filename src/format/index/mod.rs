@@ -78,6 +78,18 @@ pub struct SpanRow {
     pub bare: bool,
 }
 
+impl SpanRow {
+    /// Messages whose runs are unknown, with the times of the first and the last one.
+    pub(crate) fn placeholder(
+        partition: PartitionId,
+        offsets: std::ops::Range<Offset>,
+        (first_created, last_logged): (WallTime, LogTime),
+    ) -> SpanRow {
+        let (base, end) = (offsets.start, offsets.end);
+        SpanRow { partition, base, end, first_run: 0, runs: 0, first_created, last_logged, bare: false }
+    }
+}
+
 /// One message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdRow {

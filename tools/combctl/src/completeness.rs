@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::inspect::add;
-use crate::output::warn;
+use crate::output::{Output, warn};
 use crate::progress::Progress;
+use crate::spool::Spool;
 use crate::unreadable::Unreadable;
 use crate::{remote, table};
 
@@ -41,6 +42,7 @@ impl Completeness {
         target: &Path,
         log: Option<LogId>,
         corrupt: &[FileNumber],
+        output: &Output,
         document: &mut Value,
     ) -> Result<Completeness, Failure> {
         let damaged = corrupt.iter().map(|segment| (*segment, None)).collect();
@@ -55,7 +57,7 @@ impl Completeness {
         if rows.is_empty() {
             result.text += "it is self-contained\n";
         }
-        let (count, ranges) = result.name_messages(target)?;
+        let (count, ranges) = result.name_messages(target, output)?;
         result.outage = remote::check_reachable().err().map(|error| error.to_string());
         add(document, "selfContained", rows.is_empty().into());
         add(document, "remote", rows.into());
@@ -124,8 +126,8 @@ impl Completeness {
         Ok(missing)
     }
 
-    /// Returns the number of unreadable messages, and their ranges.
-    fn name_messages(&mut self, target: &Path) -> Result<(u64, Vec<Value>), Failure> {
+    /// Returns the number of unreadable messages, and their ranges if the output is JSON.
+    fn name_messages(&mut self, target: &Path, output: &Output) -> Result<(u64, Vec<Value>), Failure> {
         if self.damaged.is_empty() {
             return Ok((0, Vec::new()));
         }
@@ -139,10 +141,20 @@ impl Completeness {
             }
         }
         self.has_loss |= all.count() > 0;
-        self.text.extend(
-            all.phrases(state).iter().map(|phrase| format!("cannot be read: {}\n", escape::text(phrase))),
-        );
-        Ok((all.count(), all.rows(&mut messages, state)))
+        if output.is_json {
+            return Ok((all.count(), all.rows(&mut messages, state)));
+        }
+        let line = |phrase: String| format!("cannot be read: {}\n", escape::text(&phrase));
+        let save = || -> Result<String, Failure> {
+            let mut list = Spool::beside(target, ".lost.txt")?;
+            all.phrases(state).try_for_each(|phrase| list.append(&line(phrase), 1))?;
+            list.finish()?;
+            Ok(format!("{} lists all", list.path.display()))
+        };
+        let rest = all.is_long().then(save).and_then(Result::ok);
+        let rest = rest.as_deref().unwrap_or("`combctl --json verify` on the new directory lists all");
+        self.text.extend(all.summary(state, rest).into_iter().map(line));
+        Ok((all.count(), Vec::new()))
     }
 
     /// The first line of a report, without its end.

@@ -196,7 +196,7 @@ fn report(
     let new_log = Some(copy.log()).filter(|log| *log != directory.log());
     drop(copy);
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
-    let checked = Completeness::check(target, new_log, &corrupt, &mut document)?;
+    let checked = Completeness::check(target, new_log, &corrupt, output, &mut document)?;
     match output.is_json {
         true => {
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
@@ -404,7 +404,7 @@ impl Copy<'_> {
         // It is damaged as well, or gone: what the segment still says of itself is all there is.
         let path = self.from.layout.path(FileKind::Segment, segment);
         let frames = headed(self.from.view.open(&path, OpenMode::Read)?, self.from.log(), segment)?;
-        Ok(comb::unstable::gather_index(&self.fs, &self.to, (self.log, segment), frames, &spans)?)
+        Ok(comb::unstable::gather_index(&self.fs, &self.to, (self.log, segment), frames, (&spans, 0))?)
     }
 
     /// Copies a segment: frames sealed for the new log, at the same places. The first damaged stretch, if any; what is there

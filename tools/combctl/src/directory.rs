@@ -321,7 +321,7 @@ pub(crate) fn last_in_a_row(layout: &Layout, block: &Superblock, known: &Horizon
 }
 
 /// Has a view show this superblock, whatever is on disk.
-fn freeze(view: &View, layout: &Layout, block: &Superblock) -> io::Result<()> {
+pub(crate) fn freeze(view: &View, layout: &Layout, block: &Superblock) -> io::Result<()> {
     let path = layout.superblock();
     let file = match view.open(&path, OpenMode::Write) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => view.open(&path, OpenMode::Create)?,

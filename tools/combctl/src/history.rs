@@ -2,15 +2,17 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use comb::engine::{Layout, history};
-use comb::format::checkpoint::Decoder;
+use comb::format::checkpoint::{CheckpointInfo, Decoder};
 use comb::format::delta::Delta;
 use comb::format::file_header::FileKind;
 use comb::format::superblock::Superblock;
 use comb::io::{Entry, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
+use comb::types::{LogId, Seq};
 
 use crate::failure::Failure;
 use crate::view::{Horizon, Retired, View};
@@ -67,16 +69,7 @@ pub(crate) fn hide_obsolete(
     layout: &Layout,
     block: &Superblock,
 ) -> Result<(), Failure> {
-    let file = View::new(horizon.clone()).open(&layout.checkpoint(block.checkpoint), OpenMode::Read)?;
-    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-    let mut decoder = Decoder::new(read, file.bytes()?, block.log, block.checkpoint)?;
-    let mut dropped = Vec::new();
-    decoder.for_each(|delta| {
-        if let Delta::SegmentsDropped { first, last } = delta {
-            dropped.push(first.0..=last.0);
-        }
-        Ok(())
-    })?;
+    let (info, dropped) = dropped_segments(&View::new(horizon.clone()), layout, block.log, block.checkpoint)?;
     let mut hide = |kind, is_obsolete: &dyn Fn(u64) -> bool| {
         if let Some(entries) = horizon.listings.get_mut(&layout.dir(kind)) {
             entries.retain(|entry| {
@@ -84,10 +77,29 @@ pub(crate) fn hide_obsolete(
             });
         }
     };
-    let info = decoder.info();
     hide(FileKind::Cursor, &|number| number < info.cursor_file);
     hide(FileKind::Segment, &|number| {
         number < info.segment.0 && dropped.iter().any(|range| range.contains(&number))
     });
     Ok(())
+}
+
+/// What a checkpoint says about itself, and the numbers of the segments that it records as deleted.
+pub(crate) fn dropped_segments(
+    view: &View,
+    layout: &Layout,
+    log: LogId,
+    checkpoint: Seq,
+) -> Result<(CheckpointInfo, Vec<RangeInclusive<u64>>), Failure> {
+    let file = view.open(&layout.checkpoint(checkpoint), OpenMode::Read)?;
+    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+    let mut decoder = Decoder::new(read, file.bytes()?, log, checkpoint)?;
+    let mut dropped = Vec::new();
+    decoder.for_each(|delta| {
+        if let Delta::SegmentsDropped { first, last } = delta {
+            dropped.push(first.0..=last.0);
+        }
+        Ok(())
+    })?;
+    Ok((*decoder.info(), dropped))
 }

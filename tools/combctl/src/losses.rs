@@ -43,7 +43,7 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_minimum && self.messages == 0 {
-            return f.write_str("no message of the commits that can be checked");
+            return f.write_str("an unknown number of messages");
         }
         let count = format!("{} message{}", self.messages, if self.messages == 1 { "" } else { "s" });
         match self.is_minimum {

@@ -41,6 +41,7 @@ mod losses;
 mod lost_work;
 mod manual;
 mod member;
+mod mend;
 mod messages;
 mod ndjson;
 mod output;

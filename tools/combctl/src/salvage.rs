@@ -6,7 +6,6 @@
 //!
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -30,13 +29,14 @@ use serde_json::{Value, json};
 
 use crate::completeness::Completeness;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
-use crate::directory::{Directory, MadeUp, checkpoint_info, last_in_a_row};
+use crate::directory::{Directory, checkpoint_info, last_in_a_row};
 use crate::export::Message;
 use crate::failure::Failure;
 use crate::keys::KeySource;
 use crate::losses;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member::{self, Until};
+use crate::mend::{Mended, mend};
 use crate::messages::Messages;
 use crate::output::{Output, relative, warn};
 use crate::partitions::Loading;
@@ -67,13 +67,12 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
     };
     name_newest(&layout, &mut block);
-    let mended = mend(&layout, &block)?;
-    let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
-    let find = || match newest(&layout, &block, &made_up)?.map(|data| member::extend(data, Until::End)) {
+    let (mended, known) = mend(&layout, &block)?;
+    let find = || match newest(&layout, &block, &known)?.map(|data| member::extend(data, Until::End)) {
         Ok(Ok(directory)) => Ok(Ok(directory)),
         Ok(Err(error)) => {
             warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
-            newest(&layout, &block, &made_up)
+            newest(&layout, &block, &known)
         }
         Err(why) => Ok(Err(why)),
     };
@@ -102,7 +101,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         found.as_ref().map(|it| lost_rows(&layout, &block, it.report.checkpoint)).unwrap_or_default();
     let mut in_doubt = match &mut found {
         Ok(directory) if may_lack_commits(directory, &mended) || !tables.is_empty() => {
-            LostWork::mark(directory, &made_up)?
+            LostWork::mark(directory, &known.made_up)?
         }
         _ => LostWork::default(),
     };
@@ -118,7 +117,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     let (mut restored, damaged) = restored.unzip();
     let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
-    let mut rest = Rest::new(&layout, &block, made_up, spools);
+    let mut rest = Rest::new(&layout, &block, known, spools);
     crate::scan::redo(&rest.view, &layout, &block)?;
     for Mended { path, lost: (from, to), why, .. } in &mended {
         rest.lose(path, *from, *to, why);
@@ -255,75 +254,6 @@ fn make_up(layout: &Layout) -> Result<Superblock, Failure> {
     })
 }
 
-/// A segment or cursor file that is missing or too short, or whose header is damaged.
-struct Mended {
-    path: PathBuf,
-    /// The header that it is read with.
-    header: FileHeader,
-    /// From this byte to that one it has nothing to read.
-    lost: (u64, u64),
-    why: String,
-}
-
-/// Finds such files, and headers for them. Frames are looked for behind them as behind any damage.
-fn mend(layout: &Layout, block: &Superblock) -> Result<Vec<Mended>, Failure> {
-    let disk = OsFs::buffered();
-    let mut mended = Vec::new();
-    for kind in [FileKind::Segment, FileKind::Cursor] {
-        let numbers = layout.numbers(&disk, kind)?.0;
-        let (mut template, mut broken) = (None, Vec::new());
-        for number in numbers.iter().copied() {
-            let path = layout.path(kind, number);
-            let file = Content::open(&disk, &path, OpenMode::Read)?;
-            let bytes = file.bytes()?;
-            let own = file.read_at(0, BLOCK_BYTES).ok();
-            let own = own.and_then(|bytes| FileHeader::decode(&bytes, kind, number).ok());
-            match Walk::open(file, block.log, kind, number) {
-                Ok(walk) => template = Some(*walk.header()),
-                Err(error) => {
-                    broken.push((number, own.filter(|own| own.log == block.log), bytes, error.to_string()))
-                }
-            }
-        }
-        let mut wanted = needed(layout, block, kind, numbers.first(), template.as_ref());
-        if kind == FileKind::Segment {
-            // An index goes with its segment, so one that is alone misses it.
-            wanted.extend(layout.indexes(&disk)?);
-        }
-        let missing = wanted.into_iter().filter(|number| numbers.binary_search(number).is_err());
-        broken.extend(missing.map(|number| (number, None, 0, "the file is missing".to_owned())));
-        for (number, own, bytes, why) in broken {
-            let Some(header) = own.or(template) else { continue };
-            let header = FileHeader { number, ..header };
-            let lost = match bytes < header.file_bytes {
-                true => (bytes, header.file_bytes),
-                false => (0, BLOCK_BYTES as u64),
-            };
-            mended.push(Mended { path: layout.path(kind, number), header, lost, why });
-        }
-    }
-    Ok(mended)
-}
-
-/// Files that must be there, up to the last one with a header: a daemon removes only what is in front of its checkpoints.
-fn needed(
-    layout: &Layout,
-    block: &Superblock,
-    kind: FileKind,
-    oldest: Option<&FileNumber>,
-    last: Option<&FileHeader>,
-) -> BTreeSet<FileNumber> {
-    let info = |seq| checkpoint_info(&OsFs::buffered(), layout, block.log, seq).ok();
-    let mut whole = [block.checkpoint, block.previous_checkpoint].into_iter().filter_map(info);
-    let first = match kind {
-        FileKind::Cursor => whole.next().map(|info| FileNumber(info.cursor_file)),
-        FileKind::Segment | FileKind::Checkpoint => whole.next_back().map(|info| info.segment),
-    };
-    let first = first.or(oldest.copied().filter(|_| block.checkpoint == Seq(0)));
-    let Some((first, last)) = first.zip(last) else { return BTreeSet::new() };
-    (first.0..=last.number.max(first).0).map(FileNumber).collect()
-}
-
 /// The state at the newest moment that has nothing damaged in front of it, or why there is none.
 ///
 /// # Errors
@@ -331,10 +261,9 @@ fn needed(
 fn newest(
     layout: &Layout,
     block: &Superblock,
-    made_up: &MadeUp,
+    known: &Horizon,
 ) -> Result<Result<Directory, String>, Failure> {
     // With a horizon, even if nothing is behind it, this superblock is the one that is seen.
-    let known = Horizon { made_up: made_up.clone(), ..Horizon::default() };
     let (mut damaged, mut why) = match Directory::recover(layout.clone(), *block, None, Some(known.clone())) {
         Ok(directory) => return Ok(Ok(directory)),
         Err(Failure::Refused { seq, why }) => (seq, why),
@@ -349,11 +278,11 @@ fn newest(
             None => {
                 let named = [block.checkpoint, block.previous_checkpoint].into_iter().find(is_whole);
                 let (checkpoint, previous_checkpoint) = (named.unwrap_or_default(), Seq(0));
-                last_in_a_row(layout, &Superblock { checkpoint, previous_checkpoint, ..block }, &known)?.0
+                last_in_a_row(layout, &Superblock { checkpoint, previous_checkpoint, ..block }, known)?.0
             }
         };
         while seq > 0 {
-            match Directory::at(layout.clone(), block, None, Seq(seq), &known) {
+            match Directory::at(layout.clone(), block, None, Seq(seq), known) {
                 Ok(directory) => return Ok(Ok(directory)),
                 Err(Failure::Refused { seq: damaged, why: text }) => {
                     why = text;
@@ -398,14 +327,14 @@ impl<'a> Rest<'a> {
     fn new(
         layout: &'a Layout,
         block: &'a Superblock,
-        made_up: MadeUp,
+        known: Horizon,
         [saved, contracted]: [Spool; 2],
     ) -> Rest<'a> {
         let (queues, partitions) = Default::default();
         Rest {
             layout,
             block,
-            view: View::new(Horizon { made_up, ..Horizon::default() }),
+            view: View::new(known),
             saved,
             contracted,
             has_contracts: false,
@@ -661,6 +590,7 @@ impl<'a> Rest<'a> {
                 target,
                 Some(crate::directory::identify(target)?.1.log),
                 corrupt,
+                output,
                 &mut document,
             )
         };
@@ -702,7 +632,7 @@ impl<'a> Rest<'a> {
                 field("why")
             );
         }
-        if loss.messages > 0 {
+        if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
         }
         output.text(&(text + &self.in_doubt.text()))?;

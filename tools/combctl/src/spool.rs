@@ -1,4 +1,5 @@
-//! A file of salvaged messages in the format of `export`. It is created with its first message.
+//! A file beside a new directory, with salvaged messages in the format of `export` or a list of lost ones. It is created
+//! with its first line.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};

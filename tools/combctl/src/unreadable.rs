@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use crate::messages::Messages;
 use crate::partitions::{BATCH, load_only};
 
+/// The partitions that a text names.
+const SHOWN_PARTITIONS: usize = 20;
+
 /// For each partition, ascending ranges of offsets that do not touch.
 #[derive(Default)]
 pub(crate) struct Unreadable(BTreeMap<PartitionId, Vec<Range<u64>>>);
@@ -87,9 +90,26 @@ impl Unreadable {
         self.0.values().flatten().map(|range| range.end - range.start).sum()
     }
 
+    /// Whether `summary` omits partitions.
+    pub(crate) fn is_long(&self) -> bool {
+        self.0.len() > SHOWN_PARTITIONS
+    }
+
+    /// The first phrases. If there are more, the last one counts them and ends with `rest`, which says where they are.
+    pub(crate) fn summary(&self, state: &State, rest: &str) -> Vec<String> {
+        let more = self.is_long().then(|| {
+            format!(
+                "messages of {} more partitions ({} messages in all); {rest}",
+                self.0.len() - SHOWN_PARTITIONS,
+                self.count()
+            )
+        });
+        self.phrases(state).take(SHOWN_PARTITIONS).chain(more).collect()
+    }
+
     /// One phrase per partition, such as `offsets 1, 3 to 7 of partition eu of queue orders`.
-    pub(crate) fn phrases(&self, state: &State) -> Vec<String> {
-        let phrase = |(id, ranges): (&PartitionId, &Vec<Range<u64>>)| {
+    pub(crate) fn phrases(&self, state: &State) -> impl Iterator<Item = String> {
+        let phrase = move |(id, ranges): (&PartitionId, &Vec<Range<u64>>)| {
             let mut text = format!("offsets {}", ranges.iter().map(span).collect::<Vec<_>>().join(", "));
             let (queue, partition) = names(state, *id);
             let _ = match partition {
@@ -99,7 +119,7 @@ impl Unreadable {
             text.extend(queue.map(|queue| format!(" of queue {queue}")));
             text
         };
-        self.0.iter().map(phrase).collect()
+        self.0.iter().map(phrase)
     }
 
     /// One row per range, with the consumer groups whose next message is in it.

@@ -27,6 +27,7 @@ use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
 use crate::failure::Failure;
 use crate::index::{Difference, compare};
 use crate::losses::{self, Loss};
+use crate::mend::{Mended, mend};
 use crate::messages::Messages;
 use crate::output::{Output, relative};
 use crate::partitions::Loading;
@@ -89,6 +90,10 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     if directory.is_none() {
         crate::scan::redo(&view, &layout, &superblock)?;
     }
+    let (mended, stand_ins) = match directory.is_none() && !is_live {
+        true => mend(&layout, &superblock)?,
+        false => Default::default(),
+    };
     let messages = Messages::new(&layout, &view, superblock.log);
     let mut check = Check {
         layout,
@@ -102,6 +107,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         messages,
         unpaired: BTreeMap::new(),
         truncated: MadeUp::new(),
+        stand_ins,
         lost: Loss::default(),
         unreadable: Unreadable::default(),
         has_stubs: false,
@@ -112,7 +118,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.tables(&superblock);
     check.tail()?;
     check.cursor_files()?;
-    check.segments()?;
+    check.segments(&mended)?;
     let report = check.report(refused.as_deref());
     remote::check_reachable().map(|()| report)
 }
@@ -133,6 +139,8 @@ struct Check {
     unpaired: BTreeMap<FileNumber, (u64, String)>,
     /// Truncated files, which are read at their full size to count what is left in them.
     truncated: MadeUp,
+    /// If a start would be refused: the headers and indexes with which `salvage` reads the directory.
+    stand_ins: Horizon,
     lost: Loss,
     unreadable: Unreadable,
     has_stubs: bool,
@@ -377,7 +385,7 @@ impl Check {
     }
 
     /// Every frame and message of every segment that counts, and its index.
-    fn segments(&mut self) -> Result<(), Failure> {
+    fn segments(&mut self, mended: &[Mended]) -> Result<(), Failure> {
         let numbers = self.layout.numbers(&self.view, FileKind::Segment)?.0;
         // One that is missing is no damage: a start builds it, as the recovery in memory did.
         let indexes = self.layout.indexes(&OsFs::buffered())?;
@@ -390,7 +398,10 @@ impl Check {
             if self.offloaded(number)? {
                 continue;
             }
-            let Some(mut walk) = self.walk(FileKind::Segment, number)? else { continue };
+            let Some(mut walk) = self.walk(FileKind::Segment, number)? else {
+                self.index_alone(number);
+                continue;
+            };
             let mut damage = None;
             loop {
                 match walk.next_frame()? {
@@ -409,6 +420,19 @@ impl Check {
                 Some((position, what)) => {
                     let cost = self.lost_in(number, None)?;
                     self.find(&path, position, what, cost);
+                    self.index_alone(number);
+                }
+                None if self.stand_ins.held.contains_key(&self.layout.index(number))
+                    && self.count_lost(number)?.messages > 0 =>
+                {
+                    let cost = self.lost_in(number, None)?;
+                    self.find(
+                        &path,
+                        walk.resume().position,
+                        "the segment ends here, but it had more messages",
+                        cost,
+                    );
+                    self.index_alone(number);
                 }
                 None if indexes.contains(&number) => {
                     self.index(number, walk.resume().position)?;
@@ -422,10 +446,14 @@ impl Check {
             }
         }
         // A daemon removes the index before its segment.
-        for number in indexes.into_iter().filter(|number| numbers.binary_search(number).is_err()) {
+        let needed =
+            mended.iter().filter(|file| file.header.kind == FileKind::Segment).map(|file| file.header.number);
+        let needed: std::collections::BTreeSet<_> = needed.chain(indexes).collect();
+        for number in needed.into_iter().filter(|number| numbers.binary_search(number).is_err()) {
             if self.directory.is_none() {
                 let cost = self.lost_in(number, None)?;
                 self.find(&self.layout.path(FileKind::Segment, number), 0, "the file is missing", cost);
+                self.index_alone(number);
             }
         }
         Ok(())
@@ -479,11 +507,28 @@ impl Check {
         Ok(())
     }
 
+    /// Checks the index of a corrupt or missing segment, which cannot be compared with a new one.
+    fn index_alone(&mut self, segment: FileNumber) {
+        let path = self.layout.index(segment);
+        let Ok(file) = self.view.unchanged().open(&path, OpenMode::Read) else { return };
+        self.count(path.metadata().map_or(0, |meta| meta.len()));
+        if let Err(error) = comb::unstable::check_index(file, (self.log, segment)) {
+            let cost = "reads of the segment's valid messages can fail, and `combctl reindex` cannot help; stop the daemon and run `combctl salvage`";
+            self.find(&path, 0, error, cost);
+        }
+    }
+
+    /// The loss in a segment if a start would be refused.
+    fn count_lost(&self, segment: FileNumber) -> Result<Loss, Failure> {
+        let mut horizon = self.stand_ins.clone();
+        horizon.made_up.extend(self.truncated.clone());
+        losses::count(&self.layout, &View::new(horizon), self.log, [segment])
+    }
+
     /// Which messages of a damaged segment cannot be read any more.
     fn lost_in(&mut self, segment: FileNumber, remote: Option<&CopyCheck>) -> Result<String, Failure> {
         let Some(directory) = &mut self.directory else {
-            let view = View::new(Horizon { made_up: self.truncated.clone(), ..Horizon::default() });
-            let loss = losses::count(&self.layout, &view, self.log, [segment])?;
+            let loss = self.count_lost(segment)?;
             self.lost = self.lost.plus(loss);
             return Ok(format!("{loss}; a start is refused"));
         };
@@ -497,7 +542,10 @@ impl Check {
         let text = match lost.count() {
             0 if self.lost.is_minimum => "an unknown number of messages".to_owned(),
             0 => "no message that is still needed".to_owned(),
-            _ => format!("cannot be read any more: {}", lost.phrases(&directory.state).join("; ")),
+            _ => format!(
+                "cannot be read any more: {}",
+                lost.summary(&directory.state, "`combctl --json verify` lists all").join("; ")
+            ),
         };
         self.lost.messages += lost.count();
         self.unreadable.extend(lost);
@@ -535,7 +583,7 @@ impl Check {
         if self.has_stubs && remote::segments().is_ok_and(RemoteSegments::is_quick) {
             text += remote::QUICK_NOTE;
         }
-        if self.lost.messages > 0 {
+        if self.lost.messages > 0 || self.lost.is_minimum {
             let _ = writeln!(text, "LOST      {}", self.lost);
         }
         let verdict = if is_whole { "nothing is damaged" } else { "damaged files found" };

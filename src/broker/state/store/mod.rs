@@ -13,6 +13,8 @@ mod access;
 pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
+#[cfg(feature = "unstable")]
+pub(crate) mod expected;
 mod flush;
 pub(in crate::broker) mod focus;
 mod letters;

@@ -122,7 +122,8 @@ async fn a_corrupt_segment_is_not_compressed() {
     let (daemon, lane, _) = written("corrupt").await;
     write(&daemon.data(), FIRST_SEGMENT, 50_000, b"corrupt!");
     compress(&daemon, SECOND_SEGMENT);
-    testkit::problems::expect(&lane.api, "compression_failing").await;
+    let problem = testkit::problems::expect(&lane.api, "compression_failing").await;
+    assert_eq!(problem["runbook"], "docs/RUNBOOKS.md#corruption");
     assert!(!is_compressed(&daemon.data(), FIRST_SEGMENT));
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,8 +135,9 @@ async fn the_older_checkpoint_stands_in_where_the_newest_one_needs_what_is_gone(
         assert!(older <= last, "{older}, {newest}: {said:?}");
         // If the checkpoint's commit was the last one in its cursor file, no later commit needs that file.
         if last > newest {
-            assert!(gone.starts_with("cursors/"), "{newest}: {said:?}");
-            assert!(messages(&target, &lane.queue) == messages(&daemon.data(), &lane.queue), "{said:?}");
+            let lost = messages(&daemon.data(), &lane.queue).len() - messages(&target, &lane.queue).len();
+            assert_eq!(said.json()["lostMessages"], lost, "{said:?}");
+            assert_eq!(lost == 0, gone.starts_with("cursors/"), "{said:?}");
         }
     }
 }
@@ -149,37 +149,71 @@ async fn a_segment_whose_index_is_damaged_as_well_costs_what_cannot_be_read() {
     let all = messages(&daemon.data(), &lane.queue).len();
     // The payload of one message, and the header of the run of a hundred.
     let header = 4096 + 128 + 10;
-    for (position, is_restored, lost) in
-        [(SECOND_PAYLOAD, true, 1), (header, true, 100), (header, false, 100)]
-    {
-        let damaged = copy(&daemon.data());
+    // Block 2 has the spans, which a start needs. Block 3 has only ids.
+    for (position, block, lost) in [(SECOND_PAYLOAD, 3, 1), (header, 3, 100), (header, 2, 100)] {
+        let (damaged, index) = (copy(&daemon.data()), FIRST_SEGMENT.replace(".seg", ".idx"));
         write(damaged.path(), FIRST_SEGMENT, position, b"!");
-        // Block 2 has the spans, which a start and a restore need. Block 3 has only ids.
-        let block = if is_restored { 3 } else { 2 };
-        write(damaged.path(), &FIRST_SEGMENT.replace(".seg", ".idx"), block * 4096 + 100, b"damage");
-        assert_eq!(ctl(damaged.path(), &["inspect"]).status == 0, is_restored);
-        let (home, target, said) = salvage(damaged.path());
+        write(damaged.path(), &index, block * 4096 + 100, b"damage");
+        assert_eq!(ctl(damaged.path(), &["inspect"]).status == 0, block == 3);
+        let findings = ctl(damaged.path(), &["--json", "verify"]).json()["findings"].clone();
+        assert_eq!([&findings[0]["file"], &findings[1]["file"]], [FIRST_SEGMENT, &index], "{findings}");
+        let (_home, target, said) = salvage(damaged.path());
         let report = said.json();
-        assert_eq!((said.status, target.exists()), (1, is_restored), "{said:?}");
-        let saved = match is_restored {
-            true => messages(&target, &lane.queue).len(),
-            false => {
-                let reason = report["notRestored"].as_str().unwrap();
-                assert!(reason.contains(damaged.path().join(FIRST_SEGMENT).to_str().unwrap()), "{reason}");
-                // The target's name is a word of the reason.
-                let mut beside = Command::new(env!("CARGO_BIN_EXE_combctl"));
-                beside.current_dir(home.path()).arg("--data").arg(damaged.path()).args(["salvage", "backup"]);
-                let told = String::from_utf8(beside.output().unwrap().stdout).unwrap();
-                assert!(told.contains(reason), "{told}");
-                usize::try_from(report["messages"].as_u64().unwrap()).unwrap()
-            }
-        };
-        assert_eq!(saved, all - lost, "{said:?}");
-        assert!(
-            report["lost"].as_array().unwrap().iter().any(|lost| lost["file"] == FIRST_SEGMENT),
-            "{report}"
-        );
+        assert_eq!((said.status, &report["lostMessages"]), (1, &json!(lost)), "{said:?}");
+        assert_eq!(messages(&target, &lane.queue).len(), all - lost, "{said:?}");
+        assert_eq!(report["lost"][0]["file"], FIRST_SEGMENT, "{report}");
     }
+}
+
+#[tokio::test]
+async fn a_lost_segment_costs_as_much_without_its_index_as_with_it() {
+    let (daemon, lane) = small("unindexed");
+    lane.partition("small").push(&["a", "b"]).await;
+    testkit::letters::fail(&Lane::on(Arc::clone(&daemon), "failed"), 0..1).await;
+    let acked = lane.partition("acked");
+    fill_until(&lane, || daemon.data().join(FIRST_SEGMENT).with_extension("idx").exists()).await;
+    acked.push(&["done", "waiting"]).await;
+    acked.complete(&acked.pop(1).await).await;
+    fill(&lane).await;
+    daemon.terminate(Duration::from_secs(20));
+    let (_, with_tables) = crate::tables::backed_up().await;
+    let hurts: [fn(&Path); 3] = [
+        |path| fs::remove_file(path).unwrap(),
+        |path| fs::File::options().write(true).open(path).unwrap().set_len(200_000).unwrap(),
+        |path| write(path.parent().unwrap(), path.to_str().unwrap(), 200_000, &vec![0; 800_000]),
+    ];
+    for (data, has_acks) in [(daemon.data(), true), (with_tables.path().to_owned(), false)] {
+        for (case, hurt) in hurts.iter().enumerate() {
+            let damaged = copy(&data);
+            hurt(&damaged.path().join(FIRST_SEGMENT));
+            let expected = salvage(damaged.path()).2.json();
+            fs::remove_file(damaged.path().join(FIRST_SEGMENT).with_extension("idx")).unwrap();
+            let (_home, target, said) = salvage(damaged.path());
+            let verified = ctl_still(damaged.path(), &["--json", "verify"]).json();
+            for field in ["lastSeq", "messages", "unreadable", "lostMessages", "lostMessagesIsMinimum"] {
+                assert_eq!(said.json()[field], expected[field], "case {case}, {field}: {said:?}");
+            }
+            assert!(said.status == 1 && expected["lostMessages"].as_u64() > Some(0), "{said:?}");
+            assert_eq!(verified["lostMessages"], expected["lostMessages"], "case {case}: {verified}");
+            assert_eq!(verified["findings"][0]["file"], FIRST_SEGMENT, "case {case}: {verified}");
+            if has_acks && case == 0 {
+                let lane = lane_on(Daemon::start_on(&target, SMALL_FILES), &lane);
+                assert_eq!(lane.partition("acked").ids().await, ["waiting"]);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_long_list_of_lost_messages_goes_to_a_file() {
+    let ((_, data), (_home, target)) = (crate::tables::backed_up().await, crate::setups::target());
+    fs::remove_file(data.path().join(FIRST_SEGMENT)).unwrap();
+    let said = ctl(data.path(), &["salvage", target.to_str().unwrap()]);
+    assert!(said.out.lines().count() < 30 && said.out.contains("copy.lost.txt lists all"), "{said:?}");
+    let list = fs::read_to_string(target.with_extension("lost.txt")).unwrap();
+    assert_eq!(list.matches("of partition order-").count(), crate::tables::PARTITIONS);
+    let said = ctl(&target, &["verify"]);
+    assert!(said.out.len() < 3000 && said.out.contains("more partitions"), "{said:?}");
 }
 
 #[tokio::test]

@@ -313,7 +313,7 @@ async fn a_running_daemon_keeps_the_files_that_rebuild_a_lost_table() {
     assert!(expect(&lane.api, "corrupt").await["remedy"].as_str().unwrap().contains("restart"));
     eventually(async || {
         lane.api.push_items(json!([{"queue": "more", "payload": "x".repeat(400_000)}])).await;
-        daemon.log().contains("a checkpoint would delete").then_some(())
+        daemon.log_tail().contains("a checkpoint would delete").then_some(())
     })
     .await;
     daemon.kill();

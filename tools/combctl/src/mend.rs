@@ -1,0 +1,181 @@
+//! Stand-ins for lost file headers and indexes, with which recovery and the count of losses can read a corrupt directory.
+//!
+//! The index of a corrupt segment cannot be rebuilt from it. It is made in two passes instead: first from the readable runs
+//! alone, and then with a placeholder for each message that the recovered state expects there. Reading a placeholder
+//! reports corruption, so from then on the segment is like any corrupt one whose index has survived.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use comb::config::Config;
+use comb::engine::Layout;
+use comb::format::file_header::{FileHeader, FileKind};
+use comb::format::frame::FrameKind;
+use comb::format::index::SpanRow;
+use comb::format::superblock::Superblock;
+use comb::io::{BLOCK_BYTES, DirectFile, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, create_data_dir};
+use comb::log::walk::Walk;
+use comb::types::{FileNumber, LogId, Seq};
+use comb::unstable::tables::{expected_messages, replay_unchecked};
+use comb::unstable::{Content, check_index, gather_index};
+use comb::wiring::broker_settings;
+
+use crate::directory::{checkpoint_info, freeze};
+use crate::failure::Failure;
+use crate::history::dropped_segments;
+use crate::scan::headed;
+use crate::view::{Horizon, View};
+
+/// Returns the files that need a header, and a horizon with those headers and with the indexes that were made.
+pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, Horizon), Failure> {
+    let mut segments = sealed_segments(layout, block);
+    let mended = files(layout, block, &segments)?;
+    let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
+    let plain = Horizon { made_up, ..Horizon::default() };
+    let view = View::new(plain.clone());
+    segments.retain(|segment| needs_index(&view, layout, block.log, *segment));
+    if segments.is_empty() {
+        return Ok((mended, plain));
+    }
+    let mut indexed = plain.clone();
+    for segment in &segments {
+        indexed
+            .held
+            .insert(layout.index(*segment), make_index(&view, layout, block.log, *segment, (&[], 0))?);
+    }
+    let readable = View::new(indexed.clone());
+    freeze(&readable, layout, block)?;
+    // The caller's own recovery reports the cause.
+    let Ok(state) = replay_unchecked(&readable, layout, &broker_settings(&Config::defaults()).engine) else {
+        return Ok((mended, plain));
+    };
+    let expected = expected_messages(&state, &segments);
+    drop((state, readable));
+    for (segment, (spans, total)) in expected {
+        indexed
+            .held
+            .insert(layout.index(segment), make_index(&view, layout, block.log, segment, (&spans, total))?);
+    }
+    Ok((mended, indexed))
+}
+
+/// The segments that the newest valid checkpoint covers in full and still needs.
+fn sealed_segments(layout: &Layout, block: &Superblock) -> Vec<FileNumber> {
+    let (view, kept) = (View::new(Horizon::default()), [block.checkpoint, block.previous_checkpoint]);
+    let found = kept.into_iter().find_map(|seq| dropped_segments(&view, layout, block.log, seq).ok());
+    let Some((info, dropped)) = found else { return Vec::new() };
+    (1..info.segment.0)
+        .filter(|number| !dropped.iter().any(|it| it.contains(number)))
+        .map(FileNumber)
+        .collect()
+}
+
+/// Whether a local segment has no valid index, and its frames do not reach a seal.
+fn needs_index(view: &View, layout: &Layout, log: LogId, segment: FileNumber) -> bool {
+    let index = view.open(&layout.index(segment), OpenMode::Read);
+    if index.is_ok_and(|file| file.stub().is_some() || check_index(file, (log, segment)).is_ok()) {
+        return false;
+    }
+    let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read).ok();
+    let walk = file
+        .filter(|it| it.stub().is_none())
+        .and_then(|it| Walk::open(it, log, FileKind::Segment, segment).ok());
+    walk.is_some_and(|mut walk| {
+        !std::iter::from_fn(|| walk.next_frame().ok()?).any(|found| found.header.kind == FrameKind::Seal)
+    })
+}
+
+/// Writes an index to a temporary file, which has no name afterwards.
+fn make_index(
+    view: &View,
+    layout: &Layout,
+    log: LogId,
+    segment: FileNumber,
+    expected: (&[SpanRow], u64),
+) -> Result<Arc<Content<DirectFile>>, Failure> {
+    let frames = headed(view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?, log, segment)?;
+    let (fs, root) =
+        (OsFs::buffered(), std::env::temp_dir().join(format!("combctl-{}", uuid::Uuid::new_v4())));
+    let work = Layout::new(&root);
+    let index = create_data_dir(&root)
+        .and_then(|()| work.create(&fs))
+        .and_then(|()| gather_index(&fs, &work, (log, segment), frames, expected))
+        .and_then(|()| Content::open(&fs, &work.index(segment), OpenMode::Read));
+    let _ = std::fs::remove_dir_all(&root);
+    index.map(Arc::new).map_err(|error| {
+        Failure::Plain(format!(
+            "cannot make an index for segment {segment}: {error}; check the disk, and that TMPDIR is writable and has space"
+        ))
+    })
+}
+
+/// A segment or cursor file that is missing or too short, or whose header is damaged.
+pub(crate) struct Mended {
+    pub(crate) path: PathBuf,
+    /// The header that it is read with.
+    pub(crate) header: FileHeader,
+    /// From this byte to that one it has nothing to read.
+    pub(crate) lost: (u64, u64),
+    pub(crate) why: String,
+}
+
+/// Finds such files, and headers for them. Frames are looked for behind them as behind any damage.
+fn files(layout: &Layout, block: &Superblock, sealed: &[FileNumber]) -> Result<Vec<Mended>, Failure> {
+    let disk = OsFs::buffered();
+    let mut mended = Vec::new();
+    for kind in [FileKind::Segment, FileKind::Cursor] {
+        let numbers = layout.numbers(&disk, kind)?.0;
+        let (mut template, mut broken) = (None, Vec::new());
+        for number in numbers.iter().copied() {
+            let path = layout.path(kind, number);
+            let file = Content::open(&disk, &path, OpenMode::Read)?;
+            let bytes = file.bytes()?;
+            let own = file.read_at(0, BLOCK_BYTES).ok();
+            let own = own.and_then(|bytes| FileHeader::decode(&bytes, kind, number).ok());
+            match Walk::open(file, block.log, kind, number) {
+                Ok(walk) => template = Some(*walk.header()),
+                Err(error) => {
+                    broken.push((number, own.filter(|own| own.log == block.log), bytes, error.to_string()))
+                }
+            }
+        }
+        let mut wanted = needed(layout, block, kind, numbers.first(), template.as_ref());
+        if kind == FileKind::Segment {
+            // An index goes with its segment, so one that is alone misses it.
+            wanted.extend(layout.indexes(&disk)?);
+            wanted.extend(sealed.iter().copied());
+        }
+        let missing = wanted.into_iter().filter(|number| numbers.binary_search(number).is_err());
+        broken.extend(missing.map(|number| (number, None, 0, "the file is missing".to_owned())));
+        for (number, own, bytes, why) in broken {
+            let Some(header) = own.or(template) else { continue };
+            let header = FileHeader { number, ..header };
+            let lost = match bytes < header.file_bytes {
+                true => (bytes, header.file_bytes),
+                false => (0, BLOCK_BYTES as u64),
+            };
+            mended.push(Mended { path: layout.path(kind, number), header, lost, why });
+        }
+    }
+    Ok(mended)
+}
+
+/// Files that must be there, up to the last one with a header: a daemon removes only what is in front of its checkpoints.
+fn needed(
+    layout: &Layout,
+    block: &Superblock,
+    kind: FileKind,
+    oldest: Option<&FileNumber>,
+    last: Option<&FileHeader>,
+) -> BTreeSet<FileNumber> {
+    let info = |seq| checkpoint_info(&OsFs::buffered(), layout, block.log, seq).ok();
+    let mut whole = [block.checkpoint, block.previous_checkpoint].into_iter().filter_map(info);
+    let first = match kind {
+        FileKind::Cursor => whole.next().map(|info| FileNumber(info.cursor_file)),
+        FileKind::Segment | FileKind::Checkpoint => whole.next_back().map(|info| info.segment),
+    };
+    let first = first.or(oldest.copied().filter(|_| block.checkpoint == Seq(0)));
+    let Some((first, last)) = first.zip(last) else { return BTreeSet::new() };
+    (first.0..=last.number.max(first).0).map(FileNumber).collect()
+}
