@@ -68,8 +68,9 @@ async fn changed_partitions_move_to_temporary_tables_without_changing_any_result
     for round in 1..6 {
         push_round(&lane, round).await;
     }
-    let first = lane.partition("order-7");
-    first.complete(&first.pop(2).await).await;
+    lane.api
+        .pop(&format!("/queue/{}/partition/order-7", lane.queue), &[("autoAck", "true"), ("batch", "2")])
+        .await;
     lane.api.daemon.kill();
     let (data, (_home, backup)) = (lane.api.daemon.data(), target());
     let limited = |arguments: &[&str]| {
@@ -89,7 +90,8 @@ async fn changed_partitions_move_to_temporary_tables_without_changing_any_result
     let lane = lane_on(Daemon::start_on(&backup, SMALL_FILES), &lane);
     assert!(metric(&lane.api, "queen_stored_partitions").await >= PARTITIONS as f64);
     lane.partition("order-7").push(&["later"]).await;
-    lane.api.daemon.kill_and_restart_in_place();
+    lane.api.daemon.kill();
+    lane.api.daemon.restart();
     assert_eq!(drain(&lane).await, 6 * PARTITIONS - 1);
 }
 

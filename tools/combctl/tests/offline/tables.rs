@@ -272,20 +272,14 @@ async fn a_block_that_both_copies_have_lost_is_a_problem_until_a_copy_is_put_bac
 
 #[tokio::test]
 async fn a_table_that_both_copies_have_lost_is_rebuilt_from_the_older_checkpoint() {
-    let (lane, data) = backed_up().await;
-    let lane = lane_on(Daemon::start_on(data.path(), &[SMALL_FILES, PAGED].concat()), &lane);
-    let (data, old) = (lane.api.daemon.data(), table(&lane.api.daemon.data()));
-    // This makes the backup's checkpoint the older one.
-    lane.api.pop(&format!("/queue/{}/partition/order-0", lane.queue), &[("autoAck", "true")]).await;
-    push_round(&lane, 1).await;
-    let checkpoints = || ctl(&data, &["--json", "inspect"]).json()["checkpoints"].clone();
-    eventually(async || checkpoints()[1].is_object().then_some(())).await;
+    let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "orders");
+    crate::setups::fill(&Lane::on(Arc::clone(&lane.api.daemon), "earlier")).await;
+    fill(&lane).await;
+    lane.api.pop(&format!("/queue/{}/partition/order-200", lane.queue), &[("autoAck", "true")]).await;
     lane.api.daemon.kill();
-    let files = testkit::fixtures::children(&data.join("checkpoints"));
-    let is_new =
-        |path: &&PathBuf| path.extension().unwrap() != "ckpt" && !old.iter().any(|it| path.ends_with(it));
-    files.iter().filter(is_new).for_each(|path| write(&data, path.to_str().unwrap(), 100, b"damage"));
-    assert_rebuilt(&lane, 2 * PARTITIONS - 1).await;
+    let data = lane.api.daemon.data();
+    table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
+    assert_rebuilt(&lane, PARTITIONS - 1).await;
 }
 
 /// For a stopped daemon whose newest checkpoint needs a lost table.
@@ -301,11 +295,12 @@ async fn assert_rebuilt(lane: &Lane, unread: usize) {
     lane.api.daemon.restart();
     assert_eq!(drain(lane).await, unread);
     expect_none(&lane.api, "partition_table_lost").await;
-    eventually(async || (ctl(&data, &["verify"]).status == 0).then_some(())).await;
+    run(&data, &["verify"]);
 }
 
 #[tokio::test]
 async fn a_running_daemon_keeps_the_files_that_rebuild_a_lost_table() {
+    // With only one checkpoint, these are all files of the log.
     let lane = filled(&[]).await;
     let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
     table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
