@@ -13,6 +13,8 @@ mod access;
 pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
+#[cfg(feature = "unstable")]
+pub(crate) mod expected;
 mod flush;
 pub(in crate::broker) mod focus;
 mod letters;
@@ -172,6 +174,8 @@ pub(in crate::broker) struct Store {
     failure: Option<(String, LogTime)>,
     /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
     pub(super) is_read_only: bool,
+    /// An offline command also stores partitions whose segments have no index file, and builds that file when it needs it.
+    pub(in crate::broker) stores_unindexed: bool,
     /// An offline command needs only the messages of one partition.
     pub(in crate::broker) focus: Option<Box<focus::Focus>>,
     /// The first code that expected a partition in memory while it was on disk.
@@ -319,7 +323,7 @@ impl Store {
                 .filter(|table| table.is_degraded())
                 .map(|table| table.file.number)
                 .collect(),
-            lost: self.tables().filter(|table| table.is_lost()).map(|table| table.file.number).collect(),
+            lost: self.lost_tables(),
             repaired: self.merge.repaired,
             loaded: self.loads.loaded,
             blocking_loads: self.loads.blocking,

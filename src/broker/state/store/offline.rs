@@ -34,6 +34,12 @@ pub fn load_contracted(state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a stored partition has messages in a segment.
+#[must_use]
+pub fn is_stored_in(state: &State, segment: FileNumber) -> bool {
+    state.store.queues.values().any(|stored| stored.summary.segments.contains_key(&segment))
+}
+
 /// Like [`copy_tables`], for a checkpoint in the directory that has the tables.
 pub fn list_tables(state: &mut State, active_segment: FileNumber) -> Vec<Record<'static>> {
     state.store.freeze(&state.index, active_segment).records().collect()
@@ -125,9 +131,7 @@ impl TableFiles {
     /// Whether every block is valid in at least one copy.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        (0..self.bytes)
-            .step_by(CHUNK_BYTES)
-            .all(|position| self.table.read_valid(position, CHUNK_BYTES).is_ok())
+        self.table.check_complete().is_ok()
     }
 
     /// The numbers of partitions and of dead letters that the checkpoint needs from it and that neither copy has.

@@ -80,7 +80,7 @@ pub(crate) fn table(data: &Path) -> [String; 2] {
 }
 
 /// Consumes the queue, and returns the number of messages.
-async fn drain(lane: &Lane) -> usize {
+pub(crate) async fn drain(lane: &Lane) -> usize {
     let path = format!("/api/v1/pop/queue/{}?autoAck=true&batch=1000&partitions=64", lane.queue);
     let mut count = 0;
     loop {
@@ -268,6 +268,51 @@ async fn a_block_that_both_copies_have_lost_is_a_problem_until_a_copy_is_put_bac
     lane.api.daemon.restart();
     replaced(&lane.api, &names).await;
     assert_eq!(drain(&lane).await, PARTITIONS + 1);
+}
+
+#[tokio::test]
+async fn a_table_that_both_copies_have_lost_is_rebuilt_from_the_older_checkpoint() {
+    let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "orders");
+    crate::setups::fill(&Lane::on(Arc::clone(&lane.api.daemon), "earlier")).await;
+    fill(&lane).await;
+    lane.api.pop(&format!("/queue/{}/partition/order-200", lane.queue), &[("autoAck", "true")]).await;
+    lane.api.daemon.kill();
+    let data = lane.api.daemon.data();
+    table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
+    assert_rebuilt(&lane, PARTITIONS - 1).await;
+}
+
+/// For a stopped daemon whose newest checkpoint needs a lost table.
+async fn assert_rebuilt(lane: &Lane, unread: usize) {
+    let (data, (_home, saved)) = (lane.api.daemon.data(), target());
+    let said = ctl_still(&data, &["verify"]);
+    assert!(
+        said.status == 1 && said.out.contains("a start rebuilds") && !said.out.contains("backup"),
+        "{said:?}"
+    );
+    let said = ctl(&data, &["backup", saved.to_str().unwrap()]);
+    assert!(said.status == 0 && said.error.contains("rebuilt from earlier files"), "{said:?}");
+    lane.api.daemon.restart();
+    assert_eq!(drain(lane).await, unread);
+    expect_none(&lane.api, "partition_table_lost").await;
+    run(&data, &["verify"]);
+}
+
+#[tokio::test]
+async fn a_running_daemon_keeps_the_files_that_rebuild_a_lost_table() {
+    // With only one checkpoint, these are all files of the log.
+    let lane = filled(&[]).await;
+    let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
+    table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
+    expect(&lane.api, "partition_table_lost").await;
+    assert!(expect(&lane.api, "corrupt").await["remedy"].as_str().unwrap().contains("restart"));
+    eventually(async || {
+        lane.api.push_items(json!([{"queue": "more", "payload": "x".repeat(400_000)}])).await;
+        daemon.log_tail().contains("a checkpoint would delete").then_some(())
+    })
+    .await;
+    daemon.kill();
+    assert_rebuilt(&lane, PARTITIONS).await;
 }
 
 #[tokio::test]
