@@ -52,7 +52,7 @@ while read -r -u 3 version commit; do
     export PYTEST_ADDOPTS="${outdated[$version]:-}"
     selection=(.)
     if [ -z "$full" ]; then
-        "$python" -m pytest --quiet --collect-only --ignore test_outbox.py --ignore test_tutorial.py | grep :: | grep -Ev "$slow" >"$scratch/quick"
+        "$python" -m pytest --quiet --collect-only --ignore-glob "test_outbox*" --ignore test_tutorial.py | grep :: | grep -Ev "$slow" >"$scratch/quick"
         "$python" -c 'import random, sys; sys.stdout.writelines(random.Random(1).sample(list(sys.stdin), int(sys.argv[1])))' \
             "$sample_size" <"$scratch/quick" >"$scratch/sample"
         mapfile -t selection <"$scratch/sample"

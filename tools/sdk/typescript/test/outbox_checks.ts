@@ -1,4 +1,4 @@
-/** The outbox's use of `pg`. ../../tests/test_outbox.py runs this file with DATABASE_URL and COMB_URL. */
+/** The outbox's use of `pg`. ../../tests/test_outbox*.py runs this file with DATABASE_URL and COMB_URL. */
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";

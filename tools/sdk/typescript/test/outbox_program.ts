@@ -1,4 +1,4 @@
-/** Runs the outbox for ../../tests/test_outbox.py. The arguments are a command, a database URL and JSON. */
+/** Runs the outbox for ../../tests/test_outbox*.py. The arguments are a command, a database URL and JSON. */
 
 import * as outbox from "comb-worker/outbox";
 import pg from "pg";
