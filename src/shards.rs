@@ -30,9 +30,8 @@ const LOCAL_KEY: &str = "comb-shard-";
 pub(crate) const DEFAULT_AUTO_PARTITIONS: u32 = 16;
 
 /// What a shard stores: its number and its copy of the map.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "ShardAssignment")]
 pub(crate) struct Assignment {
     /// The number of the shard.
     pub(crate) shard: u8,
@@ -206,7 +205,7 @@ impl ShardMap {
                 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
         if !is_token(&self.deployment) || !self.shards.iter().all(|shard| is_token(&shard.id)) {
-            return Err("an id must have 1 to 64 letters, digits or hyphens".to_owned());
+            return Err("the deployment and each id must have 1 to 64 letters, digits or hyphens".to_owned());
         }
         if !(1..1 << 53).contains(&self.version) {
             return Err("the version must be at least 1 and below 2^53".to_owned());
@@ -220,6 +219,7 @@ impl ShardMap {
                 return Err(format!("shard {number} needs 1 to {URLS_MAX} URLs"));
             }
             if let Some(url) = urls.iter().find(|url| !is_base_url(url)) {
+                let url: String = url.chars().take(TEXT_BYTES_MAX).collect();
                 return Err(format!(
                     "the URL {url:?} is invalid; use http://HOST:PORT or https://HOST:PORT, without credentials, a query \
                      or a final slash"

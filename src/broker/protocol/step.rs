@@ -57,6 +57,8 @@ pub(crate) struct Wanted {
     pub(in crate::broker) names: Vec<u64>,
     /// Those that a walk needs only briefly.
     pub(in crate::broker) walked: Vec<PartitionId>,
+    /// The task continues even if some cannot be read.
+    pub(in crate::broker) is_optional: bool,
 }
 
 impl Wanted {

@@ -14,7 +14,7 @@ use crate::broker::protocol::settings::{PolicyPatch, merged, merged_options};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, ConfigureReply, Patch};
 use crate::broker::rules::auto_partitions::remember_count;
-use crate::broker::rules::create::options_on_use;
+use crate::broker::rules::create::{dotted, options_on_use};
 use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
@@ -132,8 +132,16 @@ pub(in crate::broker) fn plan_change(
         *count = if rule.auto_partitions { DEFAULT_AUTO_PARTITIONS } else { 0 };
     }
     let defaults = forcing.over(own_defaults.clone());
-    let own = known
-        .map_or_else(|| OwnOptions::new(own_defaults.clone(), |_| false), |queue| own_options(cx, queue));
+    // Clients create a spread queue with an empty request, and it must equal a queue that its first use has created.
+    let is_first_use = rule.is_some()
+        && known.is_none()
+        && !change.replace
+        && (&change.options, policy) == (&Default::default(), &Default::default());
+    let mut initial = own_defaults.clone();
+    if is_first_use {
+        initial.base = cx.defaults.over(QueueOptions::created_on_use());
+    }
+    let own = known.map_or_else(|| OwnOptions::new(initial, |_| false), |queue| own_options(cx, queue));
     let Resolved { own: OwnOptions(mut before), .. } = Resolved::new(cx, forcing, &own);
     before.values.base.encryption_enabled |= cx.inherits_encryption(&change.queue);
     let asked = patched(&forcing.over(before.values.clone()), &defaults);
@@ -167,7 +175,10 @@ pub(in crate::broker) fn plan_change(
         let (namespace, task) = (namespace.clone(), task.clone());
         (ConfigureReply { queue, namespace, task, options: all.base }, all.extensions)
     };
-    let old = known.map(|queue| (queue.namespace.clone(), queue.task.clone())).unwrap_or_default();
+    let (namespace, task) = if is_first_use { dotted(&change.queue) } else { Default::default() };
+    let old = known.map_or((namespace.to_owned(), task.to_owned()), |queue| {
+        (queue.namespace.clone(), queue.task.clone())
+    });
     let label = |patch, current: &String| merged(patch, current.clone(), String::new(), change.replace);
     let (new, none) = ((label(&change.namespace, &old.0), label(&change.task, &old.1)), Default::default());
     let planned = QueueChange {

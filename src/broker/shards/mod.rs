@@ -32,7 +32,20 @@ pub(crate) struct Assign {
     pub(crate) ephemeral: Vec<String>,
 }
 
+/// Rejects a contract that the naming rules forbid, so that a client can ask every shard before it changes one.
+pub(crate) struct CheckContract {
+    pub(crate) queue: String,
+    pub(crate) key_pointer: Option<String>,
+}
+
 tasks! {
+    impl Task for CheckContract => () {
+        |task, cx| match cx.check_owner(|parts| parts.contract(&task.queue, task.key_pointer.as_deref())) {
+            Ok(()) | Err(RequestError::NotConfigured(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        };
+        const READ_ONLY: bool = true;
+    }
     impl Task for ReadAssignment => Option<Arc<Assignment>> {
         |_, cx| Ok(cx.state.assignment().cloned());
         const READ_ONLY: bool = true;

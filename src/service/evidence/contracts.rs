@@ -8,6 +8,7 @@ use crate::broker::evidence::release::{LostIntervals, Release};
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
+use crate::broker::shards::CheckContract;
 use crate::broker::state::ledger::versions::Additions;
 pub(crate) use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::service::names::check_names;
@@ -44,7 +45,7 @@ impl Service {
     }
 
     /// Validates a document, and returns the contract as `put_contract` would store it.
-    pub(crate) fn preview_contract(
+    pub(crate) async fn preview_contract(
         &self,
         queue: &str,
         group: &str,
@@ -52,6 +53,9 @@ impl Service {
     ) -> Result<contract::ContractTerms, Error> {
         check_names(queue, "", group, self.config.limits.name_bytes)?;
         let (contract, additions, _) = contract::read(document, self.config.limits.json_depth)?;
+        if self.status.assignment().is_some() {
+            self.run(CheckContract { queue: queue.to_owned(), key_pointer: contract.key.clone() }).await?;
+        }
         Ok(contract::show_with(&contract, &additions))
     }
 

@@ -74,13 +74,25 @@ async fn a_spread_queue_is_never_created_implicitly() {
         push(zero, "orders.new", "eu", "1").await,
         zero.get("/api/v1/pop/queue/orders.new").await,
         zero.put("/api/v1/contracts/orders.new/g", &json!({"requiredEffect": "charged"})).await,
-        zero.put("/api/v1/schedules/orders.new/nightly", &json!({"everySeconds": 60})).await,
+        zero.put(
+            "/api/v1/schedules/orders.new/%7Beu%7Dnightly",
+            &json!({"everySeconds": 60, "partition": "eu"}),
+        )
+        .await,
         zero.post("/api/v1/timers", &timer).await,
         zero.post("/api/v1/consumer-groups/g/queues/orders.new/register", &json!({"start": "all"})).await,
     ] {
         rejected(response, 409, "queue_not_configured");
     }
     assert_eq!(zero.get("/api/v1/resources/queues/orders.new").await.status, 404);
+
+    ok(push(zero, "plain.new", "eu", "1").await);
+    let options = async |queue: &str| {
+        ok(zero.post("/api/v1/configure", &json!({"queue": queue})).await)["options"].take()
+    };
+    let (spread, mut plain) = (options("orders.new").await, options("plain.new").await);
+    plain["namespace"] = json!("orders");
+    assert_eq!(spread, plain);
 }
 
 #[tokio::test]

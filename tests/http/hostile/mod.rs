@@ -188,8 +188,9 @@ async fn every_example_works() {
     for route in &routes {
         let answer = bench.send(&route.example()).await.unwrap();
         // What an example names may not be there; a seek says so with 404.
-        let needs_cluster = String::from_utf8_lossy(&answer.body).contains("not_a_cluster");
-        assert!(answer.status < 400 || answer.status == 404 || needs_cluster, "{route:?}: {answer:?}");
+        let text = String::from_utf8_lossy(&answer.body);
+        let needs_others = text.contains("not_a_cluster") || text.contains("shard_map_rejected");
+        assert!(answer.status < 400 || answer.status == 404 || needs_others, "{route:?}: {answer:?}");
         let known = !String::from_utf8_lossy(&answer.body).contains("no_such_route");
         assert!(known, "{route:?}");
     }

@@ -359,7 +359,7 @@ fn text(document: &Value) -> String {
                 let _ = write!(text, "\n{}", Table::of(fields, rows).text());
             }
             Value::String(why) => {
-                let _ = writeln!(text, "\nThe daemon cannot start: {why}");
+                let _ = writeln!(text, "\nT{}: {why}", &crate::failure::consequence(why)[1..]);
             }
             _ => {}
         }

@@ -231,9 +231,14 @@ impl Dispatcher {
                 && !has_waited
                 && let Some(cold) = self.ready.cold(group)
             {
-                let next = cold.current.ids.iter().chain(cold.next.ids.iter()).take(wanted - ahead);
-                result = Wait::both(result, cx.state.need(next));
+                let next = cold.current.ids.iter().chain(cold.next.ids.iter());
+                let readable = next.filter(|id| !cx.state.store.is_unreadable(*id));
+                result = Wait::both(result, cx.state.need(readable.take(wanted - ahead)));
             }
+        }
+        // The pop named none of them, so one that is lost must not keep it from the others.
+        if let Err(Wait::Tables(wanted)) = &mut result {
+            wanted.is_optional = true;
         }
         result.map_err(Stop::Later)
     }

@@ -30,7 +30,7 @@ pub(in crate::broker) struct Failures {
 impl Failures {
     /// Why a part of the batch failed, if it did.
     pub(in crate::broker) fn of(&self, wanted: &Wanted) -> Option<&String> {
-        let mut needed = wanted.ids.iter().chain(wanted.walked.first());
+        let mut needed = wanted.ids.iter().chain(wanted.walked.first()).filter(|_| !wanted.is_optional);
         needed
             .find_map(|id| self.ids.get(id))
             .or_else(|| wanted.names.iter().find_map(|hash| self.names.get(hash)))

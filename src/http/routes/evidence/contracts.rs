@@ -142,7 +142,7 @@ async fn preview(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
     Ok(json_value(&ContractPreview {
-        contract: request.app.preview_contract(&queue, &group, &received.bytes)?,
+        contract: request.app.preview_contract(&queue, &group, &received.bytes).await?,
     }))
 }
 

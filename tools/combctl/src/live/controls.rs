@@ -149,6 +149,14 @@ impl Group {
             .note("to pause or limit it before its first pop, add --create"))
     }
 
+    /// Like `status`. A shard that is down must not keep a pause or its end from the others.
+    fn check(&self, client: &Client, create: bool) -> Result<(), Failure> {
+        match self.status(client, create) {
+            Err(Failure::Unavailable(_)) if client.map().is_some() => Ok(()),
+            status => status.map(drop),
+        }
+    }
+
     fn change(&self, session: &Session, method: Method, action: &str, body: &Value) -> Result<bool, Failure> {
         let status = session.client.change(method, &self.route(&[action]), body)?;
         let state = match describe(&status) {
@@ -201,7 +209,7 @@ impl Command {
         let client = &session.client;
         match self {
             Command::Pause { target, until, reason, create } => {
-                target.status(client, *create)?;
+                target.check(client, *create)?;
                 // All shards get the same time.
                 let end = |text| {
                     Some(jiff::Timestamp::now().checked_add(input::duration(text).ok()?).ok()?.to_string())
@@ -210,7 +218,7 @@ impl Command {
                 target.change(session, Method::POST, "pause", &json!({"until": until, "reason": reason}))
             }
             Command::Resume(target) => {
-                target.status(client, false)?;
+                target.check(client, false)?;
                 target.change(session, Method::POST, "resume", &json!({}))
             }
             Command::Limit { target, rate, concurrency, create } => {

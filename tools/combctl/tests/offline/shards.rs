@@ -144,6 +144,8 @@ async fn copies_for_staging_never_lead_to_production() {
     for _ in 0..2 {
         run(here(), &fork(&staging[1]), 0);
     }
+    let mixed_up = on(&production[0], &format!("urls 1 {}", staging[1].daemon.url()));
+    fails(here(), &mixed_up, 2, "belongs to another deployment");
     let forked = map(&staging[1]).await;
     assert_ne!(forked["deployment"], before["deployment"]);
     assert_eq!(forked["shards"][0]["urls"], json!([staging[0].daemon.url()]));

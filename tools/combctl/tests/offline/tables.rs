@@ -271,6 +271,31 @@ async fn a_block_that_both_copies_have_lost_is_a_problem_until_a_copy_is_put_bac
 }
 
 #[tokio::test]
+async fn a_lost_block_does_not_keep_pops_from_the_other_partitions() {
+    let (lane, source) = backed_up().await;
+    for position in [100, 5000] {
+        let data = copy(source.path());
+        table(source.path()).iter().for_each(|name| write(data.path(), name, position, b"damage"));
+        let error = ctl(data.path(), &["export", &lane.queue]).error;
+        assert!(error.contains("cannot read every partition"), "{error}");
+        let lane = lane_on(Daemon::start_on(data.path(), &[SMALL_FILES, PAGED].concat()), &lane);
+        let (mut readable, mut delivered) = (0, 0);
+        eventually(async || {
+            delivered += drain(&lane).await;
+            readable = 0;
+            for number in 0..PARTITIONS {
+                let entry = json!({"queue": lane.queue, "partition": format!("order-{number}"), "offset": 0});
+                let fetched = lane.api.post("/api/v1/fetch", &json!({"entries": [entry]})).await;
+                readable += usize::from(fetched.text.contains("transactionId"));
+            }
+            (delivered == readable).then_some(())
+        })
+        .await;
+        assert!((1..PARTITIONS).contains(&readable), "{readable}");
+    }
+}
+
+#[tokio::test]
 async fn a_table_that_both_copies_have_lost_is_rebuilt_from_the_older_checkpoint() {
     let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, PAGED].concat())), "orders");
     crate::setups::fill(&Lane::on(Arc::clone(&lane.api.daemon), "earlier")).await;

@@ -211,7 +211,21 @@ impl Request<'_> {
             return Ok(merge(&complete(self.client.on_each(shards, |shard, _| send(shard)))?).to_string());
         }
         let mut results = Vec::new();
-        for (index, &shard) in shards.iter().enumerate() {
+        // A pause is an emergency measure, so it goes to every shard that responds.
+        if matches!(&self.route.segments()[..], [.., queues, _, action] if queues == "queues" && ["pause", "resume"].contains(&&**action))
+        {
+            results = self.client.on_each(shards, |shard, _| send(shard));
+            let reached: Vec<u8> =
+                results.iter().filter(|(_, result)| result.is_ok()).map(|(shard, _)| *shard).collect();
+            if (1..shards.len()).contains(&reached.len()) {
+                let note =
+                    format!("the change reached only {}; repeat the command for the rest", named(&reached));
+                return complete(results)
+                    .map(|all| merge(&all).to_string())
+                    .map_err(|failure| failure.note(note));
+            }
+        }
+        for (index, &shard) in shards.iter().enumerate().skip(results.len()) {
             match send(shard) {
                 // An earlier run of the command may have deleted or renamed the item there.
                 result @ (Ok(_) | Err(Failure::NotFound(_))) => results.push((shard, result)),

@@ -169,6 +169,11 @@ pub(super) fn prepare(
         ["timers"] | ["schedules", _, _] => configure(client, queue, true),
         ["contracts", _, group] if map.shards_of(queue).len() > 1 => {
             configure(client, queue, true)?;
+            // One shard may reject it for good, and the others must not keep it then.
+            let preview = Route::api(&["contracts", queue, group, "preview"]);
+            complete(
+                client.on_each(map.shards_of(queue), |_, client| client.query::<Value>(&preview, &body)),
+            )?;
             register(client, map.shards_of(queue), (queue, group), &body["start"])
         }
         _ => Ok(()),

@@ -102,7 +102,11 @@ impl Command {
             Command::Urls { shard, urls } => {
                 let found = Found::one(urls, connection)?;
                 let (url, needs_tls) = (&found.client.url, found.client.url.starts_with("https:"));
-                let survey = found.map.clone().map(|map| Survey::from_outdated(map, needs_tls, connection));
+                let survey = found
+                    .map
+                    .clone()
+                    .map(|map| Survey::from_outdated(map, needs_tls, connection))
+                    .transpose()?;
                 let is_named = |survey: &Survey<'_>| {
                     survey.map.shards.get(usize::from(*shard)).is_some_and(|it| it.id == found.id)
                 };

@@ -60,7 +60,7 @@ impl Rejoin {
             (false, map) => {
                 let needs_tls = copies.values().any(|found| found.client.url.starts_with("https:"));
                 let survey = match map {
-                    Some(map) => Survey::from_outdated(map, needs_tls, connection),
+                    Some(map) => Survey::from_outdated(map, needs_tls, connection)?,
                     None => Survey::from(Found::at(&[connection.live_url()], connection)?, connection)?,
                 };
                 check_replacement(&survey, &copies)?;

@@ -123,14 +123,25 @@ impl<'a> Survey<'a> {
     }
 
     /// Like `of`, for the map of a daemon that may have missed the moves of other shards. `--url` can lead to them.
-    pub(super) fn from_outdated(map: ShardMap, needs_tls: bool, connection: &'a Connection) -> Survey<'a> {
+    pub(super) fn from_outdated(
+        map: ShardMap,
+        needs_tls: bool,
+        connection: &'a Connection,
+    ) -> Result<Survey<'a>, Failure> {
         let is_named = connection.url.is_some() || Connection::is_in_environment();
-        let named = is_named.then(|| Found::at(&[connection.live_url()], connection).ok()).flatten();
-        let newer = named
-            .as_ref()
-            .and_then(|found| found.map_of(&map.deployment))
-            .filter(|it| it.version > map.version);
-        Survey::of(newer.cloned().unwrap_or(map), needs_tls, connection)
+        let named = is_named.then(|| Found::at(&[connection.live_url()], connection).ok()?.map).flatten();
+        if named.as_ref().is_some_and(|named| named.deployment != map.deployment) {
+            return Err(Failure::Plain(format!(
+                "{} belongs to another deployment than the given daemons; nothing was changed: check their URLs, and --url \
+                 or COMB_URL",
+                connection.live_url()
+            )));
+        }
+        Ok(Survey::of(
+            named.filter(|named| named.version > map.version).unwrap_or(map),
+            needs_tls,
+            connection,
+        ))
     }
 
     /// Asks every shard, and starts again with any newer map that it finds. With `needs_tls`, the token is never sent to

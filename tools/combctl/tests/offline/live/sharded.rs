@@ -304,3 +304,15 @@ async fn stale_maps_wrong_urls_and_restored_shards_are_not_followed() {
     cli.text("push pinned 2");
     assert_eq!(restored.text("peek pinned --raw"), "1\n2\n");
 }
+
+#[tokio::test]
+async fn a_contract_reaches_no_shard_if_one_rejects_it_and_a_pause_all_that_respond() {
+    let (cli, [zero, one]) = deploy().await;
+    cli.text("push orders 1 --partition c9 --id 4711");
+    cli.fails("contracts set orders g requiredEffect=charged", 2, "cross_shard");
+    assert_eq!(zero.api.get("/api/v1/contracts/orders/g").await.status, 404);
+
+    zero.api.daemon.kill();
+    cli.fails("groups pause g -q orders --create", 5, "reached only shard 1");
+    assert_eq!(one.api.get("/api/v1/consumer-groups/g/queues/orders/limits").await.json()["paused"], true);
+}
