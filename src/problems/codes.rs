@@ -92,7 +92,7 @@ codes! {
         "check the disk; the daemon rewrites the table by itself";
     PartitionTableLost "partition_table_lost" Critical "a-partition-table-is-damaged"
         "both copies of a partition table are corrupt, so requests for some partitions fail"
-        "check the disk and restart the daemon, which rebuilds the table if the log allows it; otherwise `combctl verify` shows what is affected";
+        "check the disk, and run `combctl verify` before any restart: it says whether a start rebuilds the table or would fail";
     PartitionTableFailing "partition_table_failing" Critical "a-partition-table-is-damaged"
         "a partition table could not be read or written in the last minute"
         "check the disk and its free space; the daemon logs the error and keeps trying";

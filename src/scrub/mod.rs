@@ -284,7 +284,7 @@ impl Scrub {
             } else if self.files.status.member_log.get().is_some() {
                 MEMBER_REMEDY
             } else if is_table_lost {
-                "both copies of this partition table are corrupt; check the disk, and restart the daemon, which rebuilds the table if the log allows it (docs/RUNBOOKS.md#a-partition-table-is-damaged)"
+                "both copies of this partition table are corrupt; check the disk, and run `combctl verify` before any restart (docs/RUNBOOKS.md#a-partition-table-is-damaged)"
             } else {
                 file.kind.remedy()
             }

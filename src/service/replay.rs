@@ -87,6 +87,8 @@ pub(crate) struct Progress {
     pub(crate) duplicates: u64,
     /// Moved or removed by another request.
     pub(crate) gone: u64,
+    /// The first dead letter that was skipped because its message cannot be read.
+    pub(crate) unreadable: Option<Error>,
 }
 
 /// Moves a batch from the front of `keys`.
@@ -105,6 +107,10 @@ pub(crate) async fn replay_batch(
     for row in &rows {
         match prepare(service, row, destination).await {
             Ok(prepared) => replays.push(prepared.replay),
+            Err(error) if error.is_internal() => {
+                let skipped = error.followed_by(&format!("; the dead letter {} was skipped", row.id.text()));
+                progress.unreadable.get_or_insert(skipped.with("dlqId", row.id.text()));
+            }
             Err(error) => {
                 outcome = Err(error.with("dlqId", row.id.text()));
                 break;

@@ -16,6 +16,12 @@ impl Service {
         Ok(id_of_log(self.handle()?.log()))
     }
 
+    /// Differs between two running copies of one directory, which have the same id.
+    pub(crate) fn instance(&self) -> Result<String, Error> {
+        let ids = self.handle()?.ids();
+        Ok(format!("{:016x}", self.status.instance.get_or_init(|| ids.random_u64())))
+    }
+
     /// The durable number and map.
     pub(crate) async fn assignment(&self) -> Result<Option<Arc<Assignment>>, Error> {
         self.run(ReadAssignment).await

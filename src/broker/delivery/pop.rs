@@ -91,7 +91,7 @@ impl Dispatcher {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
         cx.check_owner(|parts| match &pop.target {
-            PopTarget::Queue(queue) => parts.queue(queue),
+            PopTarget::Queue(queue) => parts.shared(queue),
             PopTarget::Partition { queue, partition } => parts.partition(queue, partition),
             PopTarget::Discovery { .. } => {}
         })?;
@@ -324,9 +324,12 @@ impl Dispatcher {
         let queues = match &pop.target {
             PopTarget::Queue(name) => match cx.state.queue_named(name) {
                 Some(queue) => smallvec![queue.id],
+                // A shard does not create a spread queue, and the published clients give up after an error.
+                None if cx.check_owner(|parts| parts.queue(name)).is_err() => {
+                    subscribe_to_wanted(cx, pop)?;
+                    SmallVec::new()
+                }
                 None => {
-                    // The queue of a waiting pop may have been deleted since the pop was checked.
-                    cx.check_owner(|parts| parts.queue(name)).map_err(Stop::Refused)?;
                     // Both records at once, so that no queue is created for a pop that then waits.
                     cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
                     cx.admit_queue_for(name, &pop.group).map_err(Stop::Refused)?;

@@ -155,6 +155,10 @@ impl RenameGroup {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
         cx.recheck_contract_owner(*group)?;
+        // After a rename on only some shards, workers with the new name would repeat the effects of the others.
+        if cx.state.ledger.contract(*group).is_some() {
+            cx.check_owner(|parts| parts.pinned(&queue.name, "renaming a group with a contract"))?;
+        }
         if queue.groups.contains_key(self.to.as_str()) {
             return Ok(Err(RenameRejection::NameTaken { queue: queue.name.to_string() }));
         }

@@ -76,6 +76,8 @@ pub struct Status {
     assignment: ArcSwapOption<Assignment>,
     /// Lets a request skip the load of `assignment`.
     is_shard: AtomicBool,
+    /// A random number for this process.
+    pub(crate) instance: OnceLock<u64>,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,

@@ -53,6 +53,8 @@ pub(super) fn routes() -> Vec<Route> {
 struct ShardStatus {
     /// Identifies this log in a map.
     id: String,
+    /// Identifies the process, or in a cluster that of the leader.
+    instance: String,
     /// Null if the daemon is not a shard.
     shard: Option<u8>,
     /// False for a restored copy, which takes no writes until it has rejoined. Clients must not follow its map.
@@ -67,6 +69,7 @@ async fn status(app: &App) -> Reply {
         active: own.as_ref().is_none_or(|own| own.id() == id),
         map: own.map(|own| own.map.clone()),
         id,
+        instance: app.instance()?,
     }))
 }
 

@@ -118,3 +118,26 @@ async fn a_corrupt_message_is_reported_immediately_and_can_be_skipped_alone() {
     assert_eq!(api.post(&seek("billing"), &json!({"offset": 3, "skip": true})).await.status, 200);
     assert_eq!(lane.group("billing").ids().await, ["fourth", "fifth"]);
 }
+
+#[tokio::test]
+async fn a_bulk_replay_skips_a_dead_letter_that_cannot_be_read() {
+    let daemon = Arc::new(Daemon::start(&["--log-tail-cache-bytes=0", "--log-segment-bytes=1048576"]));
+    let lane = Lane::on(Arc::clone(&daemon), "letters");
+    for id in ["oldest", "newest"] {
+        lane.push(&[id]).await;
+        assert!(all_succeed(&lane.settle(&lane.pop(1).await, &[(id, "dlq")]).await));
+    }
+    // Each call changes the first occurrence that is left, so this reaches the dead letter's copy too.
+    let segment = daemon.data().join("segments/0000000000000001.seg");
+    lane.push(&["written-last"]).await;
+    damage(&daemon.data(), "written-last").await;
+    while std::fs::read(&segment).unwrap().windows(6).any(|window| window == b"oldest") {
+        damage(&daemon.data(), "oldest").await;
+    }
+    let result = lane.api.post(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &json!({})).await.json();
+    assert_eq!(
+        (&result["success"], &result["replayed"], &result["remaining"]),
+        (&json!(false), &json!(1), &json!(1))
+    );
+    assert!(result["error"].as_str().unwrap().contains("was skipped"), "{result}");
+}

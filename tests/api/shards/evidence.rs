@@ -19,6 +19,7 @@ async fn one_order_cannot_reach_two_ledgers() {
         }
     }
     rejected(push(one, "orders", "Default", "eu").await, 422, "cross_shard");
+    rejected(one.post("/api/v1/consumer-groups/g/rename", &json!({"name": "h"})).await, 422, "cross_shard");
     ok(contract(one, "jobs").await);
     ok(push(one, "jobs", "Default", "ca").await);
 }

@@ -72,7 +72,6 @@ async fn a_spread_queue_is_never_created_implicitly() {
     let timer = json!({"operations": [{"op": "push", "queue": "orders.new", "partition": "eu", "txn": "1", "data": 1, "delayMs": 1}]});
     for response in [
         push(zero, "orders.new", "eu", "1").await,
-        zero.get("/api/v1/pop/queue/orders.new").await,
         zero.put("/api/v1/contracts/orders.new/g", &json!({"requiredEffect": "charged"})).await,
         zero.put(
             "/api/v1/schedules/orders.new/%7Beu%7Dnightly",
@@ -84,6 +83,7 @@ async fn a_spread_queue_is_never_created_implicitly() {
     ] {
         rejected(response, 409, "queue_not_configured");
     }
+    assert_eq!(zero.get("/api/v1/pop/queue/orders.new?consumerGroup=early").await.status, 204);
     assert_eq!(zero.get("/api/v1/resources/queues/orders.new").await.status, 404);
 
     ok(push(zero, "plain.new", "eu", "1").await);
@@ -93,6 +93,8 @@ async fn a_spread_queue_is_never_created_implicitly() {
     let (spread, mut plain) = (options("orders.new").await, options("plain.new").await);
     plain["namespace"] = json!("orders");
     assert_eq!(spread, plain);
+    ok(push(zero, "orders.new", "eu", "1").await);
+    assert_eq!(zero.get("/api/v1/pop/queue/orders.new?consumerGroup=early").await.status, 200);
 }
 
 #[tokio::test]

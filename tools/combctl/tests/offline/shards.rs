@@ -117,9 +117,11 @@ async fn a_shard_zero_from_before_a_rule_never_accepts_its_names() {
     let rejoin = format!("shards rejoin --yes {}", copy.daemon.url());
     fails(here(), &rejoin, 2, "shard 0 still runs");
 
+    zero.daemon.signal(Signal::STOP);
+    fails(here(), &format!("{rejoin} --timeout 3s"), 2, "may only hang");
     zero.daemon.kill();
     one.daemon.signal(Signal::STOP);
-    fails(here(), &format!("{rejoin} --timeout 1s"), 5, "shard 1 is missing");
+    fails(here(), &format!("{rejoin} --timeout 3s"), 5, "shard 1 is missing");
     one.daemon.signal(Signal::CONT);
     for _ in 0..2 {
         run(here(), &rejoin, 0);
@@ -160,10 +162,39 @@ async fn an_empty_daemon_at_the_url_of_a_shard_is_reported_and_can_replace_it() 
     std::fs::remove_dir_all(one.daemon.data()).unwrap();
     one.daemon.restart_in_place();
     assert!(run(here(), &on(zero, "status"), 1).out.contains("is another daemon"));
+    let (used, before) = (daemon(), map(zero).await);
+    assert_eq!(push(&used, "mine").await, 201);
+    fails(here(), &on(zero, &format!("rejoin --yes --replaces 1 {}", used.daemon.url())), 2, "must be empty");
+    assert_eq!(map(zero).await, before);
     let rejoin = on(zero, &format!("rejoin --yes {}", one.daemon.url()));
     fails(here(), &rejoin, 2, "check its data directory");
     run(here(), &format!("{rejoin} --replaces 1"), 0);
     assert_eq!(push(one, "one").await, 201);
+}
+
+#[tokio::test]
+async fn a_shard_does_not_move_to_a_copy_while_the_original_runs() {
+    let [zero, one] = &deployment();
+    one.daemon.terminate(Duration::from_secs(60));
+    let data = crate::ctl::copy(&one.daemon.data());
+    one.daemon.restart_in_place();
+    let copy = start_on(data.path());
+    let line = on(zero, &format!("urls 1 {}", copy.daemon.url()));
+    fails(here(), &line, 2, "copies of one data directory");
+    one.daemon.kill();
+    run(here(), &line, 0);
+}
+
+#[tokio::test]
+async fn status_reports_a_shard_that_lacks_the_newest_map() {
+    let [zero, _one] = &deployment();
+    let mut next = map(zero).await;
+    next["version"] = json!(next["version"].as_u64().unwrap() + 1);
+    assert_eq!(zero.put("/api/v1/shards", &json!({"shard": 0, "map": next})).await.status, 200);
+    let status = run(here(), &format!("status --url {}", zero.daemon.url()), 1);
+    assert!(status.out.contains("combctl shards sync"), "{status:?}");
+    run(here(), &on(zero, "sync"), 0);
+    run(here(), &format!("status --url {}", zero.daemon.url()), 0);
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn a_default_transaction_id_is_a_canonical_uuid_v7() {
 }
 
 /// A routing key of each shard.
-const KEYS: [&str; 2] = ["order-4711", "c9"];
+const KEYS: [&str; 2] = ["eu", "c9"];
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Two shards. `orders` is spread, and `pinned` belongs to the second.

@@ -56,6 +56,11 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             Err(error) => return Err(error.into()),
         }
     }
+    match progress.unreadable.take().filter(|_| stopped.is_none()) {
+        Some(error) if progress.replayed == 0 => return Err(error.into()),
+        Some(error) => stopped = Some(error.into_text()),
+        None => {}
+    }
     let warning = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),

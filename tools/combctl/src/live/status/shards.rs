@@ -50,7 +50,18 @@ fn whole(session: &Session, reports: &[Value]) -> Result<(Value, Found), Failure
             "runbook": "docs/COMBCTL.md#sharded-deployments",
         })
     };
-    Ok((overview, Found::of(differences::find(&session.client)?.into_iter().map(problem).collect())))
+    let mut found: Vec<Value> = differences::find(&session.client)?.into_iter().map(problem).collect();
+    let newest = session.client.map_version();
+    for own in session.client.shards(None, None)? {
+        if own.get::<Value>(&Route::api(&["shards"]))?["map"]["version"].as_u64() < newest {
+            found.push(json!({
+                "code": "shard_map_outdated", "severity": "critical", "remedy": "run `combctl shards sync`",
+                "cause": own.label("it lacks the newest map, so it rejects the names of newer rules"),
+                "runbook": "docs/SCALING.md#set-up-a-deployment",
+            }));
+        }
+    }
+    Ok((overview, Found::of(found)))
 }
 
 pub(super) fn run(

@@ -116,11 +116,12 @@ impl Command {
                     ))
                 })?;
                 let (number, entry) = (usize::from(*shard), found.entry());
+                survey.shards[number].iter().try_for_each(|old| old.check_same(&found))?;
                 survey.shards[number] = Ok(found);
                 survey.commit(|map| map.shards[number] = entry)?
             }
         };
-        status::print(&survey, output)
+        status::changed(&survey, output)
     }
 }
 
@@ -213,6 +214,6 @@ impl NewRule {
         );
         self.confirm
             .only_if(is_new)
-            .run_on(&url, output, plan, || status::print(&survey.commit(|map| *map = planned)?, output))
+            .run_on(&url, output, plan, || status::changed(&survey.commit(|map| *map = planned)?, output))
     }
 }

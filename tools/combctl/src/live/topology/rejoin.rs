@@ -7,7 +7,7 @@ use comb::unstable::shards::ShardMap;
 use serde_json::json;
 
 use super::status;
-use super::survey::{Found, Survey};
+use super::survey::{Found, Survey, is_silent};
 use crate::failure::Failure;
 use crate::live::{Confirm, Connection, Plan};
 use crate::output::Output;
@@ -28,6 +28,9 @@ pub(crate) struct Rejoin {
     /// Make copies of all shards a separate deployment, for example for staging. The original is not contacted.
     #[arg(long)]
     new_deployment: bool,
+    /// Confirm that an original which does not respond is powered off, and not merely hanging or cut off.
+    #[arg(long)]
+    powered_off: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
@@ -63,7 +66,7 @@ impl Rejoin {
                     Some(map) => Survey::from_outdated(map, needs_tls, connection)?,
                     None => Survey::from(Found::at(&[connection.live_url()], connection)?, connection)?,
                 };
-                check_replacement(&survey, &copies)?;
+                check_replacement(&survey, &copies, self.powered_off)?;
                 let deployment = survey.map.deployment.clone();
                 (survey, deployment)
             }
@@ -77,6 +80,7 @@ impl Rejoin {
             }
             (map.shards[number], survey.shards[number]) = (found.entry(), Ok(found));
         }
+        map.version += u64::from(map != survey.map);
         let action = match self.new_deployment {
             true => "make these copies a separate deployment",
             false => {
@@ -85,7 +89,17 @@ impl Rejoin {
         };
         let (confirm, url) = (self.confirm.only_if(!details.is_empty()), map.shards[0].urls[0].clone());
         let plan = Plan { action: action.to_owned(), details, affected: json!(map.shards) };
-        confirm.run_on(&url, output, plan, || status::print(&survey.commit(|old| *old = map)?, output))
+        confirm.run_on(&url, output, plan, || {
+            // An unrelated daemon must be rejected before the others send clients to it.
+            for (number, found) in survey.shards.iter_mut().enumerate().skip(1) {
+                if let Some(found) =
+                    found.as_mut().ok().filter(|it| it.map.is_none() && it.id == map.shards[number].id)
+                {
+                    found.assign(number, &map)?;
+                }
+            }
+            status::changed(&survey.commit(|old| *old = map)?, output)
+        })
     }
 }
 
@@ -115,7 +129,11 @@ fn fork<'a>(
 }
 
 /// Rejects a replacement while the original runs, or while a missing shard could have a newer map.
-fn check_replacement(survey: &Survey<'_>, copies: &BTreeMap<usize, Found>) -> Result<(), Failure> {
+fn check_replacement(
+    survey: &Survey<'_>,
+    copies: &BTreeMap<usize, Found>,
+    is_off: bool,
+) -> Result<(), Failure> {
     for (number, found) in copies {
         let url = &found.client.url;
         let is_foreign = found.map.is_some() && found.map_of(&survey.map.deployment).is_none();
@@ -128,9 +146,16 @@ fn check_replacement(survey: &Survey<'_>, copies: &BTreeMap<usize, Found>) -> Re
                 shard.urls.join(",")
             )));
         }
+        if shard.id != found.id && !is_off && survey.shards[*number].as_ref().is_err_and(is_silent) {
+            return Err(Failure::Plain(format!(
+                "shard {number} does not respond, but may only hang, and would then confirm writes that the copy lacks; \
+                 kill it, or power its machines off and add --powered-off"
+            )));
+        }
         if shard.id != found.id && found.active && found.map.is_some() {
             return Err(Failure::Plain(format!(
-                "{url} is a former shard {number}, which has been replaced; stop it"
+                "{url} is a former shard {number}, which has been replaced; stop it, and to use its data, rejoin a \
+                 copy from `combctl restore`"
             )));
         }
     }

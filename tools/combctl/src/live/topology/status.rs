@@ -28,9 +28,10 @@ fn problem(survey: &Survey<'_>, number: usize) -> Option<String> {
     let stray = || {
         let others = shard.urls.iter().filter(|url| found.is_some_and(|found| found.client.url != **url));
         others.into_iter().find_map(|url| match Found::at(std::slice::from_ref(url), survey.connection) {
-            Ok(other) => {
-                (other.id != shard.id).then(|| format!("{url} is another daemon; check its data directory"))
+            Ok(other) if other.id == shard.id => {
+                found?.check_same(&other).err().map(|error| error.to_string())
             }
+            Ok(_) => Some(format!("{url} is another daemon; check its data directory")),
             Err(error) => Some(error.to_string()),
         })
     };
@@ -39,7 +40,12 @@ fn problem(survey: &Survey<'_>, number: usize) -> Option<String> {
     survey.fault(number).or_else(behind).or_else(stray)
 }
 
-pub(super) fn print(survey: &Survey<'_>, output: Output) -> Result<bool, Failure> {
+/// Prints the result of a change, which has succeeded even if a node is down.
+pub(super) fn changed(survey: &Survey<'_>, output: Output) -> Result<bool, Failure> {
+    print(survey, output).map(|_| true)
+}
+
+fn print(survey: &Survey<'_>, output: Output) -> Result<bool, Failure> {
     let map = &survey.map;
     let row = |number: usize| {
         let shard = &map.shards[number];

@@ -15,6 +15,7 @@ pub(super) struct Found {
     pub(super) client: Client,
     urls: Vec<String>,
     pub(super) id: String,
+    instance: String,
     pub(super) shard: Option<u8>,
     pub(super) active: bool,
     pub(super) map: Option<ShardMap>,
@@ -23,9 +24,15 @@ pub(super) struct Found {
 #[derive(Deserialize)]
 struct Reported {
     id: String,
+    instance: String,
     shard: Option<u8>,
     active: bool,
     map: Option<ShardMap>,
+}
+
+/// Whether a request timed out, so that the daemon may only hang.
+pub(super) fn is_silent(failure: &Failure) -> bool {
+    failure.to_string().starts_with("no response from")
 }
 
 impl Found {
@@ -35,9 +42,10 @@ impl Found {
         for url in urls {
             let client = Client::new(url, connection)?;
             match client.get(&Route::api(&["shards"])) {
-                Ok(Reported { id, shard, active, map }) => {
-                    return Ok(Found { client, urls: urls.to_vec(), id, shard, active, map });
+                Ok(Reported { id, instance, shard, active, map }) => {
+                    return Ok(Found { client, urls: urls.to_vec(), id, instance, shard, active, map });
                 }
+                Err(_) if is_silent(&failure) => {}
                 Err(error) => failure = error,
             }
         }
@@ -52,13 +60,10 @@ impl Found {
             let found = Found::at(std::slice::from_ref(&url), connection)?;
             match all.iter_mut().find(|known| known.id == found.id) {
                 Some(known) if known.urls.contains(&url) => {}
-                Some(known) if members::local(&known.client).is_err() => {
-                    return Err(Failure::Plain(format!(
-                        "{} and {url} are one daemon, or copies of one data directory; give each shard a new directory",
-                        known.client.url
-                    )));
+                Some(known) => {
+                    known.check_same(&found)?;
+                    known.urls.push(url);
                 }
-                Some(known) => known.urls.push(url),
                 None => all.push(found),
             }
         }
@@ -70,6 +75,18 @@ impl Found {
             ));
         }
         Ok(all)
+    }
+
+    /// Fails if `other` runs on a copy of the same directory.
+    pub(super) fn check_same(&self, other: &Found) -> Result<(), Failure> {
+        match self.id == other.id && self.instance != other.instance {
+            true => Err(Failure::Plain(format!(
+                "{} and {} run on copies of one data directory, so both would own its partitions; stop the outdated one \
+                 for good, or repeat the command if a cluster has just changed its leader",
+                self.client.url, other.client.url
+            ))),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn one(urls: &[String], connection: &Connection) -> Result<Found, Failure> {
