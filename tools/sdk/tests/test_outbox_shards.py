@@ -1,6 +1,7 @@
 """The relays with two shards. The queues that start with `q` are spread, and `auto` has automatic partitions."""
 
 import asyncio
+import signal
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,27 @@ async def test_rows_for_a_shard_that_is_down_hold_up_no_others(
         await db.emptied()
     assert [await payloads(failing, name) for name in ON[down]] == [[0, 1]] * 30
     assert await totals(failing, queue="auto") == [60]
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+async def test_a_frozen_shard_delays_the_others_briefly_and_gets_each_row_once(
+    db: Database, deployment: Deployment, relay: Any, frozen: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    process, healthy = deployment.shards[frozen].nodes[0].process, deployment.shards[1 - frozen]
+    async with running(relay(frozen)):
+        for number in range(4):
+            for partition in (ON[frozen][0], ON[1 - frozen][0]):
+                db.add(number, partition=partition)
+            async with asyncio.timeout(20):  # less than the timeout of a request
+                await has_total(healthy, number + 1)
+            if number == 0:
+                await db.emptied()
+                process.send_signal(signal.SIGSTOP)
+        await until(lambda: f"the rows for shard {frozen} wait" in caplog.text)
+        process.send_signal(signal.SIGCONT)  # it now commits the request that the relay has given up on
+        await db.emptied()
+    for shard, partition in zip(deployment.shards, (A, B), strict=True):
+        assert await payloads(shard, partition) == list(range(4))
 
 
 async def test_a_queue_that_is_full_on_one_shard_continues_on_the_other(

@@ -4,18 +4,22 @@ SQL cannot tell a row's shard. So a row that cannot be published now is marked l
 its partition out of the following batches. The marks of an unavailable shard are removed together when it returns.
 """
 
+import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
 from .._errors import CombError
 from .._shards import MapChanged, ShardMap
 from .._transport import Transport
-from ._publisher import MAX_RETRY_SECONDS, PAUSE_SECONDS, Overtaken, Pauses, Publisher
+from ._publisher import MAX_RETRY_SECONDS, PAUSE_SECONDS, Overtaken, Pauses, Publisher, Stalled
 from ._sql import SET_ASIDE
 from ._table import Row, Table
 
 # While other rows are ready, they get this multiple of the time that a failed retry took.
 READY_SHARE = 20
+# The longest time that the other shards wait for a request to one.
+STALL_SECONDS = 3
 
 
 def _marks(shard: int) -> list[str]:
@@ -56,10 +60,30 @@ class Distributor:
         # Separate from those for new rows, so that neither can starve the other.
         self._paused_retries = Pauses()
         self._retry_at = 0.0
-        self.outages: dict[int, tuple[float, CombError]] = {}
-        """The unavailable shards, with the time of the next try and the latest error."""
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self.outages: dict[int, tuple[asyncio.Task[None], CombError]] = {}
+        """The unavailable shards, with their recovery, which runs in the background, and the latest error."""
         self.overtaken = False
         """The last step found that another relay is active."""
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # it may never be awaited
+        return task
+
+    async def _wait_for(self, shard: int, request: Coroutine[Any, Any, Any]) -> Any:
+        """A slow request is not cancelled, because it may be creating a queue. The receipt shows its outcome."""
+        if len(self._publishers) == 1 or shard in self.outages:
+            return await request
+        if not (await asyncio.wait([task := self._spawn(request)], timeout=STALL_SECONDS))[0]:
+            raise Stalled(f"no response within {STALL_SECONDS} s, so the rows for shard {shard} wait")
+        return task.result()
 
     async def step(self) -> bool:
         """Publishes one batch and retries one rejected row. Returns false if there was neither."""
@@ -77,11 +101,14 @@ class Distributor:
     async def _step(self, plan: ShardMap) -> bool:
         if plan is not self._plan:
             shards = sorted({0}.union(*(rule.shards for rule in plan.rules.values())))
-            self._plan = plan
-            self._publishers = {n: Publisher(self._table, self._transport, self._namespace, plan, n) for n in shards}
+            await self.close()
+            self._plan, self.outages = plan, {}
+            self._publishers = {
+                n: Publisher(self._table, self._transport, self._namespace, plan, n, self._wait_for) for n in shards
+            }
         # Every receipt is recovered before the rows are read.
-        for shard, publisher in self._publishers.items():
-            if publisher.version is None and self.outages.get(shard, [0])[0] <= time.monotonic():
+        for shard in self._publishers:
+            if shard not in self.outages or self.outages[shard][0].done():
                 await self._recover(shard)
         keys = (key for publisher in self._publishers.values() for key in publisher.pauses.current())
         if rows := await self._table.ready(self._limit, [key for key in keys if not plan.rule(key[1:]).is_spread]):
@@ -99,22 +126,27 @@ class Distributor:
         return bool(due or rows)
 
     async def _recover(self, shard: int) -> None:
-        started = time.monotonic()
         try:
-            await self._publishers[shard].recover(tests_writes=shard in self.outages)
-        except CombError as error:
-            self._suspend(shard, error, READY_SHARE * (time.monotonic() - started))
-        else:
-            if self.outages.pop(shard, None):
+            if outage := self.outages.pop(shard, None):
+                outage[0].result()
                 await self._table.release(_marks(shard))
+            if self._publishers[shard].version is None:
+                await self._publishers[shard].recover(tests_writes=False)
+        except CombError as error:
+            self._suspend(shard, error)
 
-    def _suspend(self, shard: int, error: CombError, seconds: float = 0) -> None:
-        """Leaves a shard alone for a while. Raises the error if it concerns more than that shard."""
+    def _suspend(self, shard: int, error: CombError) -> None:
+        """Leaves a shard alone until it has recovered. Raises the error if it concerns more than that shard."""
         if len(self._publishers) == 1 or not self._transport.may_resend(error):
             raise error
         self._transport.warn(error, shard)
-        self._publishers[shard].version = None
-        self.outages[shard] = time.monotonic() + min(max(seconds, PAUSE_SECONDS), MAX_RETRY_SECONDS), error
+        (publisher := self._publishers[shard]).version = None
+
+        async def recover() -> None:
+            await asyncio.sleep(PAUSE_SECONDS)
+            await publisher.recover(tests_writes=True)
+
+        self.outages[shard] = self._spawn(recover()), error
 
     async def _publish(self, plan: ShardMap, rows: list[Row], retries: Pauses | None) -> bool:
         """Returns false if some rows failed, and fewer might succeed."""

@@ -7,7 +7,7 @@ the table are those of the current receipt, and a batch that another relay has o
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
 from .._errors import Rejected, Unavailable
@@ -30,6 +30,10 @@ _INVALID_ROW = (ValueError, TypeError, RecursionError, OverflowError)
 
 class Overtaken(Exception):
     """The receipt has changed since the batch was read."""
+
+
+class Stalled(Unavailable):
+    """The relay has stopped waiting for a request, which may still be committed."""
 
 
 class Pauses:
@@ -92,8 +96,16 @@ def _without_repeats(checked: list[tuple[Row, Json]]) -> list[Row]:
 class Publisher:
     """Publishes to one shard, which has a receipt of its own."""
 
-    def __init__(self, table: Table, transport: Transport, namespace: str, plan: ShardMap, shard: int) -> None:
-        self._table, self._transport, self._namespace = table, transport, namespace
+    def __init__(
+        self,
+        table: Table,
+        transport: Transport,
+        namespace: str,
+        plan: ShardMap,
+        shard: int,
+        wait_for: Callable[[int, Coroutine[Any, Any, Any]], Awaitable[Any]],
+    ) -> None:
+        self._table, self._transport, self._namespace, self._wait_for = table, transport, namespace, wait_for
         self._plan, self._shard, self._key = plan, shard, ""
         self.version: int | None = None
         """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
@@ -104,7 +116,8 @@ class Publisher:
 
     async def _request(self, method: str, path: str, body: object = None, rows: Sequence[Row] = ()) -> Any:
         route = Route(self._shard, self._plan, {row.queue for row in rows})
-        return await self._transport.request(method, f"/api/v1/{path}", body, retry_for=0, route=route)
+        request = self._transport.request(method, f"/api/v1/{path}", body, retry_for=0, route=route)
+        return await self._wait_for(self._shard, request)
 
     async def _receipt(self) -> tuple[int, list[tuple[int, str]]]:
         entry = await self._request("GET", f"kv/{self._namespace}/{segment(self._key)}")
@@ -134,6 +147,8 @@ class Publisher:
                 if error.code != "duplicate":
                     raise
                 await self._push(await self._settle_duplicates(rows))
+        except Stalled:
+            raise
         except (Rejected, Unavailable, *_INVALID_ROW) as error:
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
             if (await self._receipt())[0] != self.version:

@@ -98,8 +98,9 @@ class Relay:
         if self._running:
             raise ConfigurationError("the relay is already running; create another Relay")
         self._running, table = True, Table(self._opener, self._table)
+        distributor = Distributor(table, self.client._transport, self._namespace, self._batch)
         try:
-            yield Distributor(table, self.client._transport, self._namespace, self._batch)
+            yield distributor
         except Rejected as error:
             if error.code != "forbidden":
                 raise
@@ -109,6 +110,7 @@ class Relay:
             ) from error
         finally:
             self._running, self._stopping = False, asyncio.Event()
+            await distributor.close()
             await table.close()
             if self._owns_client:
                 await self.client.close()

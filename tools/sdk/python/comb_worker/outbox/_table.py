@@ -177,6 +177,8 @@ class Table:
                 self._disconnect()
                 raise _explain(error) from error
 
+        while self._job and not self._job.ended.is_set():  # a shard recovers in the background
+            await self._job.ended.wait()
         self._job = job = self._threads.start(blocking)
         await job.ended.wait()
         return list(job.result())

@@ -9,12 +9,14 @@ import { Rerouted } from "../errors.js";
 import { isSpread, type KnownMap, ownerOfMessage, shardsOf } from "../shards.js";
 import { Job, now, sleep } from "../time.js";
 import type { Transport } from "../transport.js";
-import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher } from "./publisher.js";
+import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher, Stalled } from "./publisher.js";
 import { SET_ASIDE } from "./sql.js";
 import { identity, isUnordered, partitionOf, type Row, type Table } from "./table.js";
 
 /** While other rows are ready, they get this multiple of the time that a failed retry took. */
 const READY_SHARE = 20;
+/** The longest time that the other shards wait for a request to one. */
+const STALL_SECONDS = 3;
 
 /** The `error` of a row that waits for this shard: with the rest of its partition, or alone. */
 const marks = (shard: number) => [`waiting for shard ${shard}`, `${SET_ASIDE}: waiting for shard ${shard}`];
@@ -22,7 +24,7 @@ const marks = (shard: number) => [`waiting for shard ${shard}`, `${SET_ASIDE}: w
 export class Distributor {
   /** The last step found that another relay is active. */
   overtaken = false;
-  /** The unavailable shards. Each is probed in the background, because its requests may take long to fail. */
+  /** The unavailable shards. Each is recovered in the background, because its requests may take long to fail. */
   readonly outages = new Map<number, { error: unknown; probe: Job }>();
   #map: KnownMap;
   readonly #publishers = new Map<number, Publisher>();
@@ -78,29 +80,35 @@ export class Distributor {
     if (map !== this.#map || !this.#publishers.size) {
       this.#map = map;
       for (const shard of new Set([0, ...(map?.rules ?? []).flatMap(({ shards }) => shards)]))
-        this.#publishers.set(shard, new Publisher(table, transport, namespace, map, shard, signal));
+        this.#publishers.set(shard, new Publisher(table, transport, namespace, map, shard, signal, this.#waitFor));
       outages.clear();
     }
     for (const [shard, publisher] of this.#publishers) {
       const probe = outages.get(shard)?.probe;
-      if (publisher.version !== undefined || (probe && !probe.ended.isSet)) continue;
+      if (probe && !probe.ended.isSet) continue;
       try {
-        await probe?.result;
-        await publisher.recover(outages.has(shard));
-        if (outages.delete(shard)) await table.release(marks(shard));
+        if (outages.delete(shard)) await probe?.result.then(() => table.release(marks(shard)));
+        if (publisher.version === undefined) await publisher.recover(false);
       } catch (error) {
         this.#suspend(shard, error);
       }
     }
   }
 
-  /** Leaves a shard alone until it responds. Throws the error if it concerns more than that shard. */
+  /** A slow request is not cancelled. The receipt shows its outcome. */
+  readonly #waitFor = async <T>(shard: number, request: Promise<T>): Promise<T> => {
+    if (this.#publishers.size === 1 || this.outages.has(shard)) return request;
+    if (await new Job(() => request).ended.wait(STALL_SECONDS)) return request;
+    throw new Stalled(`no response within ${STALL_SECONDS} s, so the rows for shard ${shard} wait`);
+  };
+
+  /** Leaves a shard alone until it has recovered. Throws the error if it concerns more than that shard. */
   #suspend(shard: number, error: unknown): void {
     if (this.#publishers.size === 1 || !this.transport.mayResend(error)) throw error;
     this.transport.warn(error);
     const publisher = this.#publishers.get(shard)!;
     publisher.version = undefined;
-    const probe = new Job(() => sleep(PAUSE_SECONDS, this.signal).then(() => publisher.receipt()));
+    const probe = new Job(() => sleep(PAUSE_SECONDS, this.signal).then(() => publisher.recover(true)));
     this.outages.set(shard, { error, probe });
   }
 

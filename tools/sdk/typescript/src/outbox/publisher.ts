@@ -30,6 +30,9 @@ type Committed = { success: boolean; reason: string; error: string; results: Res
 /** The receipt has changed since the batch was read. */
 export class Overtaken extends Error {}
 
+/** The relay has stopped waiting for a request, which may still be committed. */
+export class Stalled extends Unavailable {}
+
 /** Queues that are left alone until a time, so that a full one is not tried once for each of its partitions. */
 export class Pauses extends Map<string, number> {
   current(): string[] {
@@ -86,6 +89,7 @@ export class Publisher {
     private readonly map: KnownMap,
     private readonly shard: number,
     private readonly signal: AbortSignal,
+    private readonly waitFor: <T>(shard: number, request: Promise<T>) => Promise<T>,
   ) {}
 
   #send<T>(path: string, body?: string, rows: Row[] = []): Promise<T> {
@@ -94,10 +98,10 @@ export class Publisher {
       return this.shard;
     };
     const limits = { retryFor: 0, signal: this.signal, route, queues: rows.map(({ queue }) => queue) };
-    return this.transport.send(body ? "POST" : "GET", `/api/v1/${path}`, body, limits);
+    return this.waitFor(this.shard, this.transport.send(body ? "POST" : "GET", `/api/v1/${path}`, body, limits));
   }
 
-  async receipt(): Promise<{ version: Version; value: { rows: Key[] } }> {
+  async #receipt(): Promise<{ version: Version; value: { rows: Key[] } }> {
     type Entry = { found: boolean; version: Version; value: { rows: Key[] } };
     const entry = await this.#send<Entry>(`kv/${this.namespace}/${segment(this.#key)}`);
     return entry.found ? entry : { version: 0, value: { rows: [] } };
@@ -107,7 +111,7 @@ export class Publisher {
     // A receipt from before the shards keeps its key. The prefix places any other on its shard.
     const isPlain = this.shard === 0 && shardsOf(this.map, this.namespace)[0] === 0;
     this.#key = (isPlain ? "" : `comb-shard-${this.shard}:`) + (await this.table.identity());
-    const { version, value } = await this.receipt();
+    const { version, value } = await this.#receipt();
     await this.table.delete(value.rows);
     this.version = version;
     if (testsWrites) await this.#commit([], []);
@@ -126,9 +130,10 @@ export class Publisher {
       });
       return true;
     } catch (error) {
+      if (error instanceof Stalled) throw error;
       if (!(error instanceof Rejected || error instanceof Unavailable || error instanceof InvalidRow)) throw error;
       // The daemon checks the pushes first, so a stale or resent batch can fail in any way.
-      if ((await this.receipt()).version !== this.version) throw new Overtaken();
+      if ((await this.#receipt()).version !== this.version) throw new Overtaken();
       const delayed = rejectedTogether(rows, error);
       if (delayed.length) {
         await this.#commit([], []);
