@@ -377,6 +377,39 @@ async def test_a_replaced_shard_that_still_runs_gets_no_new_client(shop: Shop, d
     assert await totals(original, deployment.shards[0]) == [0, 1]
 
 
+@pytest.mark.parametrize("is_copy", [False, True])
+async def test_an_effect_repeats_its_start_up_only_on_a_shard_that_was_replaced(
+    shop: Shop, deployment: Deployment, is_copy: bool
+) -> None:
+    (first, original), node, contract = deployment.shards, Node(deployment), CONTRACT.removeprefix("/api/v1/")
+    await configure(first, original)
+    await push(deployment, B)  # precedes the group's start, also in the copy
+    if is_copy:
+        await deployment.combctl(f"--data={original.nodes[0].data}", "restore", node.data)
+    worker = shop.worker(start="new")
+
+    async def has_contract() -> bool:
+        return bool((await deployment.shards[1].request("GET", "contracts"))["contracts"])
+
+    await until(has_contract)
+    original.kill()
+    deployment.shards[1] = second = Shard(deployment, [node])
+    second.start()
+    await deployment.publish()
+    await until(has_contract)
+    await push(deployment, A, ON[1][1])
+    await called(shop, A, ON[1][1])
+
+    async def is_settled() -> bool:
+        return (await second.request("GET", f"operations/{shop.provider.keys[ON[1][1]]}"))["state"] == "acknowledged"
+
+    await until(is_settled)
+    await second.request("DELETE", contract)
+    await push(deployment, ON[1][2])
+    await shop.fails_with("requires a contract", worker)
+    assert sorted(shop.provider.calls) == sorted([A, ON[1][1]])
+
+
 async def test_a_client_with_tls_does_not_follow_the_map_to_plain_http(shop: Shop, empty: Deployment) -> None:
     authority, ca, pem = trustme.CA(), str(shop.directory / "ca.pem"), str(shop.directory / "identity.pem")
     authority.cert_pem.write_to_path(ca)

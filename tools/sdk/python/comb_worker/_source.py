@@ -12,6 +12,7 @@ from ._pops import group_path
 from ._shards import Route
 from ._spread import Registration
 from ._subscription import Batch, Session, Subscription
+from ._transport import log
 
 Steps = tuple[float, list[Json], asyncio.Future[list[Json] | None]]
 """A deadline, the steps that a running batch is waiting for, and their results."""
@@ -44,6 +45,21 @@ class Source:
         await self.subscription.prepare(self.session)
         self.is_prepared = True
 
+    def follow_replacements(self) -> Route:
+        """A route that first repeats the start-up if the shard was replaced, and may lack the group or the contract."""
+        session, shard, lock, prepared = self.session, self.session.route.shard or 0, asyncio.Lock(), ""
+
+        async def ensure() -> None:
+            nonlocal prepared
+            async with lock:
+                current = session.transport.map.ids[shard]
+                if prepared not in ("", current):
+                    log.warning("shard %d was replaced; repeating the start-up there", shard)
+                    await Source(self.subscription.for_shard(), session, self.register).prepare()
+                prepared = current
+
+        return replace(session.route, prepare=ensure)
+
     def priority(self) -> tuple[int, float]:
         """The source with the lowest value gets free capacity first."""
         return self.held, self.popped_at
@@ -55,10 +71,8 @@ def sources_of(
     queue, group, plan = subscription.options.queue, subscription.options.group, session.transport.map
     routes, lock = [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards], asyncio.Lock()
     registration = None
-    if len(routes) > 1:
-        session = replace(session, waiting=waiting)
-        if group:
-            registration = Registration(session.transport, group_path(queue, group), subscription.group_start())
+    if len(routes) > 1 and group:
+        registration = Registration(session.transport, group_path(queue, group), subscription.group_start())
 
     async def register(route: Route) -> None:
         if registration:
@@ -67,4 +81,8 @@ def sources_of(
             await registration.register(route, math.inf)
 
     copies = [subscription, *(subscription.for_shard() for _ in routes[1:])]
-    return [Source(copy, replace(session, route=route), register) for copy, route in zip(copies, routes, strict=True)]
+    sources = [Source(it, replace(session, route=route), register) for it, route in zip(copies, routes, strict=True)]
+    waiting = waiting if len(routes) > 1 else session.waiting
+    for source in sources:
+        source.session = replace(session, route=source.follow_replacements(), waiting=waiting)
+    return sources

@@ -117,7 +117,8 @@ class Registration:
     def __init__(self, transport: "Transport", path: str, start: str) -> None:
         self._transport, self._path, self._wanted = transport, f"{path}/register", start
         self._start: str | None = None
-        self._registered: set[int | None] = set()
+        self._registered: set[str] = set()
+        """By id, so that a shard that was replaced is registered again."""
 
     async def agree(self, routes: Sequence[Route], retry_for: float) -> None:
         """Takes the earliest start that a shard has stored, or stores one at the first available shard."""
@@ -131,9 +132,9 @@ class Registration:
         self._start = self._start or await search(self._transport, lambda _: routes, ask, retry_for)
 
     async def register(self, route: Route, retry_for: float) -> None:
-        if route.shard not in self._registered:
+        if (shard := self._transport.map.ids[route.shard or 0]) not in self._registered:
             await self._put(route, self._start, retry_for)
-            self._registered.add(route.shard)
+            self._registered.add(shard)
 
     async def _put(self, route: Route, start: str | None, retry_for: float) -> Any:
         return await self._transport.request("POST", self._path, {"start": start}, retry_for=retry_for, route=route)

@@ -217,6 +217,8 @@ class Transport(ABC):
         while True:
             if route.is_outdated(known := deployment.map):
                 raise MapChanged
+            if route.prepare:
+                await route.prepare()
             shard = deployment.home if route.shard is None else route.shard
             shard = shard if shard < len(known.ids) else 0  # it responds with a newer map
             nodes = deployment.nodes(known, shard)

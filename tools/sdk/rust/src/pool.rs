@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{Notify, OnceCell, Semaphore, oneshot};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
+use tokio::sync::{Mutex, Notify, OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dispatcher::Dispatcher;
 use crate::error::Error;
-use crate::router::Placement;
+use crate::router::{Placement, StartUp};
 use crate::spread::register;
 use crate::subscription::{Handler, Session, Subscription, Tasks};
 
@@ -94,8 +94,8 @@ impl Load {
     }
 }
 
-/// `start` is where a new group begins. `prepare` runs for each shard, before its first pop.
-pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> + Send>(
+/// `start` is where a new group begins. `prepare` runs for each shard, before its first pop and when it is replaced.
+pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> + Send + 'static>(
     subscription: Subscription,
     start: &'static str,
     prepare: impl Fn(Session) -> F + Send + Sync + 'static,
@@ -104,20 +104,33 @@ pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> +
 ) {
     let (fail, failed) = oneshot::channel();
     tasks.spawn(async { failed.await.map_or(Ok(()), Err) });
+    let (prepare, group) = (Arc::new(prepare), subscription.group.clone());
+    let start_up = move |session: Session, agreed: Arc<OnceCell<String>>| {
+        let (prepare, group) = (Arc::clone(&prepare), group.clone());
+        async move {
+            if session.placement.shards.len() > 1 && !group.is_empty() {
+                register(&session, &group, start, &agreed).await?;
+            }
+            prepare(session).await
+        }
+    };
     tasks.spawn(async move {
-        let (Subscription { queue, group, options, .. }, mut fail) = (&subscription, Some(fail));
+        let (Subscription { queue, options, .. }, mut fail) = (&subscription, Some(fail));
         let router = &session.transport.router;
         loop {
-            let (shards, agreed) = (router.routes().map.shards_of(queue).to_vec(), OnceCell::new());
+            let (shards, agreed) = (router.routes().map.shards_of(queue).to_vec(), Arc::default());
             let total = options.concurrency.min(Semaphore::MAX_PERMITS / 2);
             let slots = Arc::new(Slots { free: Semaphore::new(total), total, lent: Notify::new() });
             let join = async |shard| {
-                let placement = Arc::new(Placement { queue: queue.clone(), shard, shards: shards.clone() });
-                let session = Session { placement, ..session.clone() };
-                if shards.len() > 1 && !group.is_empty() {
-                    register(&session, group, start, &agreed).await?;
-                }
-                let prepared = prepare(session.clone()).await?;
+                let at = |start_up| {
+                    let placement =
+                        Placement { queue: queue.clone(), shard, shards: shards.clone(), start_up };
+                    Session { placement: Arc::new(placement), ..session.clone() }
+                };
+                let (again, plain, same) = (start_up.clone(), at(None), Arc::clone(&agreed));
+                let run = Box::new(move || again(plain.clone(), Arc::clone(&same)).map_ok(drop).boxed());
+                let session = at(Some(StartUp { prepared: Mutex::default(), run }));
+                let prepared = start_up(session.clone(), Arc::clone(&agreed)).await?;
                 session.await_others().await;
                 Dispatcher::new(prepared, session, Arc::clone(&slots))
             };

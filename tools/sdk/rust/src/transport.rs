@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::error::{BoxError, Error, NEVER_FITS};
-use crate::router::{Link, Router, Target};
+use crate::router::{Link, Placement, Router, Target};
 
 /// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -211,6 +211,9 @@ impl Transport {
             let (routes, mut named) = (self.router.routes(), None);
             let shard = owner.or_else(|| routes.shard(target)).ok_or_else(Error::rerouted)?;
             let link = routes.link(shard)?;
+            if let Target::Queue(Placement { start_up: Some(start_up), .. }) = target {
+                start_up.ensure(&self.router, shard).await?;
+            }
             let mut error = match self.send_once(link, request, &mut named).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,

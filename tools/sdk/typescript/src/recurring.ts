@@ -8,7 +8,7 @@ import { show } from "./log.js";
 import { type MessageHeaders, query } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
 import { type Session } from "./session.js";
-import { ownerOfKey, tag } from "./shards.js";
+import { type KnownMap, ownerOfKey, tag } from "./shards.js";
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -70,8 +70,10 @@ export class Recurring {
     this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
   }
 
+  readonly owner = (map: KnownMap) => ownerOfKey(map, this.queue, tag(this.#name) ?? "Default");
+
   #atOwner(session: Session): Session {
-    return session.at(this.queue, (map) => ownerOfKey(map, this.queue, tag(this.#name) ?? "Default"));
+    return session.at(this.queue, this.owner);
   }
 
   async #put(session: Session, parameters = ""): Promise<Declared> {

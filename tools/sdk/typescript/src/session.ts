@@ -97,8 +97,8 @@ export class Session {
   }
 
   /** A session for the requests to one shard of a queue. */
-  at(queue: string, route: Target["route"]): Session {
-    return new Session(this.run, this.signal, { route, queues: [queue] });
+  at(queue: string, route: Target["route"], prepare?: Target["prepare"]): Session {
+    return new Session(this.run, this.signal, { route, queues: [queue], prepare });
   }
 
   until(signal: AbortSignal): Session {

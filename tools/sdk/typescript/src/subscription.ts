@@ -126,7 +126,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const { queue, shard, background } = source;
     this.queue = queue;
     this.run = background.run;
-    this.session = this.run.foreground.at(queue, () => shard);
+    this.session = this.run.foreground.at(queue, () => shard, background.target.prepare);
     this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}&hints=true&retryPerMessage=${!reserve}`;
     this.concurrency = concurrency;
     this.batchSize = batch;

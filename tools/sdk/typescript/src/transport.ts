@@ -37,6 +37,8 @@ export interface Target {
   route?: (map: KnownMap) => number;
   /** The spread queues among these are created if the shard lacks one. */
   queues?: string[];
+  /** Runs before each try, with the id that the shard has in the map. */
+  prepare?: (id: string, signal?: AbortSignal) => Promise<void>;
 }
 
 export interface Limits extends Target {
@@ -150,7 +152,7 @@ export class Transport {
     method: string,
     path: string,
     body: string | undefined,
-    { retryFor, wait = 0, signal, token, onDoubt, route, queues }: Limits & { token?: string },
+    { retryFor, wait = 0, signal, token, onDoubt, route, queues, prepare }: Limits & { token?: string },
   ): Promise<T> {
     const { deployment } = this;
     const deadline = now() + retryFor;
@@ -161,6 +163,7 @@ export class Transport {
       // Shard 0 sends the newer map that has this shard.
       const shard = map?.shards[wanted] ? wanted : 0;
       const nodes = deployment.nodes(shard);
+      if (map && prepare) await prepare(map.shards[shard]!.id, signal);
       const url = await nodes.pick(tried, signal);
       const common: Record<string, string> = { "Content-Type": "application/json" };
       let error: unknown;

@@ -16,6 +16,7 @@ import { shardsOf } from "./shards.js";
 import { agreeOnStart, oneOf, registerPath } from "./spread.js";
 import type { Source, Subscription } from "./subscription.js";
 import { Job, now, onAbort } from "./time.js";
+import type { Target } from "./transport.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM"];
 // A service manager or terminal signals every process, and a launcher such as `npm start` forwards its own copy.
@@ -67,9 +68,20 @@ async function commonStart(session: Session, queue: string, group: string, wante
   }
 }
 
+/** Runs `startUp` before further requests to a shard that was replaced, and may lack the group or the contract. */
+function whenReplaced(startUp: () => Promise<unknown>): Target["prepare"] {
+  let prepared: string | undefined;
+  let job: Job | undefined;
+  return async (id, signal) => {
+    const latest = (job = prepared && prepared !== id ? new Job(startUp) : job);
+    prepared = id;
+    if (await latest?.ended.wait(Infinity, signal)) await latest?.result;
+  };
+}
+
 /** Prepares a subscription on each shard of the queue, and passes it to `add` without waiting for the others. */
 async function join(run: Run, registration: Registration, add: (subscription: Subscription) => void): Promise<void> {
-  const { kind, queue, options } = registration;
+  const { kind, queue, options, schedule } = registration;
   const { group, start: wanted = "all" } = options;
   const { map } = run.transport.deployment;
   const shards = shardsOf(map, queue);
@@ -81,9 +93,16 @@ async function join(run: Run, registration: Registration, add: (subscription: Su
       : Effect.prepare(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5)));
   const prepare = async (shard: number) => {
     const route = oneOf((map) => shardsOf(map, queue), map, shard);
-    const background = run.background.at(queue, route);
-    if (start) await background.request("POST", registerPath(queue, group), { start });
-    add(await create({ queue, shard, shards: shards.length, background }));
+    const startUp = async (background: Session) => {
+      if (start) await background.request("POST", registerPath(queue, group), { start });
+      return create({ queue, shard, shards: shards.length, background });
+    };
+    const repeat = whenReplaced(async () => {
+      run.transport.log.warn(`shard ${shard} was replaced; repeating the start-up there`);
+      await startUp(run.foreground.at(queue, () => shard));
+      if (schedule?.owner(map) === shard) await schedule.declare(run.foreground);
+    });
+    add(await startUp(run.background.at(queue, route, repeat)));
   };
   await Promise.all(shards.map(prepare)).catch((error: unknown) => {
     if (error instanceof Rerouted) return join(run, registration, add);
