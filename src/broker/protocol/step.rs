@@ -110,6 +110,14 @@ impl Wait {
         one.and(other)
     }
 
+    /// Lets the task continue even if partitions cannot be read. A pop that named none of them must get the others.
+    pub(crate) fn optional(mut self) -> Wait {
+        if let Wait::Tables(wanted) = &mut self {
+            wanted.is_optional = true;
+        }
+        self
+    }
+
     /// Waits for a lookup, and for those that the following rows of a listing need.
     pub(crate) fn look_ahead<T>(needed: Lookup, following: impl Iterator<Item = Result<T, Lookup>>) -> Wait {
         let ahead = following.take(LOOKED_AHEAD).filter_map(Result::err).filter(|lookup| *lookup != needed);

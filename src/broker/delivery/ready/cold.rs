@@ -236,10 +236,6 @@ impl Dispatcher {
                 result = Wait::both(result, cx.state.need(readable.take(wanted - ahead)));
             }
         }
-        // The pop named none of them, so one that is lost must not keep it from the others.
-        if let Err(Wait::Tables(wanted)) = &mut result {
-            wanted.is_optional = true;
-        }
-        result.map_err(Stop::Later)
+        result.map_err(|wait| Stop::Later(wait.optional()))
     }
 }

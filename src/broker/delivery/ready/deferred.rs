@@ -50,7 +50,7 @@ impl Freshness {
     /// What a pop waits for before it tries again.
     pub(in crate::broker::delivery) fn wait(self, state: &State) -> Wait {
         let Freshness::NeedsLoad(id) = self else { return Wait::Yield };
-        state.need([id]).err().unwrap_or(Wait::Yield)
+        state.need([id]).err().map_or(Wait::Yield, Wait::optional)
     }
 }
 

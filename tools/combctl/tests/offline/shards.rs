@@ -192,7 +192,7 @@ async fn status_reports_a_shard_that_lacks_the_newest_map() {
     next["version"] = json!(next["version"].as_u64().unwrap() + 1);
     assert_eq!(zero.put("/api/v1/shards", &json!({"shard": 0, "map": next})).await.status, 200);
     let status = run(here(), &format!("status --url {}", zero.daemon.url()), 1);
-    assert!(status.out.contains("combctl shards sync"), "{status:?}");
+    assert!(status.out.contains("shard_map_outdated"), "{status:?}");
     run(here(), &on(zero, "sync"), 0);
     run(here(), &format!("status --url {}", zero.daemon.url()), 0);
 }

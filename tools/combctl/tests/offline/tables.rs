@@ -361,6 +361,13 @@ async fn idle_members_repair_one_copy_alone_and_both_with_a_snapshot() {
 async fn a_repair_that_cannot_be_written_is_a_problem() {
     let lane = filled(&[]).await;
     let data = lane.api.daemon.data();
+    // Reading the partitions opens the table, which therefore stays readable.
+    let entries =
+        (0..PARTITIONS).map(|n| json!({"queue": lane.queue, "partition": format!("order-{n}"), "offset": 0}));
+    assert_eq!(
+        lane.api.post("/api/v1/fetch", &json!({"entries": Vec::from_iter(entries)})).await.status,
+        200
+    );
     fs::rename(data.join("checkpoints"), data.join("moved")).unwrap();
     expect(&lane.api, "partition_table_degraded").await;
     expect(&lane.api, "partition_table_failing").await;
