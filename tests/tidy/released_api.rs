@@ -13,3 +13,7 @@ mod v0_2_0 {
 mod v0_3_0 {
     include!("../fixtures/release/0.3.0/public_api.in");
 }
+
+mod v0_4_0 {
+    include!("../fixtures/release/0.4.0/public_api.in");
+}

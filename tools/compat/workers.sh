@@ -21,7 +21,7 @@ declare -A outdated=([0.2.0]="--deselect test_python.py::test_mistakes_are_repor
 with_test_python
 with_node_modules
 build_cluster
-with_worker_crates comb_worker futures_util opentelemetry opentelemetry_sdk reqwest serde serde_json tokio tracing tracing_subscriber
+with_worker_crates comb_worker futures_util opentelemetry opentelemetry_sdk reqwest serde serde_json tokio tracing tracing_subscriber uuid
 
 failed=()
 while read -r -u 3 version commit; do

@@ -62,6 +62,10 @@ fn released_format_versions_gain_no_kinds() {
         added,
         [75, 76, 89, 98, 100, 101, 102, 111, 112, 113, 114, 115, 116, 121, 122, 123, 124, 125, 126]
     );
+    // The test kind always has the current version.
+    let added: Vec<u8> =
+        up_to(5).into_iter().filter(|kind| !up_to(4).contains(kind) && *kind != Label::KIND).collect();
+    assert_eq!(added, [90, 91, 93, 94, 103, 104, 105, 106]);
     assert_eq!(up_to(crate::format::FORMAT_VERSION).len(), KINDS.len());
 }
 

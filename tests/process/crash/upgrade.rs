@@ -191,7 +191,7 @@ async fn released_directories_survive_kills_during_the_first_start() {
 
 #[tokio::test]
 async fn the_directory_of_a_released_cluster_member_opens_and_its_cluster_is_upgraded() {
-    for version in ["0.2.0", "0.3.0"] {
+    for version in ["0.2.0", "0.3.0", "0.4.0"] {
         let fixture =
             Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/release/{version}/member"));
         let node = Node::new(&Authority::default(), &[]);

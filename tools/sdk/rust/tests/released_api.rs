@@ -9,3 +9,7 @@ mod v0_2_0 {
 mod v0_3_0 {
     include!("../../../../tests/fixtures/release/0.3.0/worker_api.in");
 }
+
+mod v0_4_0 {
+    include!("../../../../tests/fixtures/release/0.4.0/worker_api.in");
+}

@@ -1,4 +1,4 @@
-//! A released directory with tables, compressed segments and stubs, and its archive. `tools/compat/write_tiered.py` wrote them.
+//! Released directories with tables, compressed segments and stubs, and their archives. `tools/compat/write_tiered.py` wrote them.
 
 use testkit::fixtures::{children, decompress};
 
@@ -30,7 +30,14 @@ fn upload(bucket: &Bucket, root: &Path, directory: &Path) {
 
 #[tokio::test]
 async fn a_released_tiered_directory_and_its_archive_open_whole() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/release/0.3.0/tiered");
+    for version in ["0.3.0", "0.4.0"] {
+        eprintln!("checking {version}");
+        let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/release");
+        check_and_continue(&releases.join(version).join("tiered")).await;
+    }
+}
+
+async fn check_and_continue(fixture: &Path) {
     let (archive, bucket) = Archive::in_bucket(TIERED);
     let (_home, data) = target();
     decompress(&fixture.join("files"), &data);
