@@ -21,8 +21,8 @@ use crate::network::{address, name};
 use crate::run::STORM_PACE;
 
 /// The format versions of the release and of this tree.
-const RELEASED: u64 = 4;
-const CURRENT: u64 = 5;
+const RELEASED: u64 = 5;
+const CURRENT: u64 = 6;
 
 /// Enough for the whole run, so that only a node that has lost its data needs a snapshot.
 const RETAINED_BYTES: u64 = 1 << 30;
@@ -110,8 +110,9 @@ impl Upgrade<'_> {
         for api in &self.cluster.nodes {
             eventually(async || (view(api).await["formatVersion"] == CURRENT).then_some(())).await;
         }
-        assert!(self.administer("after").await, "the old name is not reserved");
-        assert_eq!(self.free_name(0, "after").await.json()["freed"], 1);
+        self.administer("after").await;
+        let response = self.delete_lost_interval(0).await;
+        assert_eq!(response.status, 200, "{response:?}");
         self.work("the version is committed").await;
     }
 
@@ -213,16 +214,14 @@ impl Upgrade<'_> {
         .await;
     }
 
-    /// Sends a request that needs the current format version.
-    async fn free_name(&self, node: usize, group: &str) -> Answer {
-        let path = format!("/api/v1/consumer-groups/{group}/former-name");
-        let send = async || self.cluster.nodes[node].delete(&path).await;
+    /// Sends a request that needs the current format version. A POST would make the load's waiting work indeterminate.
+    async fn delete_lost_interval(&self, node: usize) -> Answer {
+        let send = async || self.cluster.nodes[node].delete("/api/v1/lost-interval").await;
         eventually(async || Some(send().await).filter(|response| response.status != 503)).await
     }
 
-    /// Sets a policy and renames a group. Both work in either version, and write new kinds of records only in the
-    /// current one. Returns whether the group's old name is reserved.
-    async fn administer(&self, group: &str) -> bool {
+    /// Sets a policy and renames a group. Both work in either version.
+    async fn administer(&self, group: &str) {
         let post = async |path: &str, body: Value| {
             let send = async || self.cluster.nodes[0].try_post(&format!("/api/v1/{path}"), &body).await;
             let response = eventually(async || send().await.filter(|response| response.status != 503)).await;
@@ -235,7 +234,7 @@ impl Upgrade<'_> {
         post(&format!("consumer-groups/{group}/queues/upgrade/seek"), json!({"toEnd": true})).await;
         let renamed =
             post(&format!("consumer-groups/{group}/rename"), json!({"name": format!("{group}-new")})).await;
-        renamed["warnings"].is_null()
+        assert!(renamed["warnings"].is_null(), "the old name is not reserved: {renamed}");
     }
 
     /// An upgraded leader knows each member's version, and rejects the request through every node.
@@ -248,12 +247,12 @@ impl Upgrade<'_> {
         };
         assert_eq!(eventually(informed).await["formatVersion"], RELEASED);
         for node in 0..3 {
-            let response = self.free_name(node, "any").await;
+            let response = self.delete_lost_interval(node).await;
             assert!(
                 response.status == 409 && response.json()["code"] == "cluster_upgrade_pending",
                 "{response:?}"
             );
         }
-        assert!(!self.administer(&format!("mixed-{leader}")).await, "the rename gave no warning");
+        self.administer(&format!("mixed-{leader}")).await;
     }
 }
