@@ -49,7 +49,7 @@ use thiserror::Error;
 use crate::types::{IdHash, LogId, Offset, PartitionId};
 
 /// Version of the data directory, stored in the superblock. A file with a newer one is refused and nothing is written.
-pub const FORMAT_VERSION: u16 = 5;
+pub const FORMAT_VERSION: u16 = 6;
 
 /// The format version of the first release with clusters. A member writes it until its cluster commits a newer one.
 pub(crate) const FIRST_CLUSTER_VERSION: u16 = 3;

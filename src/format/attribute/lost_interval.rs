@@ -1,9 +1,15 @@
-//! Marks a contracted consumer group whose history is incomplete after a restore or salvage.
+//! Records that the history of the log is incomplete after a restore, a salvage or a rollback.
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Key, Owner, attribute};
-use crate::types::{Offset, QueueId, WallTime};
+use crate::format::DecodeError;
+use crate::format::field::Field;
+use crate::format::wire::Reader;
+use crate::types::{LogTime, Offset, QueueId, Seq, WallTime, enum_table};
+
+/// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the note `held`.
+pub(crate) const SINCE_FORMAT: u16 = 6;
 
 /// The log does not say what the group did after this time.
 #[derive(Clone, Copy, Debug)]
@@ -23,3 +29,135 @@ attribute!(LostInterval = 72, "lost_interval" { 0 });
 pub(crate) struct RestoredTimers(pub(crate) Offset);
 
 attribute!(RestoredTimers = 110, "restoredTimers" { 0 });
+
+/// The messages and timers of a group that are in doubt and have no operation yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Undelivered {
+    pub(crate) messages: u64,
+    /// The count includes every waiting message that was created up to this time.
+    pub(crate) counted_at: WallTime,
+}
+
+attribute!(Undelivered = 78, "undelivered" { messages, counted_at });
+
+enum_table! {
+    /// What showed that the log has lost an interval. The order is that of the stored numbers.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum LossCause {
+        Restore => "restore",
+        Copy => "copy",
+        Archive => "archive",
+        Worker => "worker",
+        Declared => "declared",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
+}
+
+impl LossCause {
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            LossCause::Restore => "the data was restored",
+            LossCause::Copy => "the data directory is a copy",
+            LossCause::Archive => "the archive has commits that this log lacks",
+            LossCause::Worker => "a worker has seen commits that this log lacks",
+            LossCause::Declared => "an operator has declared a restore",
+        }
+    }
+}
+
+enum_table! {
+    /// The order is that of the stored numbers.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum PeriodPhase {
+        /// No broker has begun the period yet.
+        Recorded,
+        /// The broker is holding the earlier work.
+        Holding,
+        /// The period lasts until `ends`.
+        Running,
+        /// An operator has ended it.
+        Ended,
+    }
+
+    pub(crate) const ALL;
+}
+
+impl PeriodPhase {
+    /// Whether some of the earlier work may not be held yet.
+    pub(crate) fn is_unfinished(self) -> bool {
+        matches!(self, PeriodPhase::Recorded | PeriodPhase::Holding)
+    }
+}
+
+/// Implements `Field` for an enum that is stored as its position in `ALL`.
+macro_rules! numbered {
+    ($($type:ident $label:literal),*) => {$(
+        impl Field for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                (*self as u64).put(out);
+            }
+
+            fn get(reader: &mut Reader<'_>) -> Result<$type, DecodeError> {
+                let number = reader.varint()?;
+                $type::ALL.into_iter().find(|it| *it as u64 == number).ok_or_else(|| reader.field($label, number))
+            }
+        }
+    )*};
+}
+
+numbered!(LossCause "cause", PeriodPhase "phase");
+
+/// The latest loss of the log, and the period after it in which workers look up every effect first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LookupPeriod {
+    pub(crate) phase: PeriodPhase,
+    pub(crate) cause: LossCause,
+    /// False for a copy that may only have been moved.
+    pub(crate) is_certain: bool,
+    /// Work up to this time is in doubt.
+    pub(crate) since: WallTime,
+    pub(crate) began: LogTime,
+    pub(crate) began_at: WallTime,
+    pub(crate) ends: LogTime,
+    /// The hash of the URL of the last archive that showed a loss, or 0.
+    pub(crate) archive: u64,
+}
+
+attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive });
+
+/// Maximum number of listed runs.
+pub(crate) const RUNS_MAX: usize = 32;
+
+/// Maximum size of their record.
+pub(crate) const RUNS_BYTES: u64 = 64 + 20 * RUNS_MAX as u64;
+
+/// One start of a single node, or one term of a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Run {
+    pub(crate) started: WallTime,
+    /// The last seq before it.
+    pub(crate) first_seq: Seq,
+}
+
+impl Field for Run {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.started.put(out);
+        self.first_seq.0.put(out);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Run, DecodeError> {
+        Ok(Run { started: WallTime::get(reader)?, first_seq: Seq(reader.varint()?) })
+    }
+}
+
+/// The latest runs of the log, oldest first.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Runs {
+    /// Runs that started up to this time may be missing from the list.
+    pub(crate) forgotten: WallTime,
+    pub(crate) list: Vec<Run>,
+}
+
+attribute!(Runs = 79, "runs" { forgotten, list });

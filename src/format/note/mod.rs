@@ -73,6 +73,9 @@ pub(crate) const FAILURE_STEP_REQUIRED: Note<[u64; 2]> = Note::new("\0failure_st
 /// The failure step of the latest termination is done.
 pub(crate) const FAILURE_STEP: Note<()> = Note::new("\0failure_step");
 
+/// Since format version 6: a restore holds an operation whose outcome was unknown (0) or that awaited its failure step (1).
+pub(crate) const HELD: Note<[u64; 1]> = Note::new("\0held");
+
 /// The value of a note.
 pub(crate) trait NoteValue: Sized {
     fn encode(&self) -> SmolStr;

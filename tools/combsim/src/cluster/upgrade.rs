@@ -16,7 +16,11 @@ impl Upgrade {
     pub(super) fn new(seed: u64, cluster: &mut Cluster) -> Upgrade {
         let mut chance = Chance::new(seed, 29);
         if chance.one_in(3) {
-            let format = if seed.is_multiple_of(2) { FORMAT_VERSION - 1 } else { 3 };
+            let format = if seed.is_multiple_of(2) {
+                FORMAT_VERSION - 1 - u16::from(seed.is_multiple_of(4))
+            } else {
+                3
+            };
             cluster.hosts.iter_mut().for_each(|host| host.installed_format = format);
         }
         Upgrade { chance }
