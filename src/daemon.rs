@@ -11,6 +11,7 @@
 
 mod check;
 mod cluster;
+mod copied_member;
 mod duties;
 mod memory;
 mod notify;
@@ -33,6 +34,7 @@ use self::notify::Notifier;
 use self::reload::KeyFiles;
 use crate::archive;
 use crate::broker::runtime::handle::{Answers, Handle};
+use crate::broker::runtime::origin;
 use crate::broker::runtime::start::BrokerOptions;
 use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
@@ -55,6 +57,8 @@ const STORAGE_DRAIN: Duration = Duration::from_secs(10);
 const TASKS_PER_POLL: u32 = 255;
 /// Time for the last answers after storage failed.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
+/// Maximum time that a start waits for the archive to show whether the log has gone back in time.
+const ARCHIVE_WAIT: Duration = Duration::from_secs(5);
 /// Interval between status reports to the service manager.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -222,6 +226,7 @@ where
     }));
 
     let archive = archive.map(|options| (options.pin(&status), options));
+    let copy = origin::inspect(&config.data);
     let starting = {
         let status = Arc::clone(&status);
         tokio::task::spawn_blocking(move || start(&config, status))
@@ -243,6 +248,11 @@ where
     let _duties = Duties::start(&settings, &handle, answers);
     archive::start_tiering(&settings, archive.as_ref().map(|(_, options)| options), &status);
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
+    // This fails only if storage has failed, which ends the daemon below. The next start then reports the copy.
+    let _ = origin::settle(&handle, &settings.config.data, copy).await;
+    if archiver.is_some() && status.has_contracts() {
+        let _ = tokio::time::timeout(ARCHIVE_WAIT, origin::follow_archive(&handle, false)).await;
+    }
     app.ready(handle);
     if settings.encryption_key_file().is_some() {
         tokio::spawn(reload_encryption_keys(

@@ -9,6 +9,7 @@ pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::format::headers::split_headers;
+pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};
 
 /// Partition tables, for offline commands.

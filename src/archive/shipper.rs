@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::ArchiveError;
 use super::archiver::{RETRY_PAUSE, Shared, Task};
@@ -11,6 +12,7 @@ use super::object::{self, Entry, PROBE, fingerprint};
 use super::snapshots::readable;
 use super::store::Store;
 use super::tail::{LogFiles, Position, is_lost};
+use crate::broker::runtime::origin::ArchiveComparison;
 use crate::engine::export::Pin;
 use crate::format::file_header::FileKind;
 use crate::io::background::write_hint;
@@ -79,6 +81,7 @@ impl<'a> Shipper<'a> {
         while !control.is_stopped {
             let began_us = shared.clock.boot_us();
             let result = self.connect(&mut store).and_then(|store| self.step(store));
+            self.note_comparison(ArchiveComparison::NoLoss);
             self.note_progress();
             let pause = match result {
                 Ok(has_more) => {
@@ -224,6 +227,7 @@ impl<'a> Shipper<'a> {
             Some((head, position)) if store.ends_with(head.number)? => self.adopt(head, position),
             _ => self.find_end(store)?,
         };
+        self.note_comparison(ArchiveComparison::NoLoss);
         self.home().remember();
         self.next_check_us = began_us + CHECK_INTERVAL_US;
         Ok(end)
@@ -255,6 +259,9 @@ impl<'a> Shipper<'a> {
             let cause = "the archive belongs to another log, such as the source of a restore";
             return Err(Failure::Diverged(cause.to_owned()));
         }
+        if head.last_seq > self.shared.status.positions().2 {
+            self.note_loss();
+        }
         let is_ahead = || head.last_seq > self.shared.watermark().0;
         if is_ahead() {
             // A new leader may still be writing the last commits of its predecessor.
@@ -275,6 +282,7 @@ impl<'a> Shipper<'a> {
             // The node ran without the archive for so long that the histories cannot be compared.
             None if is_inherited && !self.shared.options.has_conflict_hint() => next,
             _ => {
+                self.note_loss();
                 let cause =
                     format!("another daemon has archived a different history up to seq {}", head.last_seq);
                 return Err(Failure::Diverged(cause));
@@ -285,6 +293,24 @@ impl<'a> Shipper<'a> {
             return Ok(self.adopt(head, position));
         }
         self.write_gap(store, Some(&head), next, lineage)
+    }
+
+    /// Reports that the archive has commits of this log that the node lacks.
+    ///
+    /// If this node has continued the archive, or has recorded the conflict before, those commits are from a copy that runs
+    /// beside it. The node has then not gone back in time.
+    fn note_loss(&self) {
+        if self.end.is_none() && !self.shared.options.has_conflict_hint() {
+            let url = self.shared.options.location.to_string();
+            self.note_comparison(ArchiveComparison::Loss(xxh3_64(url.as_bytes()) | 1));
+        }
+    }
+
+    /// Publishes a result, unless a loss has been found.
+    fn note_comparison(&self, result: ArchiveComparison) {
+        self.shared.status.archive_comparison.send_if_modified(|known| {
+            !matches!(known, ArchiveComparison::Loss(_)) && std::mem::replace(known, result) != result
+        });
     }
 
     /// Continues the log at the watermark, without the commits since `previous`.

@@ -14,6 +14,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{error, info, warn};
 
+use super::copied_member::CopiedMember;
 use super::duties::Duties;
 use super::notify::Notifier;
 use super::{
@@ -59,6 +60,7 @@ pub(super) async fn live(
     let peer_listener = listen_for_peers(&cluster_settings)?;
     let listener = listen_for_clients(&settings)?;
 
+    let copied = CopiedMember::inspect(settings.config.data.clone());
     let meters = Arc::new(ClusterMeters::default());
     let network = Network::start(Arc::clone(&tls), Arc::clone(&meters)).map_err(DaemonError::Runtime)?;
     let (event_sender, mut events) = mpsc::unbounded_channel();
@@ -104,6 +106,7 @@ pub(super) async fn live(
         leading: None,
         unscrubbed: None,
         last_leader: None,
+        copied,
     };
     let exit = {
         let mut stopping = pin!(async {
@@ -260,6 +263,7 @@ struct Roles {
     /// A directory whose scrub starts when it is recovered.
     unscrubbed: Option<Arc<Status>>,
     last_leader: Option<(NodeId, u64)>,
+    copied: CopiedMember,
 }
 
 impl Roles {
@@ -295,6 +299,7 @@ impl Roles {
         let app = self.open(Arc::clone(&status));
         let duties = Duties::start(&self.settings, &handle, answers);
         let archiver = self.archive.as_ref().map(|options| archive::start(options, &status));
+        self.copied.lead(&handle);
         app.ready(handle);
         let term = Term::new(app);
         self.gateway.lead(Arc::clone(&term));
@@ -338,6 +343,9 @@ impl Roles {
             && self.last_leader.replace((leader, status.term)) != Some((leader, status.term))
         {
             self.cluster.meters.leader_changes.add_shared(1);
+        }
+        if self.gateway.app().status.phase().serves() {
+            self.copied.observe(&status);
         }
         self.gateway.set_weaknesses(&status.weaknesses);
         // A storage thread that is stuck reports the end of its leadership late.

@@ -5,6 +5,7 @@ use tokio::task::JoinSet;
 
 use super::memory;
 use crate::broker::runtime::handle::{Answers, Handle, relay};
+use crate::broker::runtime::origin;
 use crate::config::Settings;
 
 /// Dropping this ends the tasks. The relay ends with the broker.
@@ -21,6 +22,10 @@ impl Duties {
         tokio::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
         let mut tasks = JoinSet::new();
         tasks.spawn(memory::release_periodically(Some(handle.clone())));
+        if settings.archive().is_some() {
+            let handle = handle.clone();
+            tasks.spawn(async move { origin::follow_archive(&handle, true).await });
+        }
         Duties { _tasks: tasks }
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Comb, Executor};
+use crate::broker::runtime::origin;
 use crate::broker::runtime::start::StartError;
 use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
@@ -61,16 +62,20 @@ impl Builder {
         let settings = follow_memory_limit(settings);
         let (config, status) = (settings.config.clone(), Arc::new(Status::default()));
         let executor = Executor::new().map_err(|error| open_failed(StartFailure(error.into())))?;
+        let copy = origin::inspect(&config.data);
         let Running { handle, stop, join, .. } =
             start_storage_with(&config, options, Arc::clone(&status)).map_err(open_failed)?;
         crate::archive::start_tiering(&settings, None, &status);
+        let settled = executor.run(origin::settle(&handle, &config.data, copy));
         let service = Service::new(config, status);
         service.attach(handle);
         let shutdown = Box::new(move || {
             stop();
             join()
         });
-        Ok(Comb { service, executor, shutdown: Mutex::new(Some(shutdown)) })
+        let comb = Comb { service, executor, shutdown: Mutex::new(Some(shutdown)) };
+        settled.map_err(|error| open_failed(StartFailure(error.into())))?;
+        Ok(comb)
     }
 
     /// Validates the settings with the daemon's own parser.

@@ -27,6 +27,7 @@ pub(crate) mod inventory;
 mod lock;
 pub(crate) mod mapped;
 mod memory;
+pub(crate) mod origin;
 pub(crate) mod page_cache;
 mod pool;
 pub(crate) mod preflight;

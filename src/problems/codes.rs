@@ -176,6 +176,9 @@ codes! {
     OperationsOverdue "operations_overdue" Critical "operations-need-attention"
         "operations have been unresolved for longer than their contract allows"
         "find them with `combctl operations list`, and reconcile them or record their local commit or failure step";
+    WorkHeld "work_held" Critical "work-is-held-after-a-restore"
+        "work under a contract is held after a restore"
+        "start the workers, so that their lookups find what has happened; terminate what was cancelled meanwhile, then run `combctl contracts release`";
     OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
         "the outcome of operations is unknown"
         "ask the provider, and record the results with `combctl operations reconcile`";

@@ -15,6 +15,7 @@ mod failure_step;
 mod identity;
 mod local_commit;
 mod lookup;
+mod lost_interval;
 mod matrix;
 mod numbers;
 mod policies;

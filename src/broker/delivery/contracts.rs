@@ -6,6 +6,7 @@ use super::Dispatcher;
 use crate::broker::evidence::catalog::contract_bytes;
 use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
 use crate::broker::evidence::details::same_fingerprint;
+use crate::broker::evidence::lost_interval::waiting;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::evidence::{EvidenceKeeper, catalog};
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
@@ -167,7 +168,7 @@ impl Dispatcher {
         }
         let names = 3 * queue.len() as u64 + group.len() as u64;
         let stored = catalog::stored_bytes(cx, contract) + catalog::options_bytes(more);
-        ledger_room(cx, contract_bytes(contract) + stored + 2 * DELTA_BYTES + names)?;
+        ledger_room(cx, contract_bytes(contract) + stored + 2 * DELTA_BYTES + names + waiting::MARK_BYTES)?;
         let known = cx.state.queue_named(queue);
         let admitted = match (known.map(|known| known.id), id) {
             (None, _) => cx.admit_queue_for(queue, group),
@@ -200,11 +201,15 @@ impl Dispatcher {
             },
             contract: Arc::new(contract.clone()),
         };
+        let was_covered = waiting::is_covered(cx, id);
         cx.stage_one(&Delta::Ledger(LedgerDelta::Contract(def.clone())));
         catalog::store(cx, &def, schema_pointer.clone(), def.changed);
         catalog::store_origin(cx, (queue, def.changed), origin);
         if has_options {
             cx.set_attribute(ContractVersion::key(queue, def.changed), more.clone());
+        }
+        if !was_covered {
+            waiting::mark_new_contract(cx, id);
         }
         // Deletions read this gauge, so it has to be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::broker::delivery::Dispatcher;
+use crate::broker::evidence::lost_interval::waiting::undelivered;
+use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
@@ -24,6 +26,10 @@ pub(crate) struct GroupHealth {
     /// Counts of ledger events. Empty for a group that has neither a contract nor such events.
     pub(crate) events: Vec<(&'static str, f64)>,
     pub(crate) indeterminate: u64,
+    /// The indeterminate operations that a restore holds.
+    pub(crate) held: u64,
+    /// Messages and timers that will be held when they are delivered.
+    pub(crate) undelivered_in_doubt: u64,
     /// Operations that await their local commit.
     pub(crate) uncommitted: u64,
     /// Operations that await their failure step.
@@ -61,6 +67,8 @@ impl ListGroupHealth {
                 dead_letters: group.letters.into(),
                 events: if has_ledger { meter.events.counts().collect() } else { Vec::new() },
                 indeterminate: 0,
+                held: 0,
+                undelivered_in_doubt: cx.state.ledger.contract(*id).map_or(0, |_| undelivered(cx.state, *id)),
                 uncommitted: 0,
                 unconcluded: 0,
                 overdue: 0,
@@ -95,6 +103,7 @@ impl Task for ListGroupHealth {
                     .contract_of(operation)
                     .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
                 health.indeterminate += u64::from(is_unknown);
+                health.held += u64::from(is_held(operation));
                 health.uncommitted += u64::from(operation.effect == Effect::Confirmed);
                 health.unconcluded += u64::from(operation.settlement == Settlement::Terminal);
                 health.overdue +=

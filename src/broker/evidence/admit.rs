@@ -27,9 +27,10 @@ use super::create::{Asked, another, new_operation};
 use super::details::MessageDetails;
 use super::judge::window;
 use super::keeper::EvidenceKeeper;
+use super::lost_interval::period::seconds_since_restore;
+use super::lost_interval::waiting::{self, doubt_if_restored};
 use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
 use super::owners::{holds, owner_lives};
-use super::restore::doubt_if_restored;
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
@@ -85,10 +86,15 @@ impl EvidenceKeeper {
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
     ) -> Result<bool, Wait> {
+        self.finish_holding(cx)?;
         done.reserve(admit.messages.len() - done.len());
         let mut entering = Ahead::default();
         let first = done.len();
-        let outcome = self.enter(cx, admit, details, done, &mut entering);
+        let mut counted = Vec::new();
+        let outcome = self.enter(cx, admit, details, done, (&mut entering, &mut counted));
+        for messages in counted.chunk_by(PartialEq::eq) {
+            messages.first().inspect(|group| waiting::note_delivered(cx, **group, messages.len() as u64));
+        }
         // A view shares the operation, so taking it earlier would copy the list for every further message.
         for admitted in done.iter_mut().skip(first).filter(|admitted| !admitted.aside) {
             let known = entering.get(&admitted.operation).filter(|known| has_past(known));
@@ -110,14 +116,14 @@ impl EvidenceKeeper {
     }
 
     /// Decides as many messages as can be staged together. `entering`: what becomes of their operations. Batches of new
-    /// operations are staged at once instead.
+    /// operations are staged at once instead. `counted` receives the group of each message that was counted as undelivered.
     fn enter(
         &self,
         cx: &mut Staging<'_, impl Journal>,
         admit: &Admit,
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
-        entering: &mut Ahead,
+        (entering, counted): (&mut Ahead, &mut Vec<GroupId>),
     ) -> Result<Entered, Wait> {
         let first = done.len();
         let step = admit.messages.iter().skip(first).take(ADMITTED_PER_STEP);
@@ -163,9 +169,10 @@ impl EvidenceKeeper {
                 done.push(admitted(&operation, None, true));
                 continue;
             }
-            if at.is_none()
-                && (check_unlisted(cx, &mut operation, message)
-                    || doubt_if_restored(cx, &mut operation, message)?)
+            let is_counted = at.is_none() && waiting::is_counted(cx.state, group, message)?;
+            // A listed message can be in doubt too, if a new version of the contract has put its group in doubt.
+            if (at.is_none() && check_unlisted(cx, &mut operation, message))
+                || doubt_if_restored(cx, &mut operation, message)?
             {
                 seen.is_owner = None;
             }
@@ -185,6 +192,7 @@ impl EvidenceKeeper {
                 failure_step::note_delivery(Arc::make_mut(&mut operation));
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
+            bytes += u64::from(is_counted && counted.last() != Some(&group)) * DELTA_BYTES;
             let bytes_before = bytes;
             bytes += u64::from(is_acknowledged) * DELTA_BYTES; // for its notes
             bytes += match entering.contains_key(&operation.id) {
@@ -222,7 +230,8 @@ impl EvidenceKeeper {
                 self.tokens.get(cx.state.log(), (partition, message.offset), operation.id, operation.fence)
             });
             done.push(admitted(operation, token, false));
-            if is_new && !has_past(operation) {
+            counted.extend(is_counted.then_some(group));
+            if is_new && !is_counted && !has_past(operation) {
                 let (model, at) = (Arc::clone(operation), done.len());
                 let rest = admit.messages.iter().enumerate().skip(at).zip(archived.iter().skip(at - first));
                 let similar = rest.map_while(|((index, next), is_archived)| {
@@ -469,7 +478,7 @@ fn taken_over(
     operation
 }
 
-/// An admission with the details of its first messages.
+/// An admission with the details of its first messages. Its result includes the age of the lookup period.
 pub(crate) struct AdmitVersioned {
     pub(crate) admit: Admit,
     pub(crate) details: Vec<MessageDetails>,
@@ -477,9 +486,11 @@ pub(crate) struct AdmitVersioned {
 }
 
 tasks! {
-    impl Task for AdmitVersioned => Option<Vec<Admitted>> {
-        |AdmitVersioned { admit, details, done }, cx, keeper: EvidenceKeeper|
-            Ok(keeper.admit(cx, admit, details, done)?.then(|| std::mem::take(done)));
+    impl Task for AdmitVersioned => Option<(Vec<Admitted>, Option<u64>)> {
+        |AdmitVersioned { admit, details, done }, cx, keeper: EvidenceKeeper| {
+            let is_admitted = keeper.admit(cx, admit, details, done)?;
+            Ok(is_admitted.then(|| (std::mem::take(done), seconds_since_restore(cx.view()))))
+        };
 
         fn weight(&self) -> usize {
             usize::MAX

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use super::archive::{is_ahead, is_awaited};
 use super::keeper::EvidenceKeeper;
+use super::lost_interval::period::seconds_since_restore;
+use super::lost_interval::waiting::doubt_reopened;
 use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::request::{Action, AnyStep};
-use super::restore::doubt_reopened;
 use super::tokens::proved_fence;
 use super::{annotation, decisions, privacy, relay};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
 use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::{failure_step, history, local_commit, lookup, no_effect};
+use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -207,7 +208,14 @@ fn act(
             }
             lookup::claim(operation, decisions::digest(&[id.as_bytes()]), *seconds, context)
         }
-        Action::Found { evidence, by } => Ok(lookup::found(operation, evidence, by, context)?),
+        Action::Found { evidence, by } => {
+            // After a restore, this is the result of an attempt that the log has lost, and not a contradiction.
+            if failure_step::is_missing(operation) && seconds_since_restore(cx.view()).is_some() {
+                steps::check_attested(evidence, context.contract)?;
+                held::suspend_termination(Arc::make_mut(operation), context.stamp);
+            }
+            Ok(lookup::found(operation, evidence, by, context)?)
+        }
         Action::Commit(event) => local_commit::record(operation, stamped(cx, event)),
         Action::Conclude(event) => {
             decisions::check_subject(operation, request.owner)?;
@@ -275,6 +283,12 @@ fn decide(
     if reopens && standing == Standing::Terminal && !cx.state.groups.contains_key(&operation.group) {
         return Err(Refusal::GroupDeleted.into());
     }
+    if request.lookup.is_some()
+        && matches!(step, Step::Reconcile { happened: None, .. })
+        && held::is_held(operation)
+    {
+        return Err(Rejection::HeldAfterRestore);
+    }
     // A token proves who the owner is, so `by` does not have to name it.
     let without_owner = (cx.may_decide(operation.group) == Some(true))
         .then(|| Contract { reconciler: String::new(), ..context.contract.clone() });
@@ -300,6 +314,7 @@ fn decide(
             if cx.allows_format(note::WORKFLOW_FORMAT) {
                 unresolved::reconciled(operation, next, window(cx, operation), context.stamp);
             }
+            held::resume_termination(operation, next, context.stamp);
         }
         decisions::remember(next, step, request.owner, context.stamp);
         if matches!(step, Step::Terminate { .. }) {

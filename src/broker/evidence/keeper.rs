@@ -1,13 +1,16 @@
 //! The in-memory state of the evidence feature.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use hashbrown::HashSet;
 
 use super::horizon::Backlogs;
+use super::lost_interval::holding::HoldProgress;
 use super::pace::Pace;
 use super::tokens::RecentTokens;
 use crate::broker::state::cursors::CursorKey;
+use crate::format::attribute::lost_interval::Run;
 use crate::types::{Offset, OperationId, WallTime};
 
 /// Steps end their turn, and let others go first, when their operations have so many messages together.
@@ -29,6 +32,13 @@ pub(crate) struct EvidenceKeeper {
     pub(super) tokens: RecentTokens,
     /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
     pub(super) fence_left: u64,
+    pub(super) holding: Cell<HoldProgress>,
+    /// The time between the last record of the previous run and the start of this one.
+    pub(super) downtime_us: u64,
+    /// This run, if a storage thread serves it.
+    pub(in crate::broker) run: Option<Run>,
+    /// The log lists its runs, and this one has to be added even if no worker asks for a position.
+    pub(super) is_run_unlisted: bool,
 }
 
 impl EvidenceKeeper {

@@ -39,13 +39,13 @@ mod judge;
 pub(super) mod judged;
 mod keeper;
 pub(super) mod lane;
+pub(crate) mod lost_interval;
 mod overflow;
 mod owners;
 mod pace;
 pub(crate) mod perform;
 mod privacy;
 mod relay;
-pub(crate) mod release;
 pub(crate) mod replay;
 pub(crate) mod request;
 pub mod restore;
@@ -60,24 +60,40 @@ pub use super::released::evidence_paths::*;
 pub(crate) use self::keeper::EvidenceKeeper;
 pub use self::view::LedgerCounts;
 
-use crate::broker::protocol::step::NoRoom;
+use self::lost_interval::{holding, runs};
+use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
-use crate::types::LogTime;
+use crate::types::{LogTime, WallTime};
 
 impl Feature for EvidenceKeeper {
     type Uses<'a> = ();
 
-    fn open(_: View<'_>) -> EvidenceKeeper {
-        EvidenceKeeper::default()
+    fn open(cx: View<'_>) -> EvidenceKeeper {
+        EvidenceKeeper {
+            downtime_us: if cx.state.last_stamp == WallTime(0) { 0 } else { cx.age_us(cx.state.last_stamp) },
+            is_run_unlisted: runs::are_listed(cx.state),
+            ..EvidenceKeeper::default()
+        }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
-        self.archive_due(cx)
+        if self.is_run_unlisted || holding::is_holding(cx.state) {
+            Some(cx.now)
+        } else {
+            self.archive_due(cx)
+        }
     }
 
     fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        if self.is_run_unlisted {
+            self.run.map_or(Ok(()), |run| runs::list_run(cx, run)).map_err(|_| NoRoom)?;
+            self.is_run_unlisted = false;
+        }
+        if matches!(self.finish_holding(cx), Err(Wait::Room)) {
+            return Err(NoRoom);
+        }
         self.archive_some(cx)
     }
 }

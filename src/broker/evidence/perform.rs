@@ -13,14 +13,15 @@ use smallvec::SmallVec;
 use super::fanout::await_fanout;
 use super::holes::{close_holes, keys, step_bytes};
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use super::lost_interval::period;
 use super::owners::end_lease;
 use super::request::{Action, AnyStep, Outcome};
 use super::stage::{ledger_room, stage_operation};
 use super::tokens::owner_token;
 use super::view::view_of;
-use crate::broker::operation::failure_step;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::Step as Taking;
+use crate::broker::operation::{failure_step, held};
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::retry::end_backoff;
@@ -63,6 +64,7 @@ impl TakeSteps {
     ) -> Result<Vec<Outcome>, Interrupt> {
         let TakeSteps { steps, outcomes, is_fanning_out } = self;
         let mut messages = 0;
+        keeper.finish_holding(cx)?;
         loop {
             finish_step(cx, outcomes.last_mut().map(|outcome| &mut outcome.verdict), is_fanning_out)?;
             let Some(request) = steps.get(outcomes.len()) else { return Ok(std::mem::take(outcomes)) };
@@ -86,7 +88,7 @@ impl EvidenceKeeper {
     ) -> Result<Outcome, Wait> {
         let Some(known) = self.recall_visible(cx, request.operation)? else {
             let verdict = StepVerdict { view: None, token: None, refusal: None };
-            return Ok(Outcome { verdict, rejection: None });
+            return Ok(verdict.into());
         };
         for key in leases_to_check(cx.state, &known) {
             ledger_room(cx, DELTA_BYTES)?;
@@ -96,7 +98,11 @@ impl EvidenceKeeper {
         let known = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
         let mut taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
-            ledger_room(cx, step_bytes(&changed))?;
+            let ends_hold = held::is_held(&known) && !held::is_held(&changed);
+            ledger_room(cx, step_bytes(&changed) + u64::from(ends_hold) * DELTA_BYTES)?;
+            if ends_hold {
+                period::extend(cx);
+            }
             if changed.attempts > known.attempts
                 && matches!(request.action, Action::Transition(Taking::Attempt { .. }))
                 && let Err(rejection) = may_attempt(cx, &known)
@@ -116,7 +122,8 @@ impl EvidenceKeeper {
         let rejection = taken.verdict.err();
         let token = verdict.token.filter(|_| rejection.is_none());
         let refusal = rejection.map(|rejection| rejection.released());
-        Ok(Outcome { verdict: StepVerdict { token, refusal, ..verdict }, rejection })
+        let seconds_since_restore = token.and_then(|_| period::seconds_since_restore(cx.view()));
+        Ok(Outcome { verdict: StepVerdict { token, refusal, ..verdict }, rejection, seconds_since_restore })
     }
 }
 

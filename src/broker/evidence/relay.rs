@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use super::lost_interval::waiting::doubt_reopened;
 use super::request::Action;
-use super::restore::doubt_reopened;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::staging::Staging;

@@ -9,7 +9,7 @@ use super::admit::{check_unlisted, lose_evidence, may_be_attempted};
 use super::archive::{Archived, encode_archived, stage_archived};
 use super::details::MessageDetails;
 use super::keeper::EvidenceKeeper;
-use super::restore::doubt_if_restored;
+use super::lost_interval::waiting::doubt_if_restored;
 use super::stage::{Ahead, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::history;

@@ -100,4 +100,12 @@ impl From<StepRequest> for AnyStep {
 pub(crate) struct Outcome {
     pub(crate) verdict: StepVerdict,
     pub(crate) rejection: Option<Rejection>,
+    /// Set for a new owner during the lookup period.
+    pub(crate) seconds_since_restore: Option<u64>,
+}
+
+impl From<StepVerdict> for Outcome {
+    fn from(verdict: StepVerdict) -> Outcome {
+        Outcome { verdict, rejection: None, seconds_since_restore: None }
+    }
 }

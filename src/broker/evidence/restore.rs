@@ -1,35 +1,24 @@
-//! The ledger after a restore or a lossy salvage: work that may have run in the lost interval is indeterminate.
+//! Records a lost interval offline, in the state that a restore or a lossy salvage is about to write.
 //!
-//! Open operations are marked offline. A waiting message has no operation yet, so its group gets a `LostInterval` attribute, and
-//! admission marks every message that is older. Each is reconciled individually, or all are released together (`release`).
-//! A pending timer may have fired in the lost interval too. When it fires, `RestoredTimers` extends the doubt up to its message.
+//! It holds the open operations at once, so that offline commands show them, and keeps the evidence in the source's later commits.
+//! The first broker on the result begins the lookup period; see `lost_interval`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::gate::Passage;
+use super::lost_interval::period::{self, Loss, LossCause};
+use super::lost_interval::waiting::{backlog, pending_timers, unread};
 use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::unproven;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{history, local_commit};
-use crate::broker::protocol::evidence::Admission;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::Journal;
-use crate::broker::state::store::counts::Position;
+use crate::broker::operation::{failure_step, held, local_commit};
 use crate::broker::state::{Group, State};
 use crate::engine::machine::Machine;
-use crate::format::attribute::lost_interval::{LostInterval, RestoredTimers};
+use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::Delta;
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
-use crate::format::row::Space;
-use crate::format::{note, timer};
-use crate::types::{GroupId, LogTime, OperationId, PartitionId, WallTime};
-
-const IN_DOUBT: &str =
-    "restored: the effect may have happened in the interval that a restore or salvage lost";
+use crate::format::note;
+use crate::types::{GroupId, LogTime, OperationId};
 
 /// The reason of an operation whose evidence was recovered without its acknowledgement.
 pub(crate) const RECOVERED: &str = "evidence recovered from the source of a restore or salvage";
@@ -95,7 +84,8 @@ pub fn mark_lost_interval(
             state.queues.get(&group.queue).map(|queue| LostGroup {
                 queue: Arc::clone(&queue.name),
                 group: Arc::clone(&group.name),
-                messages: backlog.saturating_sub(count(&proven)) + pending_timers(state, &queue.name),
+                messages: backlog.saturating_sub(count(&proven))
+                    + pending_timers(state, &queue.name, state.last_stamp),
                 operations: state
                     .ledger
                     .all_open(group.id)
@@ -105,6 +95,8 @@ pub fn mark_lost_interval(
             }),
         );
     }
+    let period = period::recorded(state, Loss::certain(LossCause::Restore));
+    state.apply_attribute(&AttributeRecord::set(Owner::Log, period)).expect("the log always exists");
     state.forget_notes();
     groups.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     LostWork { groups }
@@ -144,6 +136,11 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
     if merged.settlement == Settlement::Intended {
         merged.settlement = Settlement::Open;
     }
+    // Whatever the application's steps pushed is lost with those commits, so they run again. They are idempotent.
+    note::LOCAL_COMMIT.remove(&mut merged);
+    if note::FAILURE_STEP.time(&merged) != stored.and_then(|stored| note::FAILURE_STEP.time(stored)) {
+        failure_step::reset(&mut merged);
+    }
     let is_awaited = merged
         .deliveries
         .iter()
@@ -156,45 +153,15 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
 }
 
 fn mark_group(state: &mut State, group: &Group) {
-    let time = state.last_stamp;
-    let open: Vec<Operation> = state.ledger.all_open(group.id).map(|known| Operation::clone(known)).collect();
-    for mut operation in open {
-        match Passage::of(&operation, Place::Waiting, state.ledger.contract_of(&operation)) {
-            // These are known to have started, so a bulk release does not cover them.
-            Passage::Attempted => steps::lease_end(&mut operation, time),
-            Passage::Unproven if unproven::lease(&operation).is_some() => {
-                steps::lease_end(&mut operation, time)
-            }
-            Passage::Unproven if !operation.conflicting => put_in_doubt(&mut operation, time),
-            _ => continue,
-        }
+    let (time, ledger) = (state.last_stamp, &state.ledger);
+    let awaiting_steps = ledger.uncommitted_after(Default::default()).map(|(_, known)| known);
+    let unfinished = ledger.all_open(group.id).chain(awaiting_steps.filter(|known| known.group == group.id));
+    for mut operation in unfinished.map(|known| Operation::clone(known)).collect::<Vec<_>>() {
+        held::hold(&mut operation, time);
         store(state, operation);
     }
     let mark = AttributeRecord::set(LostInterval::key(group.queue, &group.name), LostInterval(time));
     state.apply_attribute(&mark).expect("the queue of a group exists");
-}
-
-fn put_in_doubt(operation: &mut Operation, time: WallTime) {
-    note::RESTORED.set(operation, &(), time);
-    history::doubt(operation, IN_DOUBT, time);
-    operation.owner = None;
-}
-
-/// The offsets of a partition that a group has yet to pass.
-fn unread(state: &State, group: &Group, partition: PartitionId) -> std::ops::Range<u64> {
-    let Some(known) = state.loaded(partition) else { return 0..0 };
-    state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
-}
-
-fn backlog(state: &mut State, group: &Group) -> u64 {
-    let stored = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
-    let partitions = state.uncounted(group.queue);
-    let unread = partitions.iter().chain(state.ledger.lanes_of(group.id)).map(|id| unread(state, group, id));
-    stored + unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum::<u64>()
-}
-
-fn pending_timers(state: &State, queue: &str) -> u64 {
-    state.rows(Space::Timers).scan(&timer::row_key(queue, ""), None).count() as u64
 }
 
 fn waiting_messages_of(state: &State, operation: &Operation) -> u64 {
@@ -204,72 +171,4 @@ fn waiting_messages_of(state: &State, operation: &Operation) -> u64 {
         .iter()
         .filter(|known| unread(state, group, known.partition).contains(&known.offset.0))
         .count() as u64
-}
-
-/// When the unreleased lost interval of a group began.
-pub(super) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
-    if state.attributes.count::<LostInterval>() == 0 {
-        return None;
-    }
-    let group = state.groups.get(&group)?;
-    state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
-}
-
-/// When the latest unreleased lost interval of any group of a queue began.
-pub(in crate::broker) fn queue_lost_since(state: &State, queue: &str) -> Option<WallTime> {
-    let owner = Owner::Queue(state.queue_named(queue)?.id);
-    state.attributes.of::<LostInterval>(owner).map(|(_, lost)| lost.0).max()
-}
-
-/// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
-///
-/// This includes newer pushes before a timer's message, because admission relies on the doubt covering a prefix.
-pub(in crate::broker) fn doubt_fired_timers(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: &str,
-    partition: &str,
-) {
-    let id = cx.state.queue_named(queue).and_then(|queue| cx.state.loaded_named(queue, partition));
-    if let Some(id) = id
-        && let Some(end) = cx.state.loaded(id).map(|partition| partition.next)
-    {
-        cx.set_attribute(Owner::Partition(id), RestoredTimers(end));
-    }
-}
-
-/// Makes an operation indeterminate if this message was waiting during a lost interval. Returns whether it did.
-pub(super) fn doubt_if_restored(
-    cx: &Staging<'_, impl Journal>,
-    operation: &mut Arc<Operation>,
-    message: &Admission,
-) -> Result<bool, Wait> {
-    let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
-    let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
-    let is_open =
-        unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
-    let Some(partition) = cx.state.loaded(message.partition).filter(|_| is_open) else {
-        return Ok(false);
-    };
-    let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > since);
-    let timers = cx.state.attributes.get::<RestoredTimers>(Owner::Partition(message.partition));
-    let was_waiting = partition.last_created <= since
-        || timers.is_some_and(|end| message.offset < end.0)
-        || message.offset < partition.start
-        || !is_new && {
-            let run = cx.state.runs(partition, message.offset).next().transpose();
-            run.map_err(|lookup| Wait::Index(vec![lookup]))?.is_none_or(|run| run.created <= since)
-        };
-    if was_waiting {
-        put_in_doubt(Arc::make_mut(operation), cx.moment());
-    }
-    Ok(was_waiting)
-}
-
-/// An operation that was given up before a lost interval may have been reopened and run during it.
-pub(super) fn doubt_reopened(cx: &Staging<'_, impl Journal>, operation: &mut Operation, given_up: WallTime) {
-    if operation.effect == Effect::Pending
-        && lost_since(cx.state, operation.group).is_some_and(|since| given_up <= since)
-    {
-        put_in_doubt(operation, cx.moment());
-    }
 }

@@ -35,7 +35,7 @@ pub(in crate::broker) fn require(operation: &mut Operation) {
 }
 
 /// A reopened operation needs the step again if it fails again.
-pub(super) fn reset(operation: &mut Operation) {
+pub(in crate::broker) fn reset(operation: &mut Operation) {
     note::FAILURE_STEP.remove(operation);
     if note::FAILURE_STEP_REQUIRED.is_on(operation) {
         note::FAILURE_STEP_REQUIRED.set(operation, &[0, 0], WallTime(0));

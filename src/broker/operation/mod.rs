@@ -2,6 +2,7 @@
 
 pub(super) mod budget;
 pub(crate) mod failure_step;
+pub(crate) mod held;
 pub(crate) mod history;
 pub(crate) mod local_commit;
 pub(crate) mod lookup;

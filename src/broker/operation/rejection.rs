@@ -43,6 +43,11 @@ pub(crate) enum Rejection {
     )]
     ProviderWindowExpired,
     #[error(
+        "the operation is held after a restore, and a lookup cannot tell whether it was cancelled in the lost interval; \
+         an operator has to reconcile it, or run `combctl contracts release`"
+    )]
+    HeldAfterRestore,
+    #[error(
         "this step or field needs a newer format version, and the cluster keeps its own until every member has been \
          upgraded; upgrade or remove the older members that `combctl cluster status` lists"
     )]
@@ -73,6 +78,7 @@ impl Rejection {
             Rejection::NoFailureStep => "no_failure_step",
             Rejection::LookupClaimed => "lookup_claimed",
             Rejection::ProviderWindowExpired => "provider_window_expired",
+            Rejection::HeldAfterRestore => "held_after_restore",
             Rejection::UpgradePending => "upgrade_pending",
             Rejection::GroupPaused => "group_paused",
             Rejection::RateLimited { .. } => "rate_limited",
@@ -93,9 +99,10 @@ impl Rejection {
             Rejection::LookupClaimed | Rejection::GroupPaused | Rejection::RateLimited { .. } => {
                 Refusal::Reserved
             }
-            Rejection::NotConfirmed | Rejection::ProviderWindowExpired | Rejection::UpgradePending => {
-                Refusal::EffectUnknown
-            }
+            Rejection::NotConfirmed
+            | Rejection::ProviderWindowExpired
+            | Rejection::HeldAfterRestore
+            | Rejection::UpgradePending => Refusal::EffectUnknown,
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::types::{LeaseId, LogTime, WallTime, enum_table};
 const ANOMALIES_MAX: usize = 32;
 
 /// Why the effect is unknown of what was said not to have happened, or was not even attempted.
-const CONTESTED: &str = "a result arrived where no effect was to be expected";
+pub(super) const CONTESTED: &str = "a result arrived where no effect was to be expected";
 
 enum_table! {
     /// The state of an operation, as people name it.
@@ -475,6 +475,7 @@ fn set_effect(operation: &mut Operation, effect: Effect, context: &Context<'_>) 
     if effect != Effect::Owned && !operation.anomalies.is_empty() {
         note::UNPROVEN_ACK.remove(operation);
         note::RESTORED.remove(operation);
+        note::HELD.remove(operation);
     }
     operation.effect = effect;
     operation.times.effect = context.stamp;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use super::steps::{Context, Standing};
-use super::{history, no_effect};
+use super::{held, history, no_effect};
 use crate::format::contract::{Attempts, Contract};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note::{self, Event, EventKind};
-use crate::types::{LeaseId, WallTime};
+use crate::types::{LeaseId, LogTime, WallTime};
 
 pub(super) const WINDOW_EXPIRED: &str =
     "provider_window_expired: the provider no longer deduplicates an earlier call whose outcome was unknown";
@@ -69,6 +69,16 @@ pub(in crate::broker) fn extend_attempt(
     if may_note {
         note::ATTEMPT_WINDOW.set(next, &[next.attempts.into(), seconds.into()], WallTime(0));
     }
+}
+
+/// Lets the latest attempt's window begin again at `time`, unless it ends later anyway.
+pub(in crate::broker) fn restart_attempt_window(
+    operation: &mut Operation,
+    contract: &Contract,
+    time: LogTime,
+) {
+    let end = time.plus_seconds(attempt_seconds(operation, contract));
+    operation.attempt.iter_mut().for_each(|attempt| attempt.call_before = attempt.call_before.max(end));
 }
 
 /// When the call was made that may have had an effect, although the state does not say so.
@@ -146,6 +156,7 @@ pub(in crate::broker) fn may_retry(operation: &Operation, contract: &Contract, w
     };
     Standing::of(operation) == Standing::Indeterminate
         && window == Window::Open
+        && !held::is_held(operation)
         && !(1..=operation.failures.saturating_add(1)).contains(&contract.terminal_after)
         && note::contrary_results(operation).next().is_none()
         && !operation.reason.starts_with("evidence_expired")

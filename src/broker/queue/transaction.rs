@@ -31,6 +31,7 @@ use crate::broker::delivery::ack::{
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::follow_unit;
 use crate::broker::evidence::holes::{close_holes, step_bytes};
+use crate::broker::evidence::lost_interval::holding::is_holding;
 use crate::broker::evidence::perform::step_verdict;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::evidence::stage::{Ahead, ledger_room, stage_operation, stage_operations};
@@ -392,6 +393,9 @@ fn plan_steps(
     requests: &[AnyStep],
 ) -> Result<Ahead, Abort> {
     let mut ahead = Ahead::default();
+    if !requests.is_empty() && is_holding(cx.state) {
+        return Err(Wait::Yield.into());
+    }
     for (index, request) in requests.iter().enumerate() {
         let refused = |why: String| {
             rolled_back(RollbackReason::RejectedStep, &format!("step {index} was refused: {why}"))

@@ -11,6 +11,7 @@ pub(crate) mod handle;
 mod hold;
 pub(crate) mod member;
 mod memory;
+pub(crate) mod origin;
 mod pacing;
 mod paging;
 mod pending;

@@ -2,6 +2,7 @@
 
 use std::panic::RefUnwindSafe;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::thread::JoinHandle;
 use std::{fmt, io};
@@ -29,10 +30,11 @@ use crate::engine::recovery::RecoveryError;
 use crate::engine::removal::Removal;
 use crate::engine::superblock::WrittenVersion;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
+use crate::format::attribute::lost_interval::Run;
 use crate::io as seam;
 use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
 use crate::memory::Limit;
-use crate::types::{Epoch, LogId};
+use crate::types::{Epoch, LogId, WallTime};
 
 /// Operations that may be unfinished at once: a few groups in flight and the loads of blocked commands.
 const RING_CAPACITY: usize = 256;
@@ -416,7 +418,10 @@ impl<R: Ring> Opened<R> {
         let Opened { state, engine, clock, ids } = self;
         let now = engine.log_time();
         status.recovered_ephemeral.get_or_init(|| ephemeral::declarations(&state));
+        let run = Run { started: WallTime(clock.wall_us()), first_seq: engine.staged() };
         let mut core = Core::new(state, engine, settings.core.clone(), clock, ids, epoch, now);
+        core.features.keeper.run = Some(run);
+        status.run.store(0, Ordering::Release);
         core.count_in(status.meters());
         core.set_queue_defaults(options.queue_defaults.clone());
         core.with(|cx, _| cx.set_row_limits(options.row_limits));

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
+use tokio::sync::watch;
 
+use super::origin::ArchiveComparison;
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
 use crate::broker::state::State;
@@ -78,6 +80,9 @@ pub struct Status {
     is_shard: AtomicBool,
     /// A random number for this process.
     pub(crate) instance: OnceLock<u64>,
+    /// The start of this run once the log lists it, and 0 before. Positions name it.
+    pub(crate) run: AtomicU64,
+    pub(crate) archive_comparison: watch::Sender<ArchiveComparison>,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,

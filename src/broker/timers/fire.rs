@@ -8,7 +8,7 @@ use hashbrown::{HashMap, HashSet};
 use super::recurring::take_turn;
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::restore::{doubt_fired_timers, queue_lost_since};
+use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
 use crate::broker::queue::append::append_deferred;

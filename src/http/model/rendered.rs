@@ -12,7 +12,7 @@ use super::kv::{KvPrecondition, KvResult};
 use super::messages::{ListedMessageFields, MessageDetailFields, MessagePageInfo, TraceFields};
 use super::queue::{PopFailure, TransactionOutcome};
 use super::timers::TimerResult;
-use crate::service::evidence::model::{OperationState, Progress, StepResponse, StepResult};
+use crate::service::evidence::model::{LookupFirst, OperationState, Progress, StepResponse, StepResult};
 use crate::service::headers::Headers;
 use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
@@ -79,6 +79,9 @@ pub(crate) struct DeliveredOperation {
     provider_key: String,
     #[serde(flatten)]
     progress: Progress,
+    /// Present during the lookup period, if an attempt or the failure step would follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lookup_first: Option<LookupFirst>,
     /// Present if this pop reserved the operation.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner_token: Option<String>,

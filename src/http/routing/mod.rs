@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod audit;
 pub(crate) mod lists;
 pub(crate) mod openapi;
+mod position;
 mod request;
 mod route;
 pub(crate) mod router;

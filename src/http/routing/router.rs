@@ -8,7 +8,7 @@ use std::pin::pin;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Limit, Request, Route, Strictness, access, lists, shard, strict};
+use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, shard, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::wire::conn::Conn;
@@ -103,6 +103,10 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     if !shard::passes(request, route) {
         Box::pin(shard::check(request, route)).await?;
     }
+    let has_position = position::is_sent(request, route);
+    if has_position {
+        Box::pin(position::check(request)).await?;
+    }
     let mut reply = None;
     let ((), mut account) =
         request.open_account(Some(route)).run(pin!(call(request, route, &mut reply))).await;
@@ -114,6 +118,9 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
     match &reply {
         Some(Err(error)) if error.is_timeout() => request.app.hold_until_storage_responds(account),
         _ => request.account = Some(account),
+    }
+    if has_position && let Some(reply) = &mut reply {
+        position::add(request, reply);
     }
     reply.expect("every branch of `call` sets the reply")
 }

@@ -33,22 +33,28 @@ const AT_ONCE_BYTES: u64 = 1 << 18;
 
 /// What the ledger said about the messages of a pop, in the order of its answer.
 #[derive(Debug, Default)]
-pub(crate) struct Operations(std::vec::IntoIter<Admitted>);
+pub(crate) struct Operations {
+    admitted: std::vec::IntoIter<Admitted>,
+    seconds_since_restore: Option<u64>,
+}
 
 impl Operations {
     /// The next message's operation; nothing where the message is not to be delivered.
     pub(crate) fn next(&mut self) -> Option<Told> {
-        self.0.next().filter(|admitted| !admitted.aside).map(Told)
+        self.admitted
+            .next()
+            .filter(|admitted| !admitted.aside)
+            .map(|admitted| Told(admitted, self.seconds_since_restore))
     }
 }
 
-/// What a worker is told of the operation that its message asks for.
-pub(crate) struct Told(pub(crate) Admitted);
+/// What a worker is told of the operation that its message asks for, with the age of the lookup period.
+pub(crate) struct Told(pub(crate) Admitted, Option<u64>);
 
 impl Told {
     /// Appends it as JSON.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        put_delivered(out, &self.0);
+        put_delivered(out, &self.0, self.1);
     }
 }
 
@@ -93,12 +99,12 @@ pub(crate) async fn admit(
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
     let admission = service.handle()?.run(AdmitVersioned { admit, details, done: Vec::new() });
     let admitted = service.within(Duration::ZERO, admission).await?;
-    let Some(admitted) = admitted else { return Ok(None) };
+    let Some((admitted, seconds_since_restore)) = admitted else { return Ok(None) };
     if admitted.len() != asked {
         return Err(Error::internal("the broker did not return a result for every message"));
     }
     let is_empty = contracted == reply.claims.len() && admitted.iter().all(|admitted| admitted.aside);
-    Ok((!is_empty).then(|| Operations(admitted.into_iter())))
+    Ok((!is_empty).then(|| Operations { admitted: admitted.into_iter(), seconds_since_restore }))
 }
 
 /// Charges the canonical text of the largest payload. Payloads are hashed one after the other.

@@ -1,10 +1,9 @@
 //! Creates, finds and ends contracts.
 
+use super::contract;
 use super::model::{ContractGap, VersionedContract};
-use super::{contract, steps};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
-use crate::broker::evidence::release::{LostIntervals, Release};
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
@@ -13,7 +12,6 @@ use crate::broker::state::ledger::versions::Additions;
 pub(crate) use crate::broker::state::ledger::versions::RetainedVersion;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
-use crate::types::WallTime;
 
 impl Service {
     /// Gives a consumer group the contract that a JSON document describes. Returns it with warnings, which are also logged.
@@ -114,32 +112,6 @@ impl Service {
 
     pub(crate) async fn contracts(&self, query: ContractQuery) -> Result<Vec<ContractView>, Error> {
         self.run(query).await
-    }
-
-    /// For each contract, the start of the interval that a restore lost.
-    pub(crate) async fn lost_intervals(
-        &self,
-        views: &[ContractView],
-    ) -> Result<Vec<Option<WallTime>>, Error> {
-        self.run(LostIntervals(views.iter().map(|view| view.ids.1).collect())).await
-    }
-
-    /// Lets the work of a lost interval run, and returns the number of its operations.
-    pub(crate) async fn release_lost_interval(
-        &self,
-        queue: String,
-        group: String,
-        by: &str,
-        reason: &str,
-    ) -> Result<u64, Error> {
-        let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
-        let view = self.contract(queue, group).await?;
-        self.check_reconciler(&view.contract.reconciler)?;
-        let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
-        let released = self.run(task).await?;
-        let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
-        tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
-        Ok(released)
     }
 }
 

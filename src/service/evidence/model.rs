@@ -43,6 +43,12 @@ pub(crate) struct ContractResponse {
     /// A restore left the work since this time in doubt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lost_interval_since: Option<Timestamp>,
+    /// With `lostIntervalSince`: the operations that wait for a lookup's result or for a release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) held_operations: Option<u64>,
+    /// With `lostIntervalSince`: at most this many messages and timers will be held when they are delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) undelivered_in_doubt: Option<u64>,
     /// Consequences of a `PUT` that may not be intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warnings: Option<Box<[String]>>,
@@ -265,6 +271,9 @@ pub(crate) struct OperationRecord {
     /// A result that a lookup missed may still appear.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) recheck: Option<bool>,
+    /// A restore holds it until a lookup finds its result, or an operator reconciles or releases it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) held: Option<bool>,
     #[serde(flatten)]
     pub(crate) progress: Progress,
     pub(crate) anomalies: Vec<Anomaly>,
@@ -356,6 +365,17 @@ pub(crate) struct StepResponse {
     /// The provider may be called until this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) call_before: Option<Timestamp>,
+    /// Returned to a new owner during the lookup period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lookup_first: Option<LookupFirst>,
+}
+
+/// The effect may have happened in an interval that a restore lost. Look it up before an attempt or a failure step.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LookupFirst {
+    /// An empty result counts only once this exceeds the provider's timeout and the lag of its lookup.
+    pub(crate) seconds_since_restore: u64,
 }
 
 /// The result of one of several steps.

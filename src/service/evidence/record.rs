@@ -11,7 +11,7 @@ use super::model::{
 };
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{failure_step, history, local_commit, lookup, no_effect, unresolved};
+use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect, unresolved};
 use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::ledger::{Delivery, Evidence, Operation, Settlement};
@@ -227,6 +227,7 @@ pub(super) fn summary(view: &OperationView) -> OperationRecord {
         provider_window_ends_at: unresolved::window_end(operation, contract).and_then(time),
         lookup_until: lookup::claimed_until(operation).and_then(time),
         recheck: lookup::awaits_recheck(operation).then_some(true),
+        held: held::is_held(operation).then_some(true),
         progress: progress(view),
         anomalies: anomalies(view),
         schema_version: note::SCHEMA_VERSION.get(operation).map(String::from),
@@ -247,8 +248,14 @@ pub(super) fn summary(view: &OperationView) -> OperationRecord {
     }
 }
 
+/// Whether the worker would go on to an attempt or to the failure step.
+fn may_run(admitted: &Admitted) -> bool {
+    matches!(admitted.standing, Standing::Received | Standing::Reserved | Standing::PendingEffect)
+        || admitted.past.as_ref().is_some_and(|view| failure_step::is_missing(&view.operation))
+}
+
 /// Appends what a worker is told with its message. Written at once: it is there for every message of a pop.
-pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted) {
+pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted, seconds_since_restore: Option<u64>) {
     out.extend_from_slice(b"{\"id\":");
     let id_start = out.len();
     put_uuid(out, admitted.operation.0);
@@ -263,6 +270,11 @@ pub(super) fn put_delivered(out: &mut Vec<u8>, admitted: &Admitted) {
         for (name, value) in to_map(&progress(view)) {
             out.extend_from_slice(format!(",\"{name}\":{value}").as_bytes());
         }
+    }
+    if let Some(seconds) = seconds_since_restore.filter(|_| may_run(admitted)) {
+        out.extend_from_slice(b",\"lookupFirst\":{\"secondsSinceRestore\":");
+        put_number(out, seconds);
+        out.push(b'}');
     }
     if let Some(token) = admitted.token {
         out.extend_from_slice(b",\"ownerToken\":");

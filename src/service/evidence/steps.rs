@@ -10,7 +10,7 @@ use std::fmt::Display;
 use serde::de::IgnoredAny;
 
 use super::contract::VALUE_BYTES_MAX;
-use super::model::{StepResponse, StepResult};
+use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
@@ -461,6 +461,7 @@ impl Service {
             .pop()
             .ok_or_else(|| Error::internal("the broker did not return a result"))?;
         let operation = told(&outcome.verdict).ok_or_else(no_such_operation)?;
+        let operation = with_lookup_first(operation, &outcome);
         match outcome.rejection {
             None => Ok(operation),
             Some(rejection) => Err(rejected(rejection).with("operation", to_value(&operation))),
@@ -513,7 +514,14 @@ pub(crate) fn told(verdict: &StepVerdict) -> Option<StepResponse> {
         record: summary(view),
         owner_token: verdict.token.map(|token| token.text()),
         call_before: view.call_before.map(Timestamp),
+        lookup_first: None,
     })
+}
+
+fn with_lookup_first(response: StepResponse, outcome: &Outcome) -> StepResponse {
+    let lookup_first =
+        outcome.seconds_since_restore.map(|seconds_since_restore| LookupFirst { seconds_since_restore });
+    StepResponse { lookup_first, ..response }
 }
 
 pub(crate) fn rejected(rejection: Rejection) -> Error {
@@ -529,7 +537,10 @@ pub(crate) fn rejected(rejection: Rejection) -> Error {
 
 /// One result of a batch.
 pub(crate) fn batch_result(outcome: &Outcome) -> StepResult {
-    let Some(error) = outcome.rejection.map(rejected) else { return result(&outcome.verdict) };
+    let Some(error) = outcome.rejection.map(rejected) else {
+        let result = result(&outcome.verdict);
+        return StepResult { operation: result.operation.map(|it| with_lookup_first(it, outcome)), ..result };
+    };
     StepResult {
         success: false,
         code: Some(error.code()),

@@ -118,7 +118,11 @@ impl Tour {
     }
 
     fn send(&self, route: &str, body: &str) -> Result<Pending, Failure> {
-        let (method, path) = route.trim_start_matches("SCOPED ").split_once(' ').unwrap_or_default();
+        let (method, path) = route
+            .trim_start_matches("SCOPED ")
+            .trim_start_matches("WORKER ")
+            .split_once(' ')
+            .unwrap_or_default();
         if method == "INTERNAL" {
             let lease = u128::from_str_radix(&path.replace('-', ""), 16).map_err(unexpected)?;
             let claim =
@@ -130,9 +134,10 @@ impl Tour {
         let token =
             Signer::from_secret(SECRET).and_then(|signer| signer.sign(&claims)).map_err(unexpected)?;
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
+        let position = if route.starts_with("WORKER ") { "comb-position: none\r\n" } else { "" };
         Ok(self.server.send_text(
             &format!("{method} {prefix}{path}"),
-            &format!("authorization: Bearer {token}\r\n"),
+            &format!("authorization: Bearer {token}\r\n{position}"),
             body,
         ))
     }

@@ -138,7 +138,9 @@ impl World {
     }
 
     pub(super) fn admit(&mut self, admit: Admit) -> Option<Vec<Admitted>> {
-        self.bench.run_task(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() })
+        self.bench
+            .run_task(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() })
+            .map(|(admitted, _)| admitted)
     }
 
     /// Something happens.

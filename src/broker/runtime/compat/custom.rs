@@ -89,11 +89,11 @@ impl Handle {
             DeleteContract => Command::Ledger(LedgerCall::DeleteContract { queue: task.queue, group: task.group }),
                 Reply::Ledger(LedgerReply::ContractDeleted(out)) => out;
             AdmitVersioned where task.details.is_empty() => Command::Ledger(LedgerCall::Admit(task.admit)),
-                Reply::Ledger(LedgerReply::Admitted(out)) => out;
+                Reply::Ledger(LedgerReply::Admitted(out)) => out.map(|admitted| (admitted, None));
             ControlledSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.0.steps)?)),
-                Reply::Ledger(LedgerReply::Steps(out)) => (out.into_iter().map(|verdict| Outcome { verdict, rejection: None }).collect(), Vec::new());
+                Reply::Ledger(LedgerReply::Steps(out)) => (out.into_iter().map(Outcome::from).collect(), Vec::new());
             TakeSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.steps)?)),
-                Reply::Ledger(LedgerReply::Steps(out)) => out.into_iter().map(|verdict| Outcome { verdict, rejection: None }).collect();
+                Reply::Ledger(LedgerReply::Steps(out)) => out.into_iter().map(Outcome::from).collect();
             ReadOperation => Command::Ledger(LedgerCall::Operation(task.0)),
                 Reply::Ledger(LedgerReply::Operation(out)) => out.map(|found| *found);
             ListOperations => Command::Ledger(LedgerCall::Operations(task.0)), Reply::Ledger(LedgerReply::Operations(out)) => out;

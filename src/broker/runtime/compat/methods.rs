@@ -106,7 +106,8 @@ methods! {
     /// Ends a contract, and returns whether there was one.
     fn delete_contract(queue: String, group: String) -> Result<bool, ContractRefusal> = run(DeleteContract { queue, group });
     /// Enters claimed messages into the ledger. `None` means that the lease has ended, so nothing may be delivered.
-    fn admit(admit: Admit) -> Option<Vec<Admitted>> = run(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() });
+    fn admit(admit: Admit) -> Option<Vec<Admitted>> = run(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() }),
+        |reply| reply.map(|(admitted, _)| admitted);
     /// Takes steps of operations.
     fn take_steps(steps: Vec<StepRequest>) -> Vec<StepVerdict>
         = run(TakeSteps::new(steps.into_iter().map(Into::into).collect())),

@@ -753,6 +753,8 @@ impl<R: Ring> Storage<R> {
 
     fn send_batch(&mut self) {
         if !self.ready.is_empty() {
+            // The position in a response must cover its own commit.
+            self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
             self.status.note_contracts(&self.core.state);
             self.status.note_assignment(&self.core.state);
             let has_others = self.completions.len() > 0;

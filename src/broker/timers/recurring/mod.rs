@@ -16,7 +16,7 @@ use self::calendar::{CATCH_UP_MAX, Calendar};
 use super::fire::Batch;
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::restore::queue_lost_since;
+use crate::broker::evidence::lost_interval::waiting::queue_lost_since;
 use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;

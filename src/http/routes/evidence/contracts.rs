@@ -11,7 +11,6 @@ use crate::service::evidence::contract::{ContractDocument, ContractTerms};
 use crate::service::evidence::contracts::{ContractQuery, ContractView};
 use crate::service::evidence::model::{ContractResponse, VersionedContract};
 use crate::service::json::schema::Timestamp;
-use crate::service::json::{Text, envelope, given, parse};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -50,13 +49,6 @@ pub(super) fn routes() -> Vec<Route> {
             .id("deleteContract")
             .summary("End a contract")
             .returns::<ContractDeleted>(),
-        Route::post("/api/v1/contracts/{queue}/{group}/release", release)
-            .rules(Level::Admin, Scope::Named, Audit::As("contract.release"), Limit::Drain)
-            .id("releaseLostInterval")
-            .summary("Release the work that a restore left in doubt")
-            .body::<ReleaseRequest>()
-            .returns::<IntervalReleased>()
-            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup"}"#),
     ]
 }
 
@@ -96,14 +88,6 @@ pub(crate) struct ContractDeleted {
     deleted: bool,
 }
 
-/// The result of releasing the work that a restore left in doubt.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct IntervalReleased {
-    success: bool,
-    released_operations: u64,
-}
-
 fn shown(app: &App, view: &ContractView, contract: ContractTerms) -> ContractResponse {
     ContractResponse {
         version: VersionedContract {
@@ -116,6 +100,8 @@ fn shown(app: &App, view: &ContractView, contract: ContractTerms) -> ContractRes
         gaps: Some(app.contract_gaps(view).into()),
         open_operations: Some(view.open),
         lost_interval_since: None,
+        held_operations: None,
+        undelivered_in_doubt: None,
         warnings: None,
     }
 }
@@ -125,9 +111,15 @@ async fn put(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let (view, warnings) = app.put_contract(queue, group, &received.bytes).await?;
-    let warnings = (!warnings.is_empty()).then(|| warnings.into());
+    let (view, mut warnings) = app.put_contract(queue, group, &received.bytes).await?;
     let response = shown_with_lost_intervals(app, &[view]).await?.pop();
+    if let Some(messages @ 1..) = response.as_ref().and_then(|response| response.undelivered_in_doubt) {
+        warnings.push(format!(
+            "up to {messages} message(s) may have been processed in the interval that a restore lost; each is held until a \
+             lookup finds its result, or until you run `combctl contracts release`"
+        ));
+    }
+    let warnings = (!warnings.is_empty()).then(|| warnings.into());
     Ok(json_value(&response.map(|response| ContractResponse { warnings, ..response })))
 }
 
@@ -157,6 +149,8 @@ async fn get(request: &mut Request) -> Reply {
             gaps: None,
             open_operations: None,
             lost_interval_since: None,
+            held_operations: None,
+            undelivered_in_doubt: None,
             warnings: None,
         }));
     }
@@ -175,37 +169,18 @@ async fn shown_with_lost_intervals(
         .map(|(view, terms)| shown(app, view, terms))
         .collect();
     if !views.is_empty() {
-        let lost = app.lost_intervals(views).await?;
-        for (contract, since) in all.iter_mut().zip(lost) {
-            contract.lost_interval_since = since.map(Timestamp);
+        let only = views.first().filter(|_| views.len() == 1);
+        let (queue, group) = only.map(|view| (view.queue.to_string(), view.group.to_string())).unzip();
+        let held = app.lost_interval(ContractQuery { queue, group }).await?.groups;
+        for (contract, view) in all.iter_mut().zip(views) {
+            let held =
+                held.binary_search_by_key(&view.ids.1, |group| group.id).ok().and_then(|at| held.get(at));
+            contract.lost_interval_since = held.map(|held| Timestamp(held.since));
+            contract.held_operations = held.map(|held| held.operations);
+            contract.undelivered_in_doubt = held.map(|held| held.undelivered);
         }
     }
     Ok(all)
-}
-
-envelope!(
-    /// Who releases a lost interval, and why.
-    strict ReleaseRequest {
-        /// Who accepts that the work in doubt may run.
-        "by" by: Option<Text<'a>> [required] => {"minLength": 1},
-        /// Why that is safe.
-        "reason" reason: Option<Text<'a>> [required] => {"minLength": 1},
-    }
-);
-
-/// `POST /api/v1/contracts/{queue}/{group}/release`
-async fn release(request: &mut Request) -> Reply {
-    let received = request.json_body().await?;
-    let app = &*request.app;
-    let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
-    let (Some(by), Some(reason)) = (given(&body.by), given(&body.reason)) else {
-        return Err(ApiError::bad_request(
-            "by and reason are required: who accepts that the work in doubt may run, and why",
-        ));
-    };
-    let released = app.release_lost_interval(queue, group, by, reason).await?;
-    Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
 }
 
 /// `GET /api/v1/contracts`

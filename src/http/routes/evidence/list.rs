@@ -89,6 +89,10 @@ pub(crate) struct OperationList {
     /// The `after` of the next page, or null on the last one.
     next: Option<String>,
     includes_archived: bool,
+    /// On the first page of indeterminate work: at most this many further messages are in doubt after a restore. They have no
+    /// operation until they are delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undelivered_in_doubt: Option<u64>,
     /// Parameters that were ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     warnings: Option<Vec<String>>,
@@ -215,7 +219,13 @@ pub(super) async fn list(request: &mut Request) -> Reply {
     let limit = u32::try_from(query.limit.unwrap_or(LIMIT_DEFAULT.into())).unwrap_or(u32::MAX);
     let limit = limit.clamp(1, if links == Links::None { ROWS_MAX } else { LIMIT_DEFAULT });
     let [queue, group] = [query.queue, query.group].map(|name| name.map(str::to_owned));
-    let listing = Listing { app, names: ContractQuery { queue, group }, filter, limit, after: query.after };
+    let names = ContractQuery { queue, group };
+    let is_about_doubt = lookup.is_none()
+        && query.after.is_none()
+        && filter.settled != Some(true)
+        && (filter.state == Some(Standing::Indeterminate) || filter.verdict == Some(Verdict::Indeterminate));
+    let undelivered = if is_about_doubt { app.undelivered_in_doubt(names.clone()).await? } else { 0 };
+    let listing = Listing { app, names, filter, limit, after: query.after };
     let is_audit = is_search && filter.settled == Some(true) && archived != Some(false);
     let page = match lookup {
         Some(lookup) => listing.look_up(lookup).await?,
@@ -226,6 +236,7 @@ pub(super) async fn list(request: &mut Request) -> Reply {
         operations: app.records(page.operations, links).await?,
         next: page.next,
         includes_archived: is_audit || lookup.is_some(),
+        undelivered_in_doubt: (undelivered > 0).then_some(undelivered),
         warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
         caveat: page.caveat,
     }))

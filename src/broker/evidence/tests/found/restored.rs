@@ -3,14 +3,18 @@
 use std::sync::Arc;
 
 use super::{GROUP, world};
-use crate::broker::evidence::release::Release;
+use crate::broker::evidence::lost_interval::period::seconds_since_restore;
+use crate::broker::evidence::lost_interval::release::Release;
 use crate::broker::evidence::restore::mark_lost_interval;
 use crate::broker::evidence::tests::operators::RECONCILER;
 use crate::broker::evidence::tests::world::{QUEUE, World};
+use crate::broker::operation::local_commit;
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::AckStatus;
 use crate::broker::tests::bench::{named, pop};
 use crate::format::ledger::Operation;
+use crate::format::note;
+use crate::types::WallTime;
 
 fn backup() -> World {
     let mut world = world(|_| {});
@@ -64,7 +68,7 @@ fn a_release_covers_delivered_and_undelivered_messages() {
 }
 
 #[test]
-fn evidence_in_the_source_is_used_and_its_open_attempts_are_not_released() {
+fn evidence_in_the_source_is_used_and_its_open_attempts_stay_indeterminate() {
     let mut source = backup();
     source.push_one("a", "lost");
     let held = source.take_messages(4);
@@ -78,7 +82,7 @@ fn evidence_in_the_source_is_used_and_its_open_attempts_are_not_released() {
         }
         let later = source.bench.core.state.ledger.operations.values().cloned().collect();
         assert_eq!(restore(&mut world, later), (2, 2, 2));
-        assert_eq!(release(&mut world), 1);
+        assert_eq!(release(&mut world), 2);
         assert_eq!(world.standing(held[1].operation), Standing::Indeterminate);
         world.pass(31);
         let first = world.take_messages(1).remove(0);
@@ -108,4 +112,37 @@ fn a_replay_of_another_groups_dead_letter_is_in_doubt_like_its_original() {
     restore(&mut world, Vec::new());
     world.replay_letter();
     assert_eq!(world.bench.core.state.ledger.count(Standing::Indeterminate), 1);
+}
+
+#[test]
+fn the_lookup_period_ends_after_a_week_and_a_late_release_extends_it() {
+    const DAY: u64 = 86_400;
+    let age = |world: &World| seconds_since_restore(world.bench.core.view()).map(|seconds| seconds / DAY);
+    let mut world = backup();
+    assert_eq!(age(&world), None);
+    restore(&mut world, Vec::new());
+    world.bench.sweep();
+    world.pass(6 * DAY);
+    assert_eq!(age(&world), Some(6));
+    world.pass(2 * DAY);
+    assert_eq!(age(&world), None);
+    release(&mut world);
+    world.pass(6 * DAY);
+    assert_eq!(age(&world), Some(14));
+    world.pass(2 * DAY);
+    release(&mut world);
+    assert_eq!(age(&world), None);
+}
+
+#[test]
+fn a_local_commit_in_the_lost_interval_is_repeated_because_its_pushes_are_lost() {
+    let mut source = backup();
+    let held = source.take_messages(1).remove(0);
+    source.confirm(&held);
+    let mut later = Operation::clone(source.bench.core.state.ledger.operations.get(&held.operation).unwrap());
+    note::COMMIT_REQUIRED.set(&mut later, &[0], WallTime(0));
+    note::LOCAL_COMMIT.set(&mut later, &Default::default(), WallTime(1));
+    let mut world = backup();
+    restore(&mut world, vec![Arc::new(later)]);
+    assert!(local_commit::is_awaited(world.bench.core.state.ledger.operations.get(&held.operation).unwrap()));
 }

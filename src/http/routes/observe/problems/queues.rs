@@ -36,6 +36,14 @@ fn of_group(health: &GroupHealth, now: LogTime, add: &mut impl FnMut(Problem)) {
         );
         add(Code::SinglePartition.because(cause).partition(DEFAULT_PARTITION).count(count));
     }
+    if let count @ 1.. = health.held + health.undelivered_in_doubt {
+        let cause = format!(
+            "group {group:?} of queue {queue:?} has {} and up to {} in doubt after a restore",
+            plural(health.held, "held operation"),
+            plural(health.undelivered_in_doubt, "undelivered message")
+        );
+        add(Code::WorkHeld.because(cause).count(count));
+    }
     for (code, count, noun) in [
         (Code::DoubleEffect, health.failures.double_effects.recent(now), "recent double effect"),
         (Code::OperationsOverdue, health.overdue, "overdue operation"),

@@ -1,33 +1,23 @@
-//! Shows and releases a group's lost interval: an operator accepts that the work in doubt may run.
+//! Releases a group's lost interval: an operator accepts that its held work may continue.
 
 use std::sync::Arc;
 
-use super::keeper::MESSAGES_PER_TURN;
-use super::privacy;
-use super::restore::lost_since;
-use super::stage::{ledger_room, stage_operation};
-use super::view::record_bytes;
-use crate::broker::operation::history;
+use super::period;
+use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::evidence::stage::{ledger_room, stage_operation};
+use crate::broker::evidence::view::record_bytes;
+use crate::broker::evidence::{privacy, relay};
+use crate::broker::operation::held;
 use crate::broker::operation::refusal::Refusal;
-use crate::broker::operation::steps::{Standing, Step};
+use crate::broker::operation::steps::Step;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Task, tasks};
+use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
-use crate::format::attribute::lost_interval::LostInterval;
-use crate::format::ledger::Effect;
-use crate::format::note::{self, Event, EventKind};
-use crate::types::{GroupId, WallTime};
-
-/// Finds when the unreleased lost interval of each group began.
-pub(crate) struct LostIntervals(pub(crate) Vec<GroupId>);
-
-tasks! {
-    impl Task for LostIntervals => Vec<Option<WallTime>> {
-        |task, cx| Ok(task.0.iter().map(|group| lost_since(cx.state, *group)).collect());
-        const READ_ONLY: bool = true;
-    }
-}
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
+use crate::format::note::{Event, EventKind};
+use crate::types::GroupId;
 
 /// Releases a group's lost interval. Repeating it finishes a release that a crash interrupted.
 pub(crate) struct Release {
@@ -50,20 +40,13 @@ impl Release {
                 return Ok(());
             };
             messages += 1 + known.deliveries.len();
-            if known.group == self.group
-                && Standing::of(known) == Standing::Indeterminate
-                && note::RESTORED.is_on(known)
-            {
-                let mut released = Arc::clone(known);
-                let next = Arc::make_mut(&mut released);
+            if known.group == self.group && held::is_held(known) {
                 let event = Event::new(EventKind::Released, cx.moment()).decided(&self.by, &self.reason);
-                history::record(next, Event { subject: cx.subject().unwrap_or_default().into(), ..event });
-                note::RESTORED.remove(next);
-                (next.effect, next.times.effect) = (Effect::Pending, cx.moment());
-                (next.decided_by, next.reason) = (self.by.as_str().into(), self.reason.as_str().into());
-                super::relay::settle(next, cx.moment());
+                let event = Event { subject: cx.subject().unwrap_or_default().into(), ..event };
+                let mut released = held::release(known, event);
+                relay::settle(&mut released, cx.moment());
                 ledger_room(cx, record_bytes(&released))?;
-                stage_operation(cx, released);
+                stage_operation(cx, Arc::new(released));
                 self.released += 1;
             }
             self.next_row = next_row;
@@ -75,9 +58,14 @@ impl Release {
 impl Task for Release {
     /// The number of operations that were released.
     type Output = Result<u64, Refusal>;
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut EvidenceKeeper;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        keeper.finish_holding(cx)?;
         let contract = cx.state.ledger.contract(self.group).and_then(|bound| bound.current());
         let Some((def, group)) = contract.zip(cx.state.groups.get(&self.group)) else {
             return Ok(Err(Refusal::GroupDeleted));
@@ -88,8 +76,13 @@ impl Task for Release {
             return Ok(Err(refusal));
         }
         // The mark goes first, so that no admission adds an operation behind the scan.
-        ledger_room(cx, DELTA_BYTES)?;
-        cx.remove_attribute::<LostInterval>(LostInterval::key(group.queue, &group.name));
+        ledger_room(cx, 3 * DELTA_BYTES)?;
+        let mark = LostInterval::key(group.queue, &group.name);
+        if cx.state.attributes.get::<LostInterval>(mark).is_some() {
+            period::extend(cx);
+        }
+        cx.remove_attribute::<LostInterval>(mark);
+        cx.remove_attribute::<Undelivered>(Owner::Group(self.group));
         self.release_some(cx)?;
         Ok(Ok(self.released))
     }

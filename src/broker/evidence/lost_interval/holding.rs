@@ -1,0 +1,124 @@
+//! Applies a recorded loss to the groups and operations, a slice at a time.
+//!
+//! The period stays in the phase `Holding` until all are done, and no admission or step is decided before that. Each of them
+//! continues the work instead. After a crash it starts again from the beginning, which is safe because holding is idempotent.
+
+use std::sync::Arc;
+
+use super::{period, waiting};
+use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::evidence::owners::contract_for;
+use crate::broker::evidence::stage::{ledger_room, stage_operation};
+use crate::broker::evidence::view::record_bytes;
+use crate::broker::operation::steps::Standing;
+use crate::broker::operation::{held, unresolved};
+use crate::broker::protocol::step::Wait;
+use crate::broker::staging::Staging;
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase};
+use crate::format::ledger::Operation;
+use crate::format::note;
+use crate::types::GroupId;
+
+/// Groups that are marked in one step.
+const GROUPS_PER_STEP: usize = 16;
+
+/// How far the holding has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::broker::evidence) struct HoldProgress {
+    /// The groups with lower ids are marked.
+    next_group: u64,
+    next_row: u32,
+}
+
+/// Whether a loss is recorded and not yet applied to all work.
+pub(in crate::broker) fn is_holding(state: &State) -> bool {
+    period::latest(state).is_some_and(|period| period.phase.is_unfinished())
+}
+
+/// Whether the earlier work of a group is held.
+///
+/// A copy that may only have been moved must not stop every group. Lookups prevent a second effect, so it holds only the groups
+/// with a failure step: they cancel work, and no lookup can see that.
+pub(super) fn holds_group(state: &State, period: &LookupPeriod, group: GroupId) -> bool {
+    let contract = state.ledger.contract(group).and_then(|bound| bound.current());
+    contract.is_some_and(|def| period.is_certain || state.contract_options(def).failure_step)
+}
+
+impl EvidenceKeeper {
+    /// Does one slice of the work. `Ok` means that none is left.
+    #[inline]
+    pub(in crate::broker) fn finish_holding(&self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
+        match period::latest(cx.state).filter(|period| period.phase.is_unfinished()) {
+            Some(period) => self.hold_some(cx, period),
+            None => Ok(()),
+        }
+    }
+
+    #[cold]
+    fn hold_some(&self, cx: &mut Staging<'_, impl Journal>, mut period: LookupPeriod) -> Result<(), Wait> {
+        let mut progress = self.holding.get();
+        if period.phase == PeriodPhase::Recorded {
+            (period, progress) = (period::begin(cx, self, period)?, HoldProgress::default());
+        }
+        let result = mark_groups(cx, &period, &mut progress)
+            .and_then(|()| hold_operations(cx, &period, &mut progress));
+        self.holding.set(progress);
+        result?;
+        ledger_room(cx, DELTA_BYTES)?;
+        cx.set_attribute(Owner::Log, LookupPeriod { phase: PeriodPhase::Running, ..period });
+        Ok(())
+    }
+}
+
+fn mark_groups(
+    cx: &mut Staging<'_, impl Journal>,
+    period: &LookupPeriod,
+    progress: &mut HoldProgress,
+) -> Result<(), Wait> {
+    let contracted = cx.state.ledger.contracts.keys().copied();
+    let mut groups: Vec<u64> = contracted.map(|id| id.0).filter(|id| *id >= progress.next_group).collect();
+    groups.sort_unstable();
+    for id in groups.iter().take(GROUPS_PER_STEP) {
+        if holds_group(cx.state, period, GroupId(*id)) {
+            ledger_room(cx, waiting::MARK_BYTES)?;
+            waiting::mark_group(cx, GroupId(*id), period.since);
+        }
+        progress.next_group = id + 1;
+    }
+    if groups.len() > GROUPS_PER_STEP { Err(Wait::Yield) } else { Ok(()) }
+}
+
+fn hold_operations(
+    cx: &mut Staging<'_, impl Journal>,
+    period: &LookupPeriod,
+    progress: &mut HoldProgress,
+) -> Result<(), Wait> {
+    let mut messages = 0;
+    while messages < MESSAGES_PER_TURN {
+        let Some((next_row, known)) = cx.state.ledger.operations.from(progress.next_row).next() else {
+            return Ok(());
+        };
+        messages += 1 + known.deliveries.len();
+        let mut next = Operation::clone(known);
+        if holds_group(cx.state, period, known.group) {
+            held::hold(&mut next, cx.moment());
+        }
+        if matches!(Standing::of(&next), Standing::AttemptOpen | Standing::Indeterminate) {
+            // The call may have been repeated at the very end of the lost interval.
+            if !note::RESTORED.is_on(&next) {
+                unresolved::restart_attempt_window(&mut next, contract_for(cx.state, known), period.began);
+            }
+            // A claim that was taken from the source's later commits would last until log time has caught up with it.
+            note::LOOKUP.remove(&mut next);
+        }
+        if next != **known {
+            ledger_room(cx, record_bytes(&next))?;
+            stage_operation(cx, Arc::new(next));
+        }
+        progress.next_row = next_row;
+    }
+    Err(Wait::Yield)
+}

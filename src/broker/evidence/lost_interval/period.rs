@@ -1,0 +1,194 @@
+//! The lookup period: its beginning, its length and its end.
+
+use super::runs::forget_earlier_runs;
+use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::evidence::stage::ledger_room;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::staging::task::{Task, tasks};
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::Owner;
+pub(crate) use crate::format::attribute::lost_interval::LossCause;
+use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase, RUNS_BYTES, SINCE_FORMAT};
+use crate::types::{LogTime, WallTime};
+
+const DAY_US: u64 = 86_400 * 1_000_000;
+
+/// The minimum length of the period.
+const LENGTH_US: u64 = 7 * DAY_US;
+
+/// Work that was delayed within the lost interval is delayed by as much again when it is repeated. The period is therefore
+/// longer by the length of that interval, up to this limit.
+const LOST_US_MAX: u64 = 83 * DAY_US;
+
+/// Within this time, further reports are about the same loss.
+const SAME_LOSS_US: u64 = 60 * 1_000_000;
+
+/// The latest period, even if it has ended.
+pub(super) fn latest(state: &State) -> Option<LookupPeriod> {
+    (state.attributes.count::<LookupPeriod>() > 0).then(|| state.attributes.get(Owner::Log).copied())?
+}
+
+/// The period, unless it has ended.
+pub(super) fn current(cx: View<'_>) -> Option<LookupPeriod> {
+    latest(cx.state).filter(|period| match period.phase {
+        PeriodPhase::Recorded | PeriodPhase::Holding => true,
+        PeriodPhase::Running => cx.now < period.ends,
+        PeriodPhase::Ended => false,
+    })
+}
+
+/// The age of the period in whole seconds, while workers have to look up before they run anything.
+///
+/// Log time does not advance while the daemon is down, so at least this much time has passed since the lost interval.
+pub(in crate::broker) fn seconds_since_restore(cx: View<'_>) -> Option<u64> {
+    let period = current(cx)?;
+    let began = if period.phase == PeriodPhase::Recorded { cx.now } else { period.began };
+    Some(cx.now.0.saturating_sub(began.0) / 1_000_000)
+}
+
+/// A period that begins with the broker's next step.
+pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> LookupPeriod {
+    LookupPeriod {
+        phase: PeriodPhase::Recorded,
+        cause: loss.cause,
+        is_certain: loss.is_certain,
+        since: state.last_stamp,
+        began: LogTime(0),
+        began_at: WallTime(0),
+        ends: LogTime(0),
+        archive: latest(state).map_or(0, |earlier| earlier.archive),
+    }
+}
+
+/// Begins a recorded period. `downtime_us` is the time between the last record of the previous run and this run.
+pub(super) fn begin(
+    cx: &mut Staging<'_, impl Journal>,
+    keeper: &EvidenceKeeper,
+    period: LookupPeriod,
+) -> Result<LookupPeriod, Wait> {
+    ledger_room(cx, DELTA_BYTES + RUNS_BYTES)?;
+    let ends = cx.now.plus_us(LENGTH_US + keeper.downtime_us.min(LOST_US_MAX));
+    let period =
+        LookupPeriod { phase: PeriodPhase::Holding, began: cx.now, began_at: cx.moment(), ends, ..period };
+    cx.set_attribute(Owner::Log, period);
+    if period.is_certain {
+        forget_earlier_runs(cx, keeper);
+    }
+    // Without a contract there is nothing to hold, and the period matters only to later contracts.
+    let held = match (cx.state.ledger.contracts.is_empty(), period.is_certain) {
+        (true, _) => "",
+        (false, true) => "; earlier work under a contract is held",
+        (false, false) => "; earlier work under a contract with a failure step is held",
+    };
+    tracing::warn!(
+        cause = period.cause.name(),
+        "{}, so workers look up each effect before they run it for the next {} days{held}. See docs/RESTORE.md",
+        period.cause.text(),
+        (ends.0 - cx.now.0) / DAY_US,
+    );
+    Ok(period)
+}
+
+/// Makes the period last for at least about a week from now, unless an operator has ended it. Takes `DELTA_BYTES`.
+///
+/// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
+/// that was.
+pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
+    if let Some(period) = latest(cx.state).filter(|period| period.phase == PeriodPhase::Running)
+        && period.ends < cx.now.plus_us(LENGTH_US - DAY_US)
+    {
+        cx.set_attribute(Owner::Log, LookupPeriod { ends: cx.now.plus_us(LENGTH_US), ..period });
+    }
+}
+
+/// A sign that the log has lost commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Loss {
+    pub(crate) cause: LossCause,
+    /// False for a copy that may only have been moved.
+    pub(crate) is_certain: bool,
+}
+
+impl Loss {
+    pub(crate) const fn certain(cause: LossCause) -> Loss {
+        Loss { cause, is_certain: true }
+    }
+}
+
+/// Begins the period and holds the earlier work. Returns false if the loss was already known.
+pub(crate) struct ReportLoss {
+    loss: Loss,
+    /// The hash of the URL of the archive that showed it. An archive shows the same loss at every start.
+    archive: Option<u64>,
+    is_recorded: bool,
+}
+
+impl ReportLoss {
+    pub(crate) fn new(loss: Loss) -> ReportLoss {
+        ReportLoss { loss, archive: None, is_recorded: false }
+    }
+
+    pub(crate) fn in_archive(archive: u64) -> ReportLoss {
+        ReportLoss { archive: Some(archive), ..ReportLoss::new(Loss::certain(LossCause::Archive)) }
+    }
+
+    /// Whether this run has just handled a certain loss, which several signs can show at once.
+    fn is_known(&self, cx: View<'_>, keeper: &EvidenceKeeper, period: &LookupPeriod) -> bool {
+        let is_recent = keeper.run.is_some_and(|run| run.started <= period.began_at)
+            && cx.now < period.began.plus_us(SAME_LOSS_US);
+        self.archive == Some(period.archive)
+            || (self.loss.cause != LossCause::Declared && period.is_certain && is_recent)
+    }
+
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: &EvidenceKeeper,
+    ) -> Result<bool, Interrupt> {
+        cx.require_format(SINCE_FORMAT, "the lookup period")?;
+        keeper.finish_holding(cx)?;
+        if !self.is_recorded {
+            ledger_room(cx, DELTA_BYTES)?;
+            let known = latest(cx.state).filter(|period| self.is_known(cx.view(), keeper, period));
+            let period = known.unwrap_or_else(|| recorded(cx.state, self.loss));
+            let period = LookupPeriod { archive: self.archive.unwrap_or(period.archive), ..period };
+            if known != Some(period) {
+                cx.set_attribute(Owner::Log, period);
+            }
+            self.is_recorded = known.is_none();
+            keeper.finish_holding(cx)?;
+        }
+        Ok(self.is_recorded)
+    }
+}
+
+/// Ends the period. Returns whether there was one.
+pub(crate) struct EndPeriod;
+
+impl Task for EndPeriod {
+    type Output = bool;
+    type Uses<'a> = &'a mut EvidenceKeeper;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<bool, Interrupt> {
+        cx.require_format(SINCE_FORMAT, "the lookup period")?;
+        keeper.finish_holding(cx)?;
+        let was_running = current(cx.view()).is_some();
+        if let Some(period) = latest(cx.state).filter(|period| period.phase == PeriodPhase::Running) {
+            ledger_room(cx, DELTA_BYTES)?;
+            cx.set_attribute(Owner::Log, LookupPeriod { phase: PeriodPhase::Ended, ..period });
+        }
+        Ok(was_running)
+    }
+}
+
+tasks! {
+    impl Task for ReportLoss => bool {
+        |task, cx, keeper: EvidenceKeeper| task.run(cx, keeper);
+    }
+}

@@ -1,0 +1,114 @@
+//! Shows the lookup period, and counts the work that is held.
+
+use std::sync::Arc;
+
+use super::period::{self, LossCause};
+use super::waiting::{lost_since, undelivered};
+use crate::broker::evidence::keeper::MESSAGES_PER_TURN;
+use crate::broker::operation::held::is_held;
+use crate::broker::protocol::evidence::ContractQuery;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::lost_interval::{LostInterval, PeriodPhase};
+use crate::types::{GroupId, OperationId, WallTime};
+
+/// A lookup period that has not ended.
+pub(crate) struct PeriodView {
+    pub(crate) cause: LossCause,
+    pub(crate) since: WallTime,
+    pub(crate) began: WallTime,
+    pub(crate) ends: WallTime,
+}
+
+/// A group with a lost interval that has not been released.
+pub(crate) struct HeldGroup {
+    pub(crate) id: GroupId,
+    pub(crate) queue: Arc<str>,
+    pub(crate) group: Arc<str>,
+    pub(crate) since: WallTime,
+    pub(crate) operations: u64,
+    pub(crate) undelivered: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct LossReport {
+    pub(crate) period: Option<PeriodView>,
+    /// Ordered by id.
+    pub(crate) groups: Vec<HeldGroup>,
+}
+
+/// Reports on the matching groups that the caller may see.
+pub(crate) struct ShowLoss {
+    query: Option<ContractQuery>,
+    /// The last indeterminate operation that was examined. `None` if operations are not counted.
+    counted: Option<(WallTime, OperationId)>,
+    report: LossReport,
+}
+
+impl ShowLoss {
+    pub(crate) fn new(query: ContractQuery, counts_operations: bool) -> ShowLoss {
+        let counted = counts_operations.then(Default::default);
+        ShowLoss { query: Some(query), counted, report: LossReport::default() }
+    }
+}
+
+fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<HeldGroup> {
+    let state = &*cx.state;
+    if state.attributes.count::<LostInterval>() == 0 {
+        return Vec::new();
+    }
+    let matches = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
+    let describe = |id: &GroupId| {
+        let (since, group) = (lost_since(state, *id)?, state.groups.get(id)?);
+        let queue = &state.queues.get(&group.queue)?.name;
+        (matches(&query.queue, queue) && matches(&query.group, &group.name) && cx.sees(queue)).then(|| {
+            HeldGroup {
+                id: *id,
+                queue: Arc::clone(queue),
+                group: Arc::clone(&group.name),
+                since,
+                operations: 0,
+                undelivered: undelivered(state, *id),
+            }
+        })
+    };
+    let mut groups: Vec<HeldGroup> = state.ledger.contracts.keys().filter_map(describe).collect();
+    groups.sort_unstable_by_key(|group| group.id);
+    groups
+}
+
+impl Task for ShowLoss {
+    type Output = LossReport;
+    type Uses<'a> = ();
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<LossReport, Interrupt> {
+        let LossReport { period, groups } = &mut self.report;
+        if let Some(query) = self.query.take() {
+            *groups = held_groups(cx, &query);
+        }
+        if let Some(last) = self.counted.as_mut().filter(|_| !groups.is_empty()) {
+            let mut unknown = cx.state.ledger.unknown_after(*last);
+            for (since, operation) in unknown.by_ref().take(MESSAGES_PER_TURN) {
+                *last = (since, operation.id);
+                let at = groups.binary_search_by_key(&operation.group, |group| group.id);
+                if let Some(group) = at.ok().and_then(|at| groups.get_mut(at)) {
+                    group.operations += u64::from(is_held(operation));
+                }
+            }
+            if unknown.next().is_some() {
+                return Err(Wait::Yield.into());
+            }
+        }
+        let current = period::current(cx.view()).filter(|period| period.phase != PeriodPhase::Recorded);
+        *period = current.map(|period| PeriodView {
+            cause: period.cause,
+            since: period.since,
+            began: period.began_at,
+            ends: cx.wall_of(period.ends),
+        });
+        Ok(std::mem::take(&mut self.report))
+    }
+}

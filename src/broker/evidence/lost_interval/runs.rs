@@ -1,0 +1,113 @@
+//! Recognizes a rollback of the machine from the position that a worker saw before it.
+//!
+//! A position is a run of the broker and a seq that was durable in that run. The seq alone would not do, because new commits soon
+//! reuse the lost numbers. The log lists its latest runs, each with the seq at which it began. A position is lost if its run is
+//! not listed, or if the next run began before its seq. No position is issued before its run is durable.
+
+use super::period::{Loss, LossCause, ReportLoss};
+use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::evidence::stage::ledger_room;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::State;
+use crate::broker::state::journal::Journal;
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::{RUNS_BYTES, RUNS_MAX, Run, Runs, SINCE_FORMAT};
+use crate::types::{Seq, WallTime};
+
+/// A point in the history of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    /// The start of the run, which identifies it.
+    pub(crate) run: WallTime,
+    pub(crate) seq: Seq,
+}
+
+/// Whether the log lists its runs, which it does from the first request for a position on.
+pub(in crate::broker::evidence) fn are_listed(state: &State) -> bool {
+    state.attributes.get::<Runs>(Owner::Log).is_some()
+}
+
+/// Adds this run to the list, unless it is there.
+pub(in crate::broker::evidence) fn list_run(
+    cx: &mut Staging<'_, impl Journal>,
+    run: Run,
+) -> Result<(), Wait> {
+    let mut runs = cx.state.attributes.get::<Runs>(Owner::Log).cloned().unwrap_or_default();
+    if runs.list.last() != Some(&run) {
+        ledger_room(cx, RUNS_BYTES)?;
+        if runs.list.len() >= RUNS_MAX {
+            runs.forgotten = runs.forgotten.max(runs.list.remove(0).started);
+        }
+        runs.list.push(run);
+        cx.set_attribute(Owner::Log, runs);
+    }
+    Ok(())
+}
+
+/// Ignores the positions of earlier runs from now on, because their loss has been handled. Takes `RUNS_BYTES`.
+pub(super) fn forget_earlier_runs(cx: &mut Staging<'_, impl Journal>, keeper: &EvidenceKeeper) {
+    cx.set_attribute(Owner::Log, Runs { forgotten: cx.moment(), list: Vec::from_iter(keeper.run) });
+}
+
+/// `last` is the latest seq of the current run.
+fn is_lost(runs: &Runs, position: Position, last: Seq) -> bool {
+    let mut from_it = runs.list.iter().skip_while(|run| run.started != position.run);
+    match from_it.next() {
+        Some(_) => position.seq > from_it.next().map_or(last, |next| next.first_seq),
+        None => position.run > runs.forgotten,
+    }
+}
+
+/// Reports a loss if the log lacks a worker's position. Returns the current run, which is durable by then.
+pub(crate) struct CheckPosition {
+    seen: Option<Position>,
+    last: Seq,
+    report: Option<ReportLoss>,
+}
+
+impl CheckPosition {
+    /// `last` is the latest seq at the time of the request.
+    pub(crate) fn new(seen: Option<Position>, last: Seq) -> CheckPosition {
+        CheckPosition { seen, last, report: None }
+    }
+}
+
+impl Task for CheckPosition {
+    type Output = Option<WallTime>;
+    type Uses<'a> = &'a mut EvidenceKeeper;
+
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<Self::Output, Interrupt> {
+        let Some(run) = keeper.run.filter(|_| cx.allows_format(SINCE_FORMAT)) else { return Ok(None) };
+        keeper.finish_holding(cx)?;
+        list_run(cx, run)?;
+        if let Some((runs, seen)) = cx.state.attributes.get::<Runs>(Owner::Log).zip(self.seen.take())
+            && is_lost(runs, seen, self.last)
+        {
+            self.report = Some(ReportLoss::new(Loss::certain(LossCause::Worker)));
+        }
+        if let Some(report) = &mut self.report {
+            report.run(cx, keeper)?;
+        }
+        Ok(Some(run.started))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_is_lost_if_its_run_is_missing_or_ended_before_it() {
+        let run = |started, first_seq| Run { started: WallTime(started), first_seq: Seq(first_seq) };
+        let runs = Runs { forgotten: WallTime(10), list: vec![run(20, 5), run(40, 50)] };
+        let lost = |(run, seq)| is_lost(&runs, Position { run: WallTime(run), seq: Seq(seq) }, Seq(90));
+        assert_eq!([(20, 50), (40, 90), (10, 99)].map(lost), [false; 3]);
+        assert_eq!([(20, 51), (40, 91), (30, 1), (11, 1)].map(lost), [true; 4]);
+    }
+}

@@ -1,0 +1,198 @@
+//! Holds the messages that were waiting during a lost interval.
+//!
+//! Such a message has no operation yet, so its group gets a `LostInterval` attribute, and admission holds the operation of every
+//! message that is older. A pending timer may have fired in the lost interval too. When it fires, `RestoredTimers` extends the
+//! doubt up to its message. `Undelivered` counts these messages until each has been delivered.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::holding::holds_group;
+use super::period;
+use crate::broker::operation::{held, unproven};
+use crate::broker::protocol::evidence::Admission;
+use crate::broker::protocol::step::Wait;
+use crate::broker::staging::Staging;
+use crate::broker::state::consumers::Consumer;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::store::counts::Position;
+use crate::broker::state::{Group, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::{LostInterval, RestoredTimers, SINCE_FORMAT, Undelivered};
+use crate::format::delta::StartPolicy;
+use crate::format::ledger::{Effect, Operation};
+use crate::format::row::Space;
+use crate::format::{note, timer};
+use crate::types::{GroupId, Offset, PartitionId, WallTime};
+
+/// The room that `mark_group` and `mark_new_contract` need.
+pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
+
+/// Puts the messages of a group that were created up to `since` in doubt, and counts them.
+pub(super) fn mark_group(cx: &mut Staging<'_, impl Journal>, id: GroupId, since: WallTime) {
+    let Some(group) = cx.state.groups.get(&id).cloned() else { return };
+    let all = (id, PartitionId(0), Offset(0))..=(id, PartitionId(u64::MAX), Offset(u64::MAX));
+    let delivered = cx.state.ledger.places().range(all).count() as u64;
+    let timers =
+        cx.state.queues.get(&group.queue).map_or(0, |queue| pending_timers(cx.state, &queue.name, since));
+    let messages = backlog(cx.state, &group).saturating_sub(delivered) + timers;
+    cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
+    set_undelivered(cx, id, Undelivered { messages, counted_at: cx.state.last_stamp });
+}
+
+fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Undelivered) {
+    match count.messages {
+        0 => cx.remove_attribute::<Undelivered>(Owner::Group(group)),
+        _ => cx.set_attribute(Owner::Group(group), count),
+    }
+}
+
+/// Whether the period holds the earlier work of a group under its present contract.
+pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: GroupId) -> bool {
+    period::current(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
+}
+
+/// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
+pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, id: GroupId) {
+    let Some((period, group)) = period::current(cx.view()).zip(cx.state.groups.get(&id)) else { return };
+    let is_old_queue = cx.state.queues.get(&group.queue).is_some_and(|queue| queue.created <= period.since);
+    let starts_later = matches!(group.start, StartPolicy::From(start) if start > period.since);
+    if is_old_queue && !starts_later && is_covered(cx, id) {
+        mark_group(cx, id, period.since);
+    }
+}
+
+/// The offsets of a partition in memory that a group has yet to pass.
+pub(in crate::broker::evidence) fn unread(
+    state: &State,
+    group: &Group,
+    partition: PartitionId,
+) -> Range<u64> {
+    let Some(known) = state.resident(partition) else { return 0..0 };
+    state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
+}
+
+/// The messages that a group has yet to pass, including its review queue.
+pub(in crate::broker::evidence) fn backlog(state: &mut State, group: &Group) -> u64 {
+    let stored = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
+    let partitions = state.uncounted(group.queue);
+    let unread = partitions.iter().chain(state.ledger.lanes_of(group.id)).map(|id| unread(state, group, id));
+    stored + unread.map(|offsets| offsets.end.saturating_sub(offsets.start)).sum::<u64>()
+}
+
+/// The timers of a queue that were set up to `since`.
+pub(in crate::broker::evidence) fn pending_timers(state: &State, queue: &str, since: WallTime) -> u64 {
+    let prefix = timer::row_key(queue, "");
+    state.rows(Space::Timers).scan(&prefix, None).filter(|row| row.version() <= since.0).count() as u64
+}
+
+/// When the unreleased lost interval of a group began.
+pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
+    if state.attributes.count::<LostInterval>() == 0 {
+        return None;
+    }
+    let group = state.groups.get(&group)?;
+    state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
+}
+
+/// An upper bound on the messages and timers of a group that will be held when they are delivered.
+pub(in crate::broker) fn undelivered(state: &State, group: GroupId) -> u64 {
+    let count =
+        lost_since(state, group).and_then(|_| state.attributes.get::<Undelivered>(Owner::Group(group)));
+    count.map_or(0, |count| count.messages)
+}
+
+/// When the latest unreleased lost interval of any group of a queue began.
+pub(in crate::broker) fn queue_lost_since(state: &State, queue: &str) -> Option<WallTime> {
+    let owner = Owner::Queue(state.queue_named(queue)?.id);
+    // Its groups may not have been marked yet.
+    let unapplied = period::latest(state).filter(|period| period.phase.is_unfinished());
+    let marks = state.attributes.of::<LostInterval>(owner).map(|(_, lost)| lost.0);
+    marks.chain(unapplied.map(|period| period.since)).max()
+}
+
+/// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
+///
+/// This includes newer pushes before a timer's message, because admission relies on the doubt covering a prefix.
+pub(in crate::broker) fn doubt_fired_timers(
+    cx: &mut Staging<'_, impl Journal>,
+    queue: &str,
+    partition: &str,
+) {
+    let id = cx.state.queue_named(queue).and_then(|queue| cx.state.loaded_named(queue, partition));
+    if let Some(id) = id
+        && let Some(end) = cx.state.loaded(id).map(|partition| partition.next)
+    {
+        cx.set_attribute(Owner::Partition(id), RestoredTimers(end));
+    }
+}
+
+/// Whether a message, or the timer that produced it, existed at this time.
+fn was_waiting(state: &State, message: &Admission, time: WallTime) -> Result<bool, Wait> {
+    let Some(partition) = state.loaded(message.partition) else { return Ok(false) };
+    let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > time);
+    let timers = state.attributes.get::<RestoredTimers>(Owner::Partition(message.partition));
+    Ok(partition.last_created <= time
+        || timers.is_some_and(|end| message.offset < end.0)
+        || message.offset < partition.start
+        || !is_new && {
+            let run = state.runs(partition, message.offset).next().transpose();
+            run.map_err(|lookup| Wait::Index(vec![lookup]))?.is_none_or(|run| run.created <= time)
+        })
+}
+
+/// Whether `undelivered` includes a message that has no operation yet.
+pub(in crate::broker::evidence) fn is_counted(
+    state: &State,
+    group: GroupId,
+    message: &Admission,
+) -> Result<bool, Wait> {
+    let count =
+        lost_since(state, group).and_then(|_| state.attributes.get::<Undelivered>(Owner::Group(group)));
+    count.map_or(Ok(false), |count| was_waiting(state, message, count.counted_at))
+}
+
+/// Subtracts counted messages that now have operations. Takes `DELTA_BYTES`.
+pub(in crate::broker::evidence) fn note_delivered(
+    cx: &mut Staging<'_, impl Journal>,
+    group: GroupId,
+    messages: u64,
+) {
+    if let Some(count) = cx.state.attributes.get::<Undelivered>(Owner::Group(group)).copied() {
+        set_undelivered(
+            cx,
+            group,
+            Undelivered { messages: count.messages.saturating_sub(messages), ..count },
+        );
+    }
+}
+
+/// Holds an operation if this message was waiting during a lost interval. Returns whether it did.
+pub(in crate::broker::evidence) fn doubt_if_restored(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Arc<Operation>,
+    message: &Admission,
+) -> Result<bool, Wait> {
+    let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
+    let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
+    let is_open =
+        unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
+    let is_in_doubt = is_open && was_waiting(cx.state, message, since)?;
+    if is_in_doubt {
+        held::hold(Arc::make_mut(operation), cx.moment());
+    }
+    Ok(is_in_doubt)
+}
+
+/// An operation that was given up before a lost interval may have been reopened and run during it.
+pub(in crate::broker::evidence) fn doubt_reopened(
+    cx: &Staging<'_, impl Journal>,
+    operation: &mut Operation,
+    given_up: WallTime,
+) {
+    if (operation.effect == Effect::Pending || cx.allows_format(SINCE_FORMAT))
+        && lost_since(cx.state, operation.group).is_some_and(|since| given_up <= since)
+    {
+        held::hold(operation, cx.moment());
+    }
+}

@@ -1,0 +1,79 @@
+//! Notices that the data directory is a copy, or is behind its archive, and reports that to the ledger (`docs/adr/0103`).
+
+use std::path::Path;
+
+use super::handle::Handle;
+use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
+use crate::broker::protocol::RequestError;
+use crate::engine::{Layout, superblock};
+use crate::format::superblock::Superblock;
+use crate::io::OsFs;
+use crate::io::origin::{self, Origin};
+use crate::types::Seq;
+
+fn superblock_of(directory: &Path) -> Option<Superblock> {
+    Some(superblock::read(&OsFs::buffered(), &Layout::new(directory)).ok()??.0)
+}
+
+/// The loss that a copy may have. Call it before recovery, which changes the superblock.
+pub(crate) fn inspect(directory: &Path) -> Option<Loss> {
+    let own = superblock_of(directory)?;
+    let source = match origin::read(directory) {
+        Origin::CopyOf(source) => superblock_of(&source),
+        // The backups of older releases have no such file. Their superblock was written once, with a checkpoint.
+        Origin::Unknown if own.generation == 1 && own.checkpoint > Seq(0) => None,
+        Origin::Unknown | Origin::Original => return None,
+    };
+    let was_running = own.clean_seq == Seq(0);
+    let has_continued = source.is_some_and(|source| source.log == own.log && source.epoch > own.epoch);
+    Some(Loss { cause: LossCause::Copy, is_certain: was_running || has_continued })
+}
+
+/// Reports the result of `inspect`. Once that is durable, the directory counts as an original.
+pub(crate) async fn settle(
+    handle: &Handle,
+    directory: &Path,
+    loss: Option<Loss>,
+) -> Result<(), RequestError> {
+    if let Some(loss) = loss {
+        handle.run(ReportLoss::new(loss)).await?;
+    }
+    adopt(directory);
+    Ok(())
+}
+
+/// Records that the directory is an original. A full disk must not prevent a start, so a failure is only logged.
+pub(crate) fn adopt(directory: &Path) {
+    if superblock_of(directory).is_some()
+        && let Err(error) = origin::write(directory, None)
+    {
+        tracing::warn!(%error, "a later start may not recognize whether this directory is a copy");
+    }
+}
+
+/// The first comparison of the log with its archive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ArchiveComparison {
+    #[default]
+    Pending,
+    /// It failed, or showed no loss.
+    NoLoss,
+    /// The archive with this hash of its URL has commits that the log lacks.
+    Loss(u64),
+}
+
+/// Waits until the archive has been compared, and reports a loss. With `is_final`, it also waits for a store that is down.
+pub(crate) async fn follow_archive(handle: &Handle, is_final: bool) {
+    let mut changes = handle.status().archive_comparison.subscribe();
+    let is_over = |now: &ArchiveComparison| match now {
+        ArchiveComparison::Pending => false,
+        ArchiveComparison::NoLoss => !is_final,
+        ArchiveComparison::Loss(_) => true,
+    };
+    let comparison = changes.wait_for(is_over).await.map(|now| *now);
+    if let Ok(ArchiveComparison::Loss(archive)) = comparison
+        && let Err(error) = handle.run(ReportLoss::in_archive(archive)).await
+    {
+        tracing::error!(%error, "the archive has commits that this log lacks; run `combctl contracts declare-restore`");
+    }
+}

@@ -1,0 +1,69 @@
+//! Decides whether a cluster member that starts on a copy has lost an interval (`docs/adr/0103`).
+//!
+//! A copy that follows another member catches up. It has lost something only if it leads first, as it does when the whole cluster
+//! was copied. A leader can fail before its report is committed, so the other copies wait for a while before they forget what they
+//! are.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+
+use crate::broker::evidence::lost_interval::period::Loss;
+use crate::broker::runtime::handle::Handle;
+use crate::broker::runtime::origin;
+use crate::replication::ClusterStatus;
+
+/// A leader that has been ready for this long has committed its first request, because it steps down sooner without a majority.
+const REPORT_TIME: Duration = Duration::from_secs(5);
+
+pub(super) struct CopiedMember {
+    data: PathBuf,
+    /// `None` if the directory is an original.
+    loss: Option<Loss>,
+    is_settled: Arc<AtomicBool>,
+    /// The term of the leader that this member follows, and since when that leader has been ready.
+    following: Option<(u64, Instant)>,
+}
+
+impl CopiedMember {
+    /// Call it before the directory is opened.
+    pub(super) fn inspect(data: PathBuf) -> CopiedMember {
+        CopiedMember { loss: origin::inspect(&data), data, is_settled: Arc::default(), following: None }
+    }
+
+    /// Queues the report of the loss before any request of a client.
+    pub(super) fn lead(&self, handle: &Handle) {
+        if self.is_settled.load(Ordering::Acquire) {
+            return;
+        }
+        let (handle, data, loss) = (handle.clone(), self.data.clone(), self.loss);
+        let is_settled = Arc::clone(&self.is_settled);
+        let mut settling = Box::pin(async move {
+            match origin::settle(&handle, &data, loss).await {
+                Ok(()) => is_settled.store(true, Ordering::Release),
+                Err(error) => {
+                    tracing::warn!(%error, "the data directory is a copy, which this leader could not record")
+                }
+            }
+        });
+        if settling.as_mut().now_or_never().is_none() {
+            tokio::spawn(settling);
+        }
+    }
+
+    /// Call it periodically while the directory is open.
+    pub(super) fn observe(&mut self, status: &ClusterStatus) {
+        let leader = status.leader.as_ref().map(|(id, _)| *id).filter(|id| Some(*id) != status.node);
+        let is_ready = status.members.iter().any(|it| Some(it.id) == leader && it.is_ready == Some(true));
+        let same = self.following.filter(|(term, _)| *term == status.term);
+        self.following = is_ready.then(|| same.unwrap_or_else(|| (status.term, Instant::now())));
+        let has_waited = self.following.is_some_and(|(_, since)| since.elapsed() >= REPORT_TIME);
+        if (self.loss.is_none() || has_waited) && !self.is_settled.swap(true, Ordering::AcqRel) {
+            origin::adopt(&self.data);
+        }
+    }
+}

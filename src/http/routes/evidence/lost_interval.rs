@@ -1,0 +1,158 @@
+//! What follows a restore: the lookup period, and the release of held work.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::http::App;
+use crate::http::codec::response::{Reply, json_value};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::service::evidence::contracts::ContractQuery;
+use crate::service::evidence::lost_interval::{LossCause, LossReport};
+use crate::service::json::schema::Timestamp;
+use crate::service::json::{Text, envelope, given, parse};
+
+const PATH: &str = "/api/v1/lost-interval";
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(PATH, show)
+            .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
+            .id("getLostInterval")
+            .summary("The lookup period and the held work after a restore")
+            .returns::<LostIntervalReport>(),
+        Route::post(PATH, declare)
+            .rules(Level::Admin, Scope::Denied, Audit::As("lost_interval.declare"), Limit::Drain)
+            .id("declareLostInterval")
+            .summary(
+                "Declare that the data has gone back in time: hold all open work and begin the lookup period",
+            )
+            .body::<ReleaseRequest>()
+            .returns::<LostIntervalReport>()
+            .example_body(r#"{"by":"on-call","reason":"the volume was rolled back"}"#),
+        Route::delete(PATH, end)
+            .rules(Level::Admin, Scope::Denied, Audit::As("lost_interval.end"), Limit::Drain)
+            .id("endLookupPeriod")
+            .summary("End the lookup period")
+            .returns::<LookupPeriodEnded>(),
+        Route::post("/api/v1/contracts/{queue}/{group}/release", release)
+            .rules(Level::Admin, Scope::Named, Audit::As("contract.release"), Limit::Drain)
+            .id("releaseLostInterval")
+            .summary("Release the work that a restore left in doubt")
+            .body::<ReleaseRequest>()
+            .returns::<IntervalReleased>()
+            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup"}"#),
+    ]
+}
+
+/// The consequences of the latest restore.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct LostIntervalReport {
+    /// Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lookup_period: Option<LookupPeriod>,
+    /// The consumer groups that have not been released.
+    groups: Vec<HeldWork>,
+}
+
+/// The time during which workers look up each effect before they run it.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct LookupPeriod {
+    /// What showed the loss.
+    #[schemars(extend("enum" = LossCause::ALL.map(LossCause::name)))]
+    cause: &'static str,
+    /// Work up to this time is in doubt.
+    lost_since: Timestamp,
+    began_at: Timestamp,
+    /// It moves back by the time that the daemon is down.
+    ends_at: Timestamp,
+}
+
+/// The work of a consumer group that waits for a lookup's result or for an operator.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct HeldWork {
+    queue: String,
+    group: String,
+    held_operations: u64,
+    /// At most this many messages and timers will be held when they are delivered.
+    undelivered_in_doubt: u64,
+}
+
+/// The result of ending the lookup period.
+#[derive(Serialize, JsonSchema)]
+struct LookupPeriodEnded {
+    /// False if there was none.
+    ended: bool,
+}
+
+/// The result of releasing the work that a restore left in doubt.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct IntervalReleased {
+    success: bool,
+    released_operations: u64,
+}
+
+envelope!(
+    /// Who declares or releases a lost interval, and why.
+    strict ReleaseRequest {
+        /// Who makes the decision.
+        "by" by: Option<Text<'a>> [required] => {"minLength": 1},
+        /// Why, in a short text without sensitive data.
+        "reason" reason: Option<Text<'a>> [required] => {"minLength": 1},
+    }
+);
+
+impl ReleaseRequest<'_> {
+    fn decision(&self) -> Result<(&str, &str), ApiError> {
+        given(&self.by).zip(given(&self.reason)).ok_or_else(|| {
+            ApiError::bad_request("by and reason are required: who makes this decision, and why")
+        })
+    }
+}
+
+async fn report(app: &App) -> Reply {
+    let LossReport { period, groups } = app.lost_interval(ContractQuery::default()).await?;
+    let groups = groups.iter().map(|held| HeldWork {
+        queue: held.queue.to_string(),
+        group: held.group.to_string(),
+        held_operations: held.operations,
+        undelivered_in_doubt: held.undelivered,
+    });
+    let lookup_period = period.map(|period| LookupPeriod {
+        cause: period.cause.name(),
+        lost_since: Timestamp(period.since),
+        began_at: Timestamp(period.began),
+        ends_at: Timestamp(period.ends),
+    });
+    Ok(json_value(&LostIntervalReport { lookup_period, groups: groups.collect() }))
+}
+
+async fn show(request: &mut Request) -> Reply {
+    report(&request.app).await
+}
+
+async fn declare(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "declaration")?;
+    let (by, reason) = body.decision()?;
+    app.declare_lost_interval(by, reason).await?;
+    report(app).await
+}
+
+async fn end(request: &mut Request) -> Reply {
+    Ok(json_value(&LookupPeriodEnded { ended: request.app.end_lookup_period().await? }))
+}
+
+async fn release(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    let app = &*request.app;
+    let (queue, group) = (request.param("queue")?, request.param("group")?);
+    let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
+    let (by, reason) = body.decision()?;
+    let released = app.release_lost_interval(queue, group, by, reason).await?;
+    Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
+}

@@ -1,0 +1,189 @@
+//! What a lost interval holds, and what workers are told afterwards. `tools/combctl/tests/offline` covers how one is noticed.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::desk::{Desk, Job, contract, text};
+use testkit::{Daemon, SHARED, problems, wait};
+
+use crate::repeats::get;
+
+const PATH: &str = "/api/v1/lost-interval";
+
+/// A lost interval concerns the whole log, so each test has a daemon of its own.
+async fn isolated(changes: Value) -> (Arc<Daemon>, Desk) {
+    let daemon = Arc::new(Daemon::start(SHARED));
+    (Arc::clone(&daemon), Desk::on(daemon, "restored", changes).await)
+}
+
+fn decision() -> Value {
+    json!({"by": "on-call", "reason": "checked"})
+}
+
+async fn declare(desk: &Desk) -> Value {
+    let response = desk.lane.api.post(PATH, &decision()).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()
+}
+
+async fn release(desk: &Desk) -> Value {
+    let path = format!("/api/v1/contracts/{}/{}/release", desk.lane.queue, desk.lane.group);
+    desk.lane.api.post(&path, &decision()).await.json()["releasedOperations"].clone()
+}
+
+fn absence(lookup: Option<&str>) -> Value {
+    json!({"outcome": "did_not_happen", "reconciler": "on-call", "lookupId": lookup})
+}
+
+/// Pushes an order to a partition of its own, and reserves it.
+async fn order(desk: &Desk, name: &str) -> (Desk, Job) {
+    let own = desk.partition(name);
+    own.push(name, json!(1)).await;
+    let job = own.reserve().await;
+    (own, job)
+}
+
+async fn decline(desk: &Desk, name: &str) -> (Desk, Job) {
+    let (own, job) = order(desk, name).await;
+    assert!(own.ack_with(&job, "dlq", json!({"error": "declined"})).await.success);
+    (own, job)
+}
+
+#[tokio::test]
+async fn new_and_released_work_is_looked_up_first_until_the_period_is_ended() {
+    let (daemon, desk) = isolated(json!({})).await;
+    let (first, before) = order(&desk, "before").await;
+    assert_eq!(before.operation["lookupFirst"], Value::Null);
+    assert!(first.ack(&before, "retry").await.success);
+    assert_eq!(declare(&desk).await["lookupPeriod"]["cause"], "declared");
+    daemon.kill();
+    daemon.restart();
+    let (_, new) = order(&desk, "new").await;
+    assert!(new.is_owned() && new.operation["lookupFirst"]["secondsSinceRestore"].is_u64());
+    desk.take(&new, "handoff", json!({"reference": "row-1"})).await;
+    assert!(desk.taken(new.id(), "claim", &json!({})).await["lookupFirst"].is_object());
+
+    assert_eq!(release(&desk).await, 1);
+    assert!(first.reserve().await.operation["lookupFirst"].is_object());
+    for was_running in [true, false] {
+        assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], was_running);
+    }
+    assert_eq!(get(&desk, "lost-interval").await, json!({"groups": []}));
+    assert_eq!(order(&desk, "after").await.1.operation["lookupFirst"], Value::Null);
+}
+
+#[tokio::test]
+async fn an_unknown_outcome_is_held_and_its_grace_counts_from_the_restore() {
+    let (_daemon, desk) = isolated(json!({"providerDedupSeconds": 0})).await;
+    let (_, job) = order(&desk, "unknown").await;
+    desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    desk.take(&job, "unknown", json!({"attemptId": "1", "reason": "no response"})).await;
+    desk.wait_for_attempt_end(job.id()).await;
+    let began = declare(&desk).await["lookupPeriod"]["beganAt"].clone();
+
+    let held = desk.taken(job.id(), "lookup", &json!({"lookupId": "w", "attemptSeconds": 600})).await;
+    assert_eq!((&held["held"], text(&held, "reason")), (&json!(true), "restored: no response"));
+    assert_eq!(desk.refusal(job.id(), "reconcile", &absence(Some("w"))).await, "held_after_restore");
+    let time = |text: &Value| text.as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
+    assert!(time(&held["attempt"]["callBefore"]) >= time(&began) + 599_900, "{held}");
+
+    assert_eq!(release(&desk).await, 1);
+    let released = desk.operation(job.id()).await;
+    assert_eq!((&released["held"], text(&released, "reason")), (&Value::Null, "no response"));
+    assert_eq!(desk.refusal(job.id(), "reconcile", &absence(Some("w"))).await, "too_early");
+}
+
+#[tokio::test]
+async fn a_held_attempt_is_not_retried_within_the_provider_window() {
+    let (_daemon, desk) =
+        isolated(json!({"providerDedupSeconds": 3600, "retryWithinProviderWindow": true})).await;
+    let (own, job) = order(&desk, "open").await;
+    desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    declare(&desk).await;
+    let unknown = desk.take(&job, "unknown", json!({"attemptId": "1"})).await;
+    assert_eq!((text(&unknown, "state"), &unknown["held"]), ("effect_indeterminate", &json!(true)));
+    assert!(own.is_drained().await);
+}
+
+#[tokio::test]
+async fn a_pending_failure_step_is_held_until_a_result_or_a_decision() {
+    let (_daemon, desk) = isolated(json!({"failureStep": "required"})).await;
+    let mut orders = Vec::new();
+    for name in ["paid", "reconciled", "released", "paid-late"] {
+        orders.push(decline(&desk, name).await);
+    }
+    declare(&desk).await;
+    let found = json!({"resultId": "ch_1", "reconciler": "on-call"});
+    for (own, job) in &orders {
+        assert!(own.is_drained().await && desk.operation(job.id()).await["held"] == true);
+    }
+    assert_eq!(desk.taken(orders[0].1.id(), "found", &found).await["state"], "effect_confirmed");
+    assert_eq!(desk.taken(orders[1].1.id(), "reconcile", &absence(None)).await["state"], "terminal_failure");
+    assert_eq!(release(&desk).await, 2);
+    for (own, _) in &orders[1..] {
+        let due = own.reserve().await;
+        assert_eq!(
+            (&due.operation["failureStepDue"], text(&due.operation, "reason")),
+            (&json!(true), "declined")
+        );
+        assert!(due.operation["lookupFirst"].is_object());
+        if own.lane.partition == "paid-late" {
+            assert_eq!(desk.taken(due.id(), "found", &found).await["state"], "effect_confirmed");
+            assert!(own.ack(&due, "completed").await.success);
+            assert_eq!(desk.operation(due.id()).await["verdict"], "complete");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_handoff_and_a_reopened_unknown_outcome_are_held() {
+    let (_daemon, desk) = isolated(json!({"commitBoundary": "pending_effect"})).await;
+    let ((_, handed), (_, stopped)) = (order(&desk, "handed").await, order(&desk, "stopped").await);
+    desk.take(&handed, "handoff", json!({"reference": "row-1"})).await;
+    desk.take(&stopped, "attempt", json!({"attemptId": "1"})).await;
+    desk.taken(stopped.id(), "terminate", &decision()).await;
+    declare(&desk).await;
+    assert_eq!(desk.refusal(handed.id(), "claim", &json!({})).await, "effect_unknown");
+    assert_eq!(desk.taken(stopped.id(), "reopen", &decision()).await["held"], true);
+}
+
+#[tokio::test]
+async fn a_contract_that_the_log_has_never_seen_holds_the_earlier_messages() {
+    let (_daemon, desk) = isolated(json!({})).await;
+    let added = Desk { lane: desk.lane.group("added") };
+    desk.push("old", json!(1)).await;
+    declare(&desk).await;
+    desk.push("new", json!(1)).await;
+    let response = added.put_contract(&contract(json!({}))).await.json();
+    assert!(response["warnings"].to_string().contains("contracts release"), "{response}");
+    let jobs = added.reserve_all(2).await;
+    assert_eq!([jobs[0].state(), jobs[1].state()], ["effect_indeterminate", "reserved"]);
+    let counts = added.contract().await;
+    assert_eq!([&counts["heldOperations"], &counts["undeliveredInDoubt"]], [1, 0]);
+}
+
+#[tokio::test]
+async fn the_problems_the_list_and_the_contract_count_the_work_in_doubt() {
+    const ORDERS: usize = 2500;
+    let (_daemon, desk) = isolated(json!({})).await;
+    let names: Vec<String> = (0..ORDERS).map(|number| format!("order-{number}")).collect();
+    desk.lane.push(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    // More open operations than one step holds.
+    desk.reserve_all(ORDERS - 37).await;
+    let waiting = desk.partition("waiting");
+    waiting.lane.push(&["a", "b", "c"]).await;
+    let counts = async || {
+        let (contract, list) =
+            (desk.contract().await, get(&desk, "operations?state=effect_indeterminate").await);
+        assert_eq!(list["undeliveredInDoubt"], contract["undeliveredInDoubt"]);
+        ["heldOperations", "undeliveredInDoubt"].map(|name| contract[name].as_u64().unwrap() as usize)
+    };
+    declare(&desk).await;
+    assert_eq!(counts().await, [ORDERS - 37, 40]);
+    assert_eq!(problems::expect(&desk.lane.api, "work_held").await["count"], ORDERS + 3);
+    waiting.push("later", json!(1)).await;
+    waiting.reserve_all(4).await;
+    assert_eq!(counts().await, [ORDERS - 34, 37]);
+    assert_eq!(release(&desk).await, ORDERS - 34);
+    wait::until(async || !get(&desk, "problems").await.to_string().contains("work_held")).await;
+}
