@@ -83,7 +83,7 @@ pub(crate) fn backup(
         lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     } else if !directory.state.ledger.contracts.is_empty() {
         warn(
-            "if a daemon runs on the source again, use this backup only through `combctl restore`; otherwise effects under a contract can repeat",
+            "if a daemon runs on the source again, use this backup through `combctl restore`; otherwise an effect without a lookup can repeat",
         );
     }
     let log = directory.log();
@@ -255,6 +255,8 @@ fn copy(
         previous_checkpoint: Seq(0),
         clean_seq: directory.last_seq,
     };
+    // A backup is the same log as its source, so a daemon that starts on it has to know that it is a copy.
+    comb::unstable::write_origin(target, (!copy.is_another()).then(|| directory.layout.root()))?;
     superblock::create(&copy.fs, &copy.to, &block)?;
     Ok(damaged)
 }

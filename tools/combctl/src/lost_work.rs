@@ -24,8 +24,8 @@ use crate::table::Table;
 use crate::view::{Horizon, View};
 
 /// The warning for a contract that the source has and the result does not.
-pub(crate) const CONTRACT_LOST: &str = "a contract of the source is not in the result, so its effects can repeat; check which of its \
-                                        messages were processed before you start consumers";
+pub(crate) const CONTRACT_LOST: &str = "a contract of the source is not in the result, so neither is its evidence; only workers \
+                                        with a lookup can avoid repeating its effects. See docs/RESTORE.md";
 
 /// What is in doubt, for each consumer group with a contract.
 #[derive(Debug, Default)]
@@ -73,10 +73,10 @@ impl LostWork {
         }
         let columns = ["queue", "group", "messagesInDoubt", "indeterminateOperations", "confirmedBySource"];
         format!(
-            "\nWork under a contract may have run after this state. In the new directory it is indeterminate\n\
+            "\nWork under a contract may have run after this state. In the new directory it is held,\n\
              unless the source has its evidence:\n\n{}\n\
-             Reconcile each operation, or release those that did not run:\n  \
-             POST /api/v1/contracts/QUEUE/GROUP/release {{\"by\":\"NAME\",\"reason\":\"TEXT\"}}\n",
+             The lookups of your workers find what has happened. Terminate what was cancelled meanwhile, then run:\n  \
+             combctl contracts release QUEUE GROUP --reason TEXT\n",
             Table::of(&columns, &self.rows()).text()
         )
     }

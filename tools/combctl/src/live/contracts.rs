@@ -10,7 +10,7 @@ use super::edits::{self, Edits};
 use super::input::name;
 use super::operations::Operator;
 use super::print::{self, Column, count, number, plain, rows, short};
-use super::{Client, Route, Session};
+use super::{Client, Route, Session, lost_interval};
 use crate::failure::Failure;
 
 const LIST: &[Column] = &[
@@ -65,9 +65,10 @@ Examples:
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Allow the work that a restore left in doubt to run.
+    /// Allow the work that a restore has held to run.
     ///
-    /// First reconcile every effect that the provider recorded during the lost interval.
+    /// First terminate the operations that your application cancelled in the lost interval. If an effect has no lookup,
+    /// also reconcile every one that the provider recorded in that interval.
     Release {
         #[command(flatten)]
         key: Key,
@@ -76,6 +77,24 @@ Examples:
         reason: String,
         #[command(flatten)]
         operator: Operator,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Declare that the data has gone back in time without `combctl restore`.
+    ///
+    /// Use it after a rollback of the machine or volume, or after an import into an empty daemon, before the workers start.
+    /// All open and waiting work under contracts is held, and workers look up each new effect before they run it.
+    DeclareRestore {
+        /// What happened.
+        #[arg(long, value_parser = name)]
+        reason: String,
+        #[command(flatten)]
+        operator: Operator,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// End the period after a restore in which workers look up each effect before they run it.
+    EndLookups {
         #[command(flatten)]
         confirm: Confirm,
     },
@@ -146,21 +165,12 @@ impl Command {
             }
             Command::Release { key, reason, operator, confirm } => {
                 let body = json!({"by": operator.name(client)?, "reason": reason});
-                let affected = key.get(client)?;
-                let action = format!(
-                    "release all work of {key} that a restore left in doubt, which repeats any effect that was not reconciled"
-                );
-                confirm.run(session, Plan { action, details: heading(&affected), affected }, || {
-                    let route = Route::api(&["contracts", &key.queue, &key.group, "release"]);
-                    let response = client.change(Method::POST, &route, body)?;
-                    let released = count(number(&response["releasedOperations"]), "operation");
-                    print::result(
-                        *output,
-                        &response,
-                        &[format!("Released {released} and all undelivered messages.")],
-                    )
-                })
+                lost_interval::release(session, (&key.queue, &key.group, key.get(client)?), &body, *confirm)
             }
+            Command::DeclareRestore { reason, operator, confirm } => {
+                lost_interval::declare(session, &operator.name(client)?, reason, *confirm)
+            }
+            Command::EndLookups { confirm } => lost_interval::end(session, *confirm),
         }
     }
 }

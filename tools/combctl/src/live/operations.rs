@@ -12,6 +12,7 @@ use super::confirm::{Confirm, Plan};
 use super::connection::variable;
 use super::decisions::{Commit, Justified, Reconcile};
 use super::input::{name, time};
+use super::lost_interval::warn_of_undelivered;
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, rows, short, text};
 use super::{Client, Route, Session, queues};
 use crate::failure::Failure;
@@ -193,6 +194,14 @@ impl Filter {
             .optional("to", &self.before)
     }
 
+    fn includes_indeterminate(&self) -> bool {
+        let allows = |word: &Option<String>| word.as_ref().is_none_or(|word| word.ends_with("indeterminate"));
+        allows(&self.state)
+            && allows(&self.verdict)
+            && self.awaiting.is_none()
+            && self.settled() != Some(true)
+    }
+
     /// Whether only settled or only open operations are selected.
     fn settled(&self) -> Option<bool> {
         let is_final = matches!(self.state.as_deref(), Some("acknowledged" | "terminal_failure"));
@@ -343,7 +352,11 @@ impl Command {
                     true => filter.search(client, &route, add)?,
                     false => scan(client, &route, false, add).map(drop)?,
                 }
-                listing.finish()
+                let is_complete = listing.finish()?;
+                if filter.includes_indeterminate() {
+                    warn_of_undelivered(client, filter.scope.queue.as_deref(), filter.scope.group.as_deref());
+                }
+                Ok(is_complete)
             }
             Command::Show { id } => show(session, &id.to_string()),
             Command::Reconcile(reconcile) => reconcile.run(session),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::client::found;
 use super::print::{self, Column, number, plain, rows, seconds, size, text};
 use super::problems::{self, Severity};
-use super::{Client, Route, Session, input};
+use super::{Client, Route, Session, input, lost_interval};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -159,6 +159,7 @@ impl Status {
             "overview": numbers,
             "memory": memory.as_ref().ok(),
             "compaction": compaction,
+            "lookupPeriod": numbers.map(|_| lost_interval::period(client)),
         });
         let is_undecided = self.fail_on.is_some() && problems.is_checking;
         Report {
@@ -182,7 +183,12 @@ impl Status {
         let numbers = part("overview").map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
         let [limit, parts] = part("memory").map(memory_sections).unwrap_or_default();
         let disk = part("compaction").map(|it| print::summary(DISK, it)).unwrap_or_default();
-        print::result(*output, &report, &[print::summary(HEALTH, &report), numbers, disk, limit, parts])?;
+        let period = lost_interval::describe(&report["lookupPeriod"]);
+        print::result(
+            *output,
+            &report,
+            &[print::summary(HEALTH, &report), period, numbers, disk, limit, parts],
+        )?;
         problems.print(client);
         // Release 0.2.0 has no list.
         if health["problems"].is_null() {

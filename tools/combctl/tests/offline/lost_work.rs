@@ -36,7 +36,7 @@ async fn work_that_was_waiting_in_a_backup_is_indeterminate() {
     let desk = Desk::on(daemon.clone(), "backed-up", json!({})).await;
     desk.push("order-1", json!(1)).await;
     let [(_a, live), (_b, stopped), (_c, restored)] = [target(), target(), target()];
-    assert!(ctl(&daemon.data(), &["backup", live.to_str().unwrap()]).out.contains("/release"));
+    assert!(ctl(&daemon.data(), &["backup", live.to_str().unwrap()]).out.contains("contracts release"));
     daemon.kill();
     assert!(ctl(&daemon.data(), &["backup", stopped.to_str().unwrap()]).error.contains("combctl restore"));
     let report = ctl(&stopped, &["--json", "restore", restored.to_str().unwrap()]).json();

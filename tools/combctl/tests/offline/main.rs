@@ -22,6 +22,7 @@ mod lost_work;
 mod mutilated;
 mod paged;
 mod point_in_time;
+mod rollbacks;
 mod rows;
 mod salvage;
 mod setups;

@@ -8,14 +8,14 @@ use crate::live::print::{number, rows, text};
 
 /// Counts, and the limits that `limits` divides.
 const SUMS: &str = "bytes completed concurrency consumedBytes deadLetter deadLetterBytes deadLetters deleted \
-    deletedPartitions deletedQueues deletedQueuesLimit evidenceBytes failed freed ingestedPerSecond keys kvBytes members \
+    deletedPartitions deletedQueues deletedQueuesLimit evidenceBytes failed freed heldOperations ingestedPerSecond keys kvBytes members \
     messages openOperations partitionCursors partitions partitionsUpdated partitionsWithLag pending processedPerSecond \
     processing queuesChanged ratePerSecond rejections releasedOperations retainedBytes retentionChanged scanned segments \
     storedBytes stuckPartitions subscriptions subscriptionsLimit timerBytes timers total totalLag traces \
-    unprovenMessages unreadable waitingWorkers";
+    undeliveredInDoubt unprovenMessages unreadable waitingWorkers";
 
 /// Numbers and times of which the largest counts, and flags that are set if any shard sets them.
-const MAXIMA: &str = "changed contracts deleted lastPopAt lastUsedAt max maxTimeLag measuring ok paused queues registered \
+const MAXIMA: &str = "changed contracts deleted ended lastPopAt lastUsedAt max maxTimeLag measuring ok paused queues registered \
     replaysIncomplete truncated version";
 
 /// The fields that identify a row of a list.

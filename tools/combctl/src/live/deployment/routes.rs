@@ -126,7 +126,9 @@ impl Request<'_> {
             }
             ["resources" | "status", "queues", ..]
             | ["configure" | "consumer-groups" | "contracts" | "policies", ..]
-            | ["group-controls" | "former-group-names" | "subscriptions"] => Plan::Each(of_queue),
+            | ["group-controls" | "lost-interval" | "former-group-names" | "subscriptions"] => {
+                Plan::Each(of_queue)
+            }
             ["messages"] => {
                 Plan::Pages(holders(map, queue, self.route.parameter("partition").as_deref()), &[])
             }

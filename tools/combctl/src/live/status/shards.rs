@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{OVERVIEW, Report, Status};
 use crate::failure::Failure;
 use crate::live::deployment::{self, differences};
+use crate::live::lost_interval;
 use crate::live::print::{self, Column, plain, rows, size, text};
 use crate::live::problems::{self, Found};
 use crate::live::{Route, Session};
@@ -119,10 +120,13 @@ pub(super) fn run(
         "shards": reports,
     });
     let numbers = if overview.is_null() { String::new() } else { print::summary(OVERVIEW, &overview) };
+    let periods = reports.iter().filter(|report| !report["lookupPeriod"].is_null());
+    let periods = periods
+        .map(|it| format!("shard {}: {}\n", it["shard"], lost_interval::describe(&it["lookupPeriod"])));
     print::result(
         session.output,
         &report,
-        &[print::summary(SUMMARY, &report), print::table(SHARDS, &reports), numbers],
+        &[print::summary(SUMMARY, &report), print::table(SHARDS, &reports), periods.collect(), numbers],
     )?;
     found.iter().for_each(|(client, problems)| problems.print(client));
     uneven.print(client);

@@ -9,6 +9,8 @@ use serde_json::json;
 use super::status;
 use super::survey::{Found, Survey, is_silent};
 use crate::failure::Failure;
+use crate::live::client::if_supported;
+use crate::live::lost_interval::send_declaration;
 use crate::live::{Confirm, Connection, Plan};
 use crate::output::Output;
 
@@ -72,10 +74,12 @@ impl Rejoin {
             }
         };
         let (mut map, mut details) = (ShardMap { deployment, ..survey.map.clone() }, String::new());
+        let mut unrestored = Vec::new();
         for (number, found) in copies {
             if map.shards[number].id != found.id {
                 let what = if found.map.is_some() { "a restored copy" } else { "a daemon without a map" };
                 details += &format!("shard {number}: {} is {what}\n", found.client.url);
+                unrestored.extend(found.map.is_none().then(|| found.client.clone()));
                 map.version += if number == 0 { LOST_VERSIONS } else { 0 };
             }
             (map.shards[number], survey.shards[number]) = (found.entry(), Ok(found));
@@ -98,7 +102,15 @@ impl Rejoin {
                     found.assign(number, &map)?;
                 }
             }
-            status::changed(&survey.commit(|old| *old = map)?, output)
+            let committed = survey.commit(|old| *old = map)?;
+            // An empty daemon lacks the evidence of the shard that it replaces, and nothing else tells it so.
+            for client in &unrestored {
+                if_supported(send_declaration(client, "combctl", "this daemon replaces a lost shard"))
+                    .map_err(|error| {
+                        error.note("the shard is replaced; run `combctl contracts declare-restore` on it")
+                    })?;
+            }
+            status::changed(&committed, output)
         })
     }
 }

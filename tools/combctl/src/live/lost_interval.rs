@@ -1,0 +1,122 @@
+//! The commands of `combctl contracts` that follow a restore, and what other commands show of one.
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::confirm::{Confirm, Plan};
+use super::print::{self, Column, count, number, plain, rows};
+use super::{Client, Route, Session};
+use crate::failure::Failure;
+use crate::output::warn;
+
+const HELD: &[Column] = &[
+    ("QUEUE", "/queue", plain),
+    ("GROUP", "/group", plain),
+    (">HELD OPERATIONS", "/heldOperations", plain),
+    (">UNDELIVERED IN DOUBT", "/undeliveredInDoubt", plain),
+];
+
+fn route() -> Route {
+    Route::api(&["lost-interval"])
+}
+
+/// The lookup period, or null. An older daemon has none.
+pub(super) fn period(client: &Client) -> Value {
+    client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
+}
+
+/// A sentence about a lookup period, or nothing for null.
+pub(super) fn describe(period: &Value) -> String {
+    if period.is_null() {
+        return String::new();
+    }
+    format!(
+        "lookup period: workers look up each effect before they run it, until {} (cause: {}, at {})",
+        plain(&period["endsAt"]),
+        plain(&period["cause"]),
+        plain(&period["beganAt"])
+    )
+}
+
+/// Warns that a list of operations lacks the messages that are in doubt but have no operation yet.
+pub(super) fn warn_of_undelivered(client: &Client, queue: Option<&str>, group: Option<&str>) {
+    let Ok(report) = client.get::<Value>(&route()) else { return };
+    let matches = |wanted: Option<&str>, name: &Value| wanted.is_none_or(|wanted| *name == *wanted);
+    let groups = rows(&report["groups"]).iter();
+    let groups = groups.filter(|row| matches(queue, &row["queue"]) && matches(group, &row["group"]));
+    if let messages @ 1.. = groups.map(|row| number(&row["undeliveredInDoubt"])).sum() {
+        warn(&format!(
+            "a restore has also left up to {} in doubt; each is listed once a worker has received it",
+            count(messages, "undelivered message")
+        ));
+    }
+}
+
+/// Records that a daemon may lack commits.
+pub(super) fn send_declaration(client: &Client, by: &str, reason: &str) -> Result<Value, Failure> {
+    client.change(Method::POST, &route(), json!({"by": by, "reason": reason}))
+}
+
+pub(super) fn declare(session: &Session, by: &str, reason: &str, confirm: Confirm) -> Result<bool, Failure> {
+    let Session { client, output } = session;
+    let contracts = super::contracts::matching(client, None, None)?;
+    let action = format!(
+        "hold all open and waiting work under {} until a lookup finds its result or you release it, and begin the lookup period",
+        count(contracts.len() as u64, "contract")
+    );
+    confirm.run(session, Plan { action, details: String::new(), affected: contracts.into() }, || {
+        let report = send_declaration(client, by, reason)?;
+        print::result(
+            *output,
+            &report,
+            &[describe(&report["lookupPeriod"]), print::table(HELD, rows(&report["groups"]))],
+        )
+    })
+}
+
+pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> {
+    let Session { client, output } = session;
+    let affected: Value = client.get(&route())?;
+    let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed or released \
+                  from now on";
+    let (period, held) = (&affected["lookupPeriod"], print::table(HELD, rows(&affected["groups"])));
+    let (details, confirm) = (print::sections(&[describe(period), held]), confirm.only_if(!period.is_null()));
+    confirm.run(session, Plan { action: action.into(), details, affected }, || {
+        let response = client.change(Method::DELETE, &route(), "")?;
+        let text =
+            if response["ended"] == true { "Ended the lookup period." } else { "There is no lookup period." };
+        print::result(*output, &response, &[text.into()])
+    })
+}
+
+/// `affected` is the contract of the group.
+pub(super) fn release(
+    session: &Session,
+    (queue, group, affected): (&str, &str, Value),
+    body: &Value,
+    confirm: Confirm,
+) -> Result<bool, Failure> {
+    let Session { client, output } = session;
+    let (held, undelivered) = (number(&affected["heldOperations"]), number(&affected["undeliveredInDoubt"]));
+    let action = format!(
+        "release {} and up to {} of group {group:?} in queue {queue:?}",
+        count(held, "held operation"),
+        count(undelivered, "undelivered message")
+    );
+    let repeats = match period(client).is_null() {
+        true => "There is no lookup period, so every effect that was not reconciled is repeated.",
+        false => {
+            "Workers look up each effect first. A worker without a lookup, or with a library before 0.5.0, repeats every effect \
+             that was not reconciled."
+        }
+    };
+    let details = format!(
+        "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first."
+    );
+    confirm.run(session, Plan { action, details, affected }, || {
+        let response =
+            client.change(Method::POST, &Route::api(&["contracts", queue, group, "release"]), body)?;
+        let released = count(number(&response["releasedOperations"]), "operation");
+        print::result(*output, &response, &[format!("Released {released} and all undelivered messages.")])
+    })
+}

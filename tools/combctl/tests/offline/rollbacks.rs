@@ -1,0 +1,207 @@
+//! A daemon notices that its data has gone back in time without `combctl restore`.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::desk::Desk;
+use testkit::{Daemon, SMALL_FILES, wait};
+
+use crate::ctl::{copy, ctl};
+use crate::live::Cli;
+use crate::setups::{cluster, lane_on, target};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A daemon with one waiting order for the groups `plain` and `cancelling`. The second has a failure step.
+async fn shop(daemon: Arc<Daemon>) -> Desk {
+    let desk = Desk::on(daemon, "orders", json!({})).await;
+    let cancelling = Desk { lane: desk.lane.group("cancelling") };
+    assert_eq!(cancelling.put_contract(&json!({"failureStep": "required"})).await.status, 200);
+    desk.push("order-1", json!(1)).await;
+    desk
+}
+
+/// The cause of the lookup period, and the number of held groups.
+async fn loss(desk: &Desk) -> (Value, usize) {
+    let report = desk.lane.api.get("/api/v1/lost-interval").await.json();
+    (report["lookupPeriod"]["cause"].clone(), report["groups"].as_array().unwrap().len())
+}
+
+fn start_on(data: &Path, desk: &Desk) -> Desk {
+    Desk { lane: lane_on(Daemon::start_on(data, SMALL_FILES), &desk.lane) }
+}
+
+fn restart(daemon: &Daemon) {
+    daemon.terminate(PATIENCE);
+    daemon.restart();
+}
+
+/// Replaces a stopped daemon's files with those of a copy. The file `ORIGIN` stays, as it would in a snapshot of the volume.
+fn roll_back(data: &Path, snapshot: &TempDir) {
+    let snapshot = copy(snapshot.path());
+    let entries = |directory: &Path| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    for path in entries(data).filter(|path| path.is_file() || fs::read_dir(path).unwrap().next().is_some()) {
+        if !path.ends_with("ORIGIN") {
+            fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).unwrap();
+        }
+    }
+    for path in entries(snapshot.path()).filter(|path| !path.ends_with("ORIGIN")) {
+        fs::rename(&path, data.join(path.file_name().unwrap())).unwrap();
+    }
+}
+
+/// Sends a position as a worker does, and returns the new one.
+fn exchange(daemon: &Daemon, position: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(daemon.address()).unwrap(), String::new());
+    let head = format!("host: localhost\r\nconnection: close\r\ncomb-position: {position}");
+    write!(stream, "GET /api/v1/contracts HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    response.lines().find_map(|line| line.strip_prefix("comb-position: ")).expect(&response).to_owned()
+}
+
+#[tokio::test]
+async fn a_copy_holds_every_group_if_its_source_has_continued_and_otherwise_those_that_cancel() {
+    let daemon = Arc::new(Daemon::start(SMALL_FILES));
+    let desk = shop(Arc::clone(&daemon)).await;
+    daemon.kill();
+    let crashed = copy(&daemon.data());
+    daemon.restart();
+    daemon.terminate(PATIENCE);
+    let [moved, outdated] = [(); 2].map(|()| copy(&daemon.data()));
+    let [(_a, moved_backup), (_b, outdated_backup)] = [target(), target()];
+    for backup in [&moved_backup, &outdated_backup] {
+        assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
+    }
+    for data in [moved.path(), &moved_backup] {
+        let desk = start_on(data, &desk);
+        assert_eq!(loss(&desk).await, (json!("copy"), 1));
+        let job = desk.reserve().await;
+        assert!(job.is_owned() && job.operation["lookupFirst"].is_object(), "{job:?}");
+        // It is reported once.
+        Cli::of(&desk.lane).text("contracts end-lookups --yes");
+        restart(&desk.lane.api.daemon);
+        assert_eq!(loss(&desk).await.0, Value::Null);
+    }
+    daemon.restart();
+    assert_eq!(loss(&desk).await, (Value::Null, 0));
+    for data in [crashed.path(), outdated.path(), &outdated_backup] {
+        assert_eq!(loss(&start_on(data, &desk)).await, (json!("copy"), 2));
+    }
+}
+
+#[tokio::test]
+async fn a_worker_reveals_a_rollback_even_after_its_seq_was_reused() {
+    let daemon = Arc::new(Daemon::start(SMALL_FILES));
+    let desk = shop(Arc::clone(&daemon)).await;
+    for is_run_lost in [false, true] {
+        let kept = exchange(&daemon, "none");
+        daemon.signal(Signal::STOP);
+        let snapshot = copy(&daemon.data());
+        daemon.signal(Signal::CONT);
+        if is_run_lost {
+            daemon.kill();
+            daemon.restart();
+        }
+        desk.partition("lost").push(&format!("lost-{is_run_lost}"), json!(1)).await;
+        let lost = exchange(&daemon, &kept);
+        daemon.kill();
+        roll_back(&daemon.data(), &snapshot);
+        daemon.restart();
+        for number in 0..20 {
+            desk.partition("new").push(&format!("new-{is_run_lost}-{number}"), json!(1)).await;
+        }
+        restart(&daemon);
+        let forged = lost.replacen('.', ".f", 1);
+        for harmless in ["none", "", "1.2.3", &kept, &forged] {
+            exchange(&daemon, harmless);
+        }
+        assert_eq!(loss(&desk).await, (Value::Null, 0));
+        exchange(&daemon, &lost);
+        assert_eq!(loss(&desk).await, (json!("worker"), 2));
+
+        // A second worker with the same position does not undo the operator's decisions.
+        let cli = Cli::of(&desk.lane);
+        for group in ["G", "cancelling"] {
+            cli.text(&format!("contracts release Q {group} --reason checked --by on-call --yes"));
+        }
+        cli.text("contracts end-lookups --yes");
+        restart(&daemon);
+        exchange(&daemon, &lost);
+        assert_eq!(loss(&desk).await, (Value::Null, 0));
+    }
+}
+
+#[tokio::test]
+async fn the_archive_reveals_a_rollback_once_before_the_first_request() {
+    let home = TempDir::new().unwrap();
+    let archive = format!("--archive={}", home.path().join("archive").display());
+    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &[&archive]].concat()));
+    let desk = shop(Arc::clone(&daemon)).await;
+    daemon.terminate(PATIENCE);
+    let snapshot = copy(&daemon.data());
+    daemon.restart();
+    assert_eq!(loss(&desk).await, (Value::Null, 0));
+    desk.reserve().await;
+    daemon.terminate(PATIENCE);
+    roll_back(&daemon.data(), &snapshot);
+    daemon.restart();
+    assert_eq!(desk.reserve().await.state(), "effect_indeterminate");
+    assert_eq!(loss(&desk).await, (json!("archive"), 2));
+    Cli::of(&desk.lane).text("contracts end-lookups --yes");
+    restart(&daemon);
+    assert_eq!(loss(&desk).await.0, Value::Null);
+}
+
+#[tokio::test]
+async fn a_copied_member_catches_up_but_a_copied_cluster_has_lost_an_interval() {
+    let cluster = cluster(3, &[]).await;
+    let [leader, follower, other] = cluster.roles().await;
+    let desk = shop(Arc::clone(&leader.daemon)).await;
+    let replace_with_copy = |daemon: &Daemon| {
+        let origin = daemon.data().join("ORIGIN");
+        let content = fs::read(&origin).unwrap();
+        fs::remove_file(&origin).unwrap();
+        fs::write(&origin, content).unwrap();
+    };
+    wait::until(async || follower.daemon.data().join("ORIGIN").exists()).await;
+    follower.daemon.kill();
+    replace_with_copy(&follower.daemon);
+    let copied = fs::read(follower.daemon.data().join("ORIGIN")).unwrap();
+    follower.rejoin().await;
+    wait::until(async || fs::read(follower.daemon.data().join("ORIGIN")).unwrap() != copied).await;
+    assert_eq!(loss(&desk).await, (Value::Null, 0));
+
+    let nodes = [leader, follower, other];
+    nodes.iter().for_each(|node| node.daemon.kill());
+    nodes.iter().for_each(|node| replace_with_copy(&node.daemon));
+    nodes.iter().for_each(|node| node.daemon.launch());
+    let desk = Desk { lane: testkit::lane::Lane { api: cluster.leader().await.api(), ..desk.lane } };
+    assert_eq!(loss(&desk).await, (json!("copy"), 2));
+}
+
+#[tokio::test]
+async fn status_the_list_and_the_release_preview_count_the_work_in_doubt() {
+    let desk = Desk::on(Arc::new(Daemon::start(SMALL_FILES)), "orders", json!({})).await;
+    let names: Vec<String> = (0..37).map(|number| format!("order-{number}")).collect();
+    desk.lane.push(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let cli = Cli::of(&desk.lane);
+    cli.destroy("contracts declare-restore --reason rollback --by on-call", "contracts list");
+    let status = cli.feed("status", "", 1);
+    let shown = format!("{}{}", status.out, status.error);
+    assert!(shown.contains("37 undelivered messages") && shown.contains("lookup period"), "{shown}");
+    assert!(
+        cli.feed("operations list --state indeterminate", "", 0).error.contains("37 undelivered messages")
+    );
+    let release = "contracts release Q G --reason checked --by on-call";
+    let preview = cli.feed(&format!("{release} --dry-run"), "", 0);
+    assert!(format!("{preview:?}").contains("37 undelivered messages"), "{preview:?}");
+    cli.text(&format!("{release} --yes"));
+    assert_eq!(cli.json("status")["lookupPeriod"]["cause"], "declared");
+}
