@@ -63,6 +63,9 @@ block a-cluster-has-lost-its-majority
 start --data "$data-restored"
 id="$(curl -fsS "$COMB_URL/api/v1/pop/queue/orders?consumerGroup=billing" | jq -r '.messages[0].operation.id')"
 block work-under-a-contract
+block work-under-a-contract 2
 run 'combctl operations show "$id"'
-expect ch_4711
+expect 'cancelled before the restore'
 combctl operations list --state indeterminate --json | jq -e 'length == 0'
+block going-back-without-a-restore
+expect 'cause: declared'
