@@ -52,6 +52,7 @@ mod range;
 mod records;
 mod remote;
 mod repeats;
+mod replayed;
 mod rows;
 mod salvage;
 mod scan;

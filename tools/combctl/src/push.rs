@@ -34,6 +34,7 @@ use crate::ndjson::Lines;
 use crate::output::Output;
 use crate::progress::Progress;
 use crate::repeats::Repeats;
+use crate::replayed::Replayed;
 
 /// Maximum size of a request with more than one message, until the target rejects one as too large.
 const REQUEST_BYTES: usize = 4 << 20;
@@ -99,6 +100,7 @@ struct Pusher<'a> {
     stored: u64,
     duplicates: u64,
     conflicts: Conflicts,
+    replayed: Replayed,
 }
 
 impl<'a> Pusher<'a> {
@@ -139,6 +141,7 @@ impl<'a> Pusher<'a> {
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
+            replayed: Replayed::default(),
         })
     }
 
@@ -176,6 +179,8 @@ impl<'a> Pusher<'a> {
             is_ambiguous: is_repeat && !keeps_id,
             place,
         };
+        self.replayed.restore_id(self.destination.client(), line, &mut item);
+        let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
             self.read_place = Some(item.place);
             return Ok(());
@@ -348,7 +353,7 @@ pub(crate) fn import(
     pusher.end(output)
 }
 
-/// Stores all lines of a file in a data directory.
+/// Stores all lines of a file in a data directory, whose queues have contracts.
 ///
 /// # Errors
 /// As `import`.
@@ -357,6 +362,7 @@ pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<
     let target =
         Target { to: None, to_data, into: None, rate: None, batch: Some(1000), stored: Stored::default() };
     let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message")?;
+    pusher.replayed.is_all_contracted = true;
     pusher.add_file(open(file)?, 0)?;
     pusher.conflicts.report(pusher.unit);
     Ok(())

@@ -209,7 +209,7 @@ pub(super) fn normalised(
     Ok(preview.as_ref().map_or(contract, |preview| &preview["contract"]).clone())
 }
 
-pub(super) fn matching(
+pub(crate) fn matching(
     client: &Client,
     queue: Option<&str>,
     group: Option<&str>,

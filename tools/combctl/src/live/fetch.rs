@@ -76,9 +76,9 @@ pub(crate) fn read<'a>(
     let mut entries = client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries;
     // An export has the original id of a replayed message in its stored form, so that an import keeps it.
     for record in entries.iter_mut().flat_map(|entry| &mut entry.records) {
-        record
-            .headers
-            .extend(record.original_transaction_id.take().map(|id| ("comb-original-id".to_owned(), id)));
+        record.headers.extend(
+            record.original_transaction_id.take().map(|id| (crate::replayed::ORIGINAL_ID.to_owned(), id)),
+        );
     }
     Ok(entries)
 }

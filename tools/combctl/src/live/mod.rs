@@ -7,7 +7,7 @@ mod compact;
 mod config;
 mod confirm;
 mod connection;
-mod contracts;
+pub(crate) mod contracts;
 mod controls;
 mod decisions;
 mod demo;

@@ -8,6 +8,7 @@ use testkit::desk::Desk;
 use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::ctl;
+use crate::live::Cli;
 use crate::setups::{lane_on, small, target, write};
 
 async fn charge(desk: &Desk) {
@@ -110,4 +111,35 @@ async fn a_timer_that_was_pending_in_a_backup_is_indeterminate() {
     charge(&desk.partition("new")).await;
     desk.partition("after").push("order-2", json!(2)).await;
     charge(&desk.partition("after")).await;
+}
+
+#[tokio::test]
+async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import() {
+    let (daemon, lane) = small("plain");
+    let desk = Desk::on(daemon.clone(), "replayed", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    let job = desk.reserve().await;
+    assert!(desk.ack_with(&job, "dlq", json!({"error": "declined"})).await.success);
+    lane.configure(json!({})).await;
+    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    desk.taken(job.id(), "reopen", &json!({"by": "on-call", "reason": "a new card"})).await;
+    Cli::of(&desk.lane).text("dlq replay Q --group G --yes");
+    charge(&desk).await;
+    daemon.terminate(Duration::from_secs(20));
+
+    let [(_a, restored), (_b, salvaged)] = [target(), target()];
+    let seq = cut["seq"].to_string();
+    assert_eq!(ctl(&daemon.data(), &["restore", restored.to_str().unwrap(), "--to-seq", &seq]).status, 0);
+    let restored = start_on(&restored, &desk);
+    let url = restored.lane.api.daemon.url();
+    for _ in 0..2 {
+        assert_eq!(ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to", &url]).status, 0);
+    }
+    write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+    assert_eq!(ctl(&daemon.data(), &["salvage", salvaged.to_str().unwrap()]).status, 1);
+    for desk in [restored, start_on(&salvaged, &desk)] {
+        let again = desk.reserve().await;
+        assert_eq!((again.id(), again.state()), (job.id(), "effect_confirmed"));
+        assert!(desk.ack(&again, "completed").await.success && desk.is_drained().await);
+    }
 }
