@@ -25,7 +25,9 @@ pub(crate) fn inspect(directory: &Path) -> Option<Loss> {
         Origin::Unknown | Origin::Original => return None,
     };
     let was_running = own.clean_seq == Seq(0);
-    let has_continued = source.is_some_and(|source| source.log == own.log && source.epoch > own.epoch);
+    // A backup already has the epoch of its source's next start.
+    let next_epoch = own.epoch.0 + u64::from(own.generation > 1);
+    let has_continued = source.is_some_and(|source| source.log == own.log && source.epoch.0 >= next_epoch);
     Some(Loss { cause: LossCause::Copy, is_certain: was_running || has_continued })
 }
 
