@@ -35,7 +35,7 @@ use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
-use crate::broker::operation::{failure_step, history, unresolved};
+use crate::broker::operation::{failure_step, history, stale_commit, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
@@ -190,6 +190,9 @@ impl EvidenceKeeper {
             }
             if failure_step::is_missing(&operation) && !failure_step::was_delivered(&operation) {
                 failure_step::note_delivery(Arc::make_mut(&mut operation));
+            }
+            if note::COMMIT_IN_DOUBT.is_on(&operation) {
+                stale_commit::note_delivery(Arc::make_mut(&mut operation));
             }
             let is_acknowledged = Standing::of(&operation) == Standing::Acknowledged;
             bytes += u64::from(is_counted && counted.last() != Some(&group)) * DELTA_BYTES;

@@ -14,7 +14,7 @@ use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
 use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect};
+use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect, stale_commit};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
@@ -109,6 +109,10 @@ impl EvidenceKeeper {
             || (is_confirmed_now && requires_local_commit(cx.state, operation))
         {
             local_commit::require(&mut next);
+        }
+        let is_looked_up = matches!(request.action, Action::Found { .. }) || request.lookup.is_some();
+        if is_confirmed_now && is_looked_up && seconds_since_restore(cx.view()).is_some() {
+            stale_commit::note_found(Arc::make_mut(&mut next));
         }
         // If the contract requires the step anyway, only an operation that fails needs the note.
         if request.requires_failure_step

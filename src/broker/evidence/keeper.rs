@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use hashbrown::HashSet;
 
 use super::horizon::Backlogs;
-use super::lost_interval::holding::HoldProgress;
 use super::pace::Pace;
 use super::tokens::RecentTokens;
 use crate::broker::state::cursors::CursorKey;
@@ -39,6 +38,14 @@ pub(crate) struct EvidenceKeeper {
     pub(in crate::broker) run: Option<Run>,
     /// The log lists its runs, and this one has to be added even if no worker asks for a position.
     pub(super) is_run_unlisted: bool,
+}
+
+/// How far the holding of work after a lost interval has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct HoldProgress {
+    /// The groups with lower ids are marked.
+    pub(super) next_group: u64,
+    pub(super) next_row: u32,
 }
 
 impl EvidenceKeeper {

@@ -46,6 +46,7 @@ mod pace;
 pub(crate) mod perform;
 mod privacy;
 mod relay;
+pub(crate) mod release;
 pub(crate) mod replay;
 pub(crate) mod request;
 pub mod restore;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::rejection::Rejection;
 use super::steps::Standing;
-use super::{failure_step, history};
+use super::{failure_step, history, stale_commit};
 use crate::format::contract::{Contract, Order};
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note::{self, Event, Events};
@@ -40,6 +40,7 @@ pub(in crate::broker) fn record(operation: &mut Arc<Operation>, event: Event) ->
     if !event.result.is_empty() && event.result != *confirmed {
         return Err(Rejection::ResultDiffers);
     }
+    stale_commit::check(operation, &event)?;
     if !note::LOCAL_COMMIT.is_on(operation) {
         // The result is left out, so that the operations of a batch stay alike.
         let (time, mut details) =

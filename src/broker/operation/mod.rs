@@ -9,6 +9,7 @@ pub(crate) mod lookup;
 pub(crate) mod no_effect;
 pub(crate) mod refusal;
 pub(crate) mod rejection;
+pub(super) mod stale_commit;
 pub(crate) mod steps;
 pub(super) mod unproven;
 pub(crate) mod unresolved;

@@ -48,6 +48,11 @@ pub(crate) enum Rejection {
     )]
     HeldAfterRestore,
     #[error(
+        "this commit may be from before a restore, which has lost what it pushed; repeat it when the message is delivered \
+         again, or name an operator in `by`"
+    )]
+    CommitBeforeRestore,
+    #[error(
         "this step or field needs a newer format version, and the cluster keeps its own until every member has been \
          upgraded; upgrade or remove the older members that `combctl cluster status` lists"
     )]
@@ -79,6 +84,7 @@ impl Rejection {
             Rejection::LookupClaimed => "lookup_claimed",
             Rejection::ProviderWindowExpired => "provider_window_expired",
             Rejection::HeldAfterRestore => "held_after_restore",
+            Rejection::CommitBeforeRestore => "commit_before_restore",
             Rejection::UpgradePending => "upgrade_pending",
             Rejection::GroupPaused => "group_paused",
             Rejection::RateLimited { .. } => "rate_limited",
@@ -102,6 +108,7 @@ impl Rejection {
             Rejection::NotConfirmed
             | Rejection::ProviderWindowExpired
             | Rejection::HeldAfterRestore
+            | Rejection::CommitBeforeRestore
             | Rejection::UpgradePending => Refusal::EffectUnknown,
         }
     }

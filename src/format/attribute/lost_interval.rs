@@ -8,7 +8,7 @@ use crate::format::field::Field;
 use crate::format::wire::Reader;
 use crate::types::{LogTime, Offset, QueueId, Seq, WallTime, enum_table};
 
-/// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the note `held`.
+/// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the notes `held` and `commit_in_doubt`.
 pub(crate) const SINCE_FORMAT: u16 = 6;
 
 /// The log does not say what the group did after this time.

@@ -2,9 +2,9 @@
 
 use super::steps;
 use crate::broker::evidence::lost_interval::period::{EndPeriod, Loss, ReportLoss};
-use crate::broker::evidence::lost_interval::release::Release;
 use crate::broker::evidence::lost_interval::report::ShowLoss;
 pub(crate) use crate::broker::evidence::lost_interval::{period::LossCause, report::LossReport};
+use crate::broker::evidence::release::Release;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::service::{Error, Service};
 

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use super::{period, waiting};
-use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::evidence::keeper::{EvidenceKeeper, HoldProgress, MESSAGES_PER_TURN};
 use crate::broker::evidence::owners::contract_for;
 use crate::broker::evidence::stage::{ledger_room, stage_operation};
 use crate::broker::evidence::view::record_bytes;
 use crate::broker::operation::steps::Standing;
-use crate::broker::operation::{held, unresolved};
+use crate::broker::operation::{held, stale_commit, unresolved};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -24,14 +24,6 @@ use crate::types::GroupId;
 
 /// Groups that are marked in one step.
 const GROUPS_PER_STEP: usize = 16;
-
-/// How far the holding has come.
-#[derive(Clone, Copy, Debug, Default)]
-pub(in crate::broker::evidence) struct HoldProgress {
-    /// The groups with lower ids are marked.
-    next_group: u64,
-    next_row: u32,
-}
 
 /// Whether a loss is recorded and not yet applied to all work.
 pub(in crate::broker) fn is_holding(state: &State) -> bool {
@@ -114,6 +106,7 @@ fn hold_operations(
             // A claim that was taken from the source's later commits would last until log time has caught up with it.
             note::LOOKUP.remove(&mut next);
         }
+        stale_commit::expect_delivery(&mut next);
         if next != **known {
             ledger_room(cx, record_bytes(&next))?;
             stage_operation(cx, Arc::new(next));

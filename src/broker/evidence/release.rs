@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::period;
-use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
-use crate::broker::evidence::stage::{ledger_room, stage_operation};
-use crate::broker::evidence::view::record_bytes;
-use crate::broker::evidence::{privacy, relay};
+use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use super::lost_interval::period;
+use super::stage::{ledger_room, stage_operation};
+use super::view::record_bytes;
+use super::{privacy, relay};
 use crate::broker::operation::held;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::Step;
