@@ -6,6 +6,7 @@
 //!
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,11 +19,12 @@ use comb::format::delta::Delta;
 use comb::format::entry::Entry;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind, frame_bytes};
+use comb::format::ledger::LedgerDelta;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, lock_holder};
 use comb::log::walk::Walk;
-use comb::types::{Epoch, FileNumber, Offset, PartitionId, QueueId, Seq};
+use comb::types::{Epoch, FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::Content;
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
 use serde_json::{Value, json};
@@ -151,7 +153,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
             ))
         })?;
     }
-    if rest.has_contracts && restored.is_none() {
+    if !rest.contracted_queues.is_empty() && restored.is_none() {
         warn(CONTRACT_LOST);
     }
     rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
@@ -307,10 +309,12 @@ struct Rest<'a> {
     saved: Spool,
     /// Where the messages of queues with a contract go.
     contracted: Spool,
-    has_contracts: bool,
+    /// The queues that have a contract or operations in any readable record.
+    contracted_queues: HashSet<QueueId>,
+    groups: HashMap<GroupId, QueueId>,
     in_doubt: LostWork,
-    queues: std::collections::HashMap<QueueId, String>,
-    partitions: std::collections::HashMap<PartitionId, (QueueId, String)>,
+    queues: HashMap<QueueId, String>,
+    partitions: HashMap<PartitionId, (QueueId, String)>,
     /// The last group that is there or that something vouches for: what those behind the restored moment acknowledged and set is
     /// lost, whether they can be read or not.
     reached: Seq,
@@ -337,7 +341,8 @@ impl<'a> Rest<'a> {
             view: View::new(known),
             saved,
             contracted,
-            has_contracts: false,
+            contracted_queues: HashSet::new(),
+            groups: HashMap::new(),
             in_doubt: LostWork::default(),
             queues,
             partitions,
@@ -374,7 +379,13 @@ impl<'a> Rest<'a> {
             Delta::Partition(def) => {
                 drop(self.partitions.insert(def.partition, (def.queue, def.name.to_owned())));
             }
-            Delta::Ledger(_) => self.has_contracts = true,
+            Delta::Group(def) => drop(self.groups.insert(def.group, def.queue)),
+            Delta::Ledger(LedgerDelta::Contract(def)) => {
+                self.contracted_queues.extend(self.groups.get(&def.group))
+            }
+            Delta::Ledger(delta) => {
+                self.contracted_queues.extend(delta.operations().iter().map(|it| it.queue))
+            }
             _ => {}
         }
     }
@@ -452,6 +463,7 @@ impl<'a> Rest<'a> {
         if partition.is_empty() {
             return Ok(()); // copies that the broker keeps for itself
         }
+        let had_contract = self.contracted_queues.contains(queue);
         let queue = &self.queues.get(queue).cloned().unwrap_or_else(|| format!("salvaged-{queue}"));
         let (mut text, mut count) = (String::new(), 0);
         read(&mut |offset, entry| {
@@ -464,7 +476,7 @@ impl<'a> Rest<'a> {
             text.push('\n');
             count += 1;
         });
-        let is_contracted = restored.is_some_and(|directory| has_contract(directory, queue));
+        let is_contracted = had_contract || restored.is_some_and(|directory| has_contract(directory, queue));
         let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
         if count > 0 {
             spool.append(&text, count)?;
@@ -615,11 +627,15 @@ impl<'a> Rest<'a> {
         if let Some(file) = file {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
             text += "it is unknown whether any of them was acknowledged\n";
+            if restored.is_none() {
+                text += "if any had a contract, run `combctl contracts declare-restore` after the import, before you start the workers\n";
+            }
         }
         if self.contracted.messages > 0 {
             text += &format!(
-                "{} later messages of queues with a contract were stored in it\n",
-                self.contracted.messages
+                "{} later messages of queues with a contract were stored in {}\n",
+                self.contracted.messages,
+                target.display()
             );
         }
         for lost in &self.lost {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use testkit::desk::Desk;
+use testkit::desk::{Desk, contract};
 use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::ctl;
@@ -141,5 +141,27 @@ async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import()
         let again = desk.reserve().await;
         assert_eq!((again.id(), again.state()), (job.id(), "effect_confirmed"));
         assert!(desk.ack(&again, "completed").await.success && desk.is_drained().await);
+    }
+}
+
+#[tokio::test]
+async fn salvage_holds_the_messages_of_a_contract_that_it_cannot_restore() {
+    for has_state in [true, false] {
+        let (daemon, lane) = small("plain");
+        lane.configure(json!({})).await;
+        lane.configure(json!({"leaseTime": 7})).await;
+        let commits = ctl(&daemon.data(), &["--json", "dump"]).lines();
+        let cut = if has_state { commits.last() } else { commits.first() }.unwrap();
+        let desk = Desk::on(daemon.clone(), "forgotten", json!({})).await;
+        desk.push("order-1", json!(1)).await;
+        charge(&desk).await;
+        daemon.kill();
+        write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+        let (_guard, salvaged) = target();
+        let report = ctl(&daemon.data(), &["--json", "salvage", salvaged.to_str().unwrap()]).json();
+        assert_eq!((report["restoredTo"].is_string(), &report["messagesImported"]), (has_state, &json!(1)));
+        let desk = start_on(&salvaged, &desk);
+        assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
+        assert_eq!(unowned(&desk).await["held"], true);
     }
 }
