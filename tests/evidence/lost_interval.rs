@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use testkit::desk::{Desk, Job, contract, text};
+use testkit::lane::Lane;
 use testkit::{Daemon, SHARED, problems, wait};
 
 use crate::repeats::get;
@@ -212,5 +213,33 @@ async fn a_local_commit_from_the_lost_interval_does_not_replace_the_step() {
         assert_eq!(again.operation["localCommittedAt"], Value::Null, "{again:?}");
         desk.taken(job.id(), "commit", &json!({})).await;
         assert!(own.ack(&again, "completed").await.success);
+    }
+}
+
+#[tokio::test]
+async fn an_old_timer_is_held_under_a_contract_that_is_created_later() {
+    let (daemon, desk) = isolated(json!({})).await;
+    let desks = ["fired", "pending"].map(|name| Desk { lane: Lane::on(Arc::clone(&daemon), name) });
+    for desk in &desks {
+        // The full queue keeps the timer pending.
+        desk.lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+        desk.partition("full").push("order-1", json!(1)).await;
+        let timer = json!({
+            "op": "schedule", "queue": desk.lane.queue, "partition": desk.lane.partition, "timerKey": "reminder",
+            "delayMs": 0, "txn": "order-2", "payload": "MQ==",
+        });
+        assert_eq!(desk.lane.api.post("/api/v1/timers", &json!([timer])).await.status, 200);
+    }
+    declare(&desk).await;
+    let fire = async |desk: &Desk| {
+        desk.lane.configure(json!({"maxBacklog": false})).await;
+        let pending = format!("timers/{}?mode=count", desk.lane.queue);
+        wait::until(async || get(desk, &pending).await["count"] == 0).await;
+    };
+    fire(&desks[0]).await;
+    for desk in &desks {
+        assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
+        fire(desk).await;
+        assert_eq!(desk.reserve().await.state(), "effect_indeterminate");
     }
 }

@@ -58,7 +58,7 @@ impl Task for Fire {
             && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
             && let Some(queue) = timers.agenda.queue(name)
         {
-            let lost_since = queue_lost_since(cx.state, name);
+            let lost_since = queue_lost_since(cx.view(), name);
             let (name, mut batch) = (
                 Arc::clone(name),
                 Batch::gather(queue.next_batch(now_us), lost_since, auto_partitions(cx, name)),

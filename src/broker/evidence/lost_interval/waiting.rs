@@ -12,7 +12,7 @@ use super::period;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
+use crate::broker::staging::{Staging, View};
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::store::counts::Position;
@@ -55,9 +55,14 @@ pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: Group
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
 pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, id: GroupId) {
     let Some((period, group)) = period::current(cx.view()).zip(cx.state.groups.get(&id)) else { return };
-    let is_old_queue = cx.state.queues.get(&group.queue).is_some_and(|queue| queue.created <= period.since);
+    let Some(queue) = cx.state.queues.get(&group.queue) else { return };
     let starts_later = matches!(group.start, StartPolicy::From(start) if start > period.since);
-    if is_old_queue && !starts_later && is_covered(cx, id) {
+    // An old timer can store its message at any time, and can create the queue by that.
+    let has_timers = || {
+        cx.state.attributes.count::<RestoredTimers>() > 0
+            || pending_timers(cx.state, &queue.name, period.since) > 0
+    };
+    if is_covered(cx, id) && ((queue.created <= period.since && !starts_later) || has_timers()) {
         mark_group(cx, id, period.since);
     }
 }
@@ -102,13 +107,11 @@ pub(in crate::broker) fn undelivered(state: &State, group: GroupId) -> u64 {
     count.map_or(0, |count| count.messages)
 }
 
-/// When the latest unreleased lost interval of any group of a queue began.
-pub(in crate::broker) fn queue_lost_since(state: &State, queue: &str) -> Option<WallTime> {
-    let owner = Owner::Queue(state.queue_named(queue)?.id);
-    // Its groups may not have been marked yet.
-    let unapplied = period::latest(state).filter(|period| period.phase.is_unfinished());
-    let marks = state.attributes.of::<LostInterval>(owner).map(|(_, lost)| lost.0);
-    marks.chain(unapplied.map(|period| period.since)).max()
+/// The time up to which the timers of a queue are in doubt. During the period, the queue or its contract may be yet to come.
+pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<WallTime> {
+    let owner = cx.state.queue_named(queue).map(|queue| Owner::Queue(queue.id));
+    let marks = owner.into_iter().flat_map(|owner| cx.state.attributes.of::<LostInterval>(owner));
+    marks.map(|(_, lost)| lost.0).chain(period::current(cx).map(|period| period.since)).max()
 }
 
 /// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.

@@ -188,7 +188,7 @@ impl<'a> Recurring<'a> {
         let timer = Timer { entry: &entry, ..self.timer };
         let row = Row::new(&schedule_key(queue, timer.key), &timer.encode_value(), may_have_run.0, None);
         *batch =
-            Batch::gather([&row].into_iter(), queue_lost_since(cx.state, queue), auto_partitions(cx, queue));
+            Batch::gather([&row].into_iter(), queue_lost_since(cx.view(), queue), auto_partitions(cx, queue));
         batch.record_bytes = row.record_bytes() + GROWTH_BYTES;
         if let Err(error) = batch.append(cx, keeper, retention)? {
             return Ok(Err(error));
