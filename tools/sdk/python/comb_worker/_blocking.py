@@ -25,7 +25,7 @@ from ._errors import CombError, ConfigurationError
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
 from ._nodes import Nodes
 from ._producer import BlockingProducer, Stored
-from ._transport import CONNECT_SECONDS, Headers, Token, Transport
+from ._transport import CONNECT_SECONDS, Headers, Response, Token, Transport
 
 T = TypeVar("T")
 
@@ -70,13 +70,14 @@ class _BlockingTransport(Transport):
 
     async def _exchange(
         self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> tuple[int, bytes]:
+    ) -> Response:
         try:
             with (
                 self._connections.to(base, min(CONNECT_SECONDS, timeout)) as connection,
                 nodes.request_to(base, partial(interrupt, connection)),
             ):
-                return exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)
+                status, body = exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)
+                return status, body, None  # a worker never uses this transport
         except (InvalidURL, UnicodeError):
             raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
         except (OSError, HTTPException) as error:

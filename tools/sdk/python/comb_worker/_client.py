@@ -19,7 +19,7 @@ from ._producer import AsyncProducer, Producer, Stored
 from ._shards import Route, shard_of_partition
 from ._spread import find_operation
 from ._tracing import is_active, sending
-from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, segment
+from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, log, segment
 
 File = str | os.PathLike[str]
 
@@ -82,6 +82,7 @@ class Client:
             ),
         )
         self._retry_for = retry_for
+        self._has_warned_of_restore = False
         self._pops = Pops(self._transport, retry_for)
         self._producers: dict[bool, dict[Any, Producer]] = {False: {}, True: {}}
         """By whether they send delayed messages, and then by event loop, or for a blocking client by process."""
@@ -206,6 +207,12 @@ class Client:
     async def claim(self, key: str, seconds: int = 60) -> Claim:
         """Takes over the handed-off operation with this provider key for `seconds`."""
         route, operation = await self._find("POST", f"{segment(key)}/claim", {"seconds": seconds})
+        if "lookupFirst" in operation and not self._has_warned_of_restore:
+            self._has_warned_of_restore = True
+            log.warning(
+                "the daemon was restored, so a relay may repeat work that the restore lost; "
+                "while a claimed operation has lookupFirst, ask the provider for its key before the attempt"
+            )
 
         async def step(key: str, step: str, **fields: object) -> Json:
             return cast(Json, await self._post(route, f"/api/v1/operations/{segment(key)}/{step}", fields))

@@ -24,6 +24,24 @@ def _window(timeout: float, grace: float) -> int:
     return math.ceil(timeout + grace) + 1
 
 
+def _path(options: Options) -> str:
+    return f"/api/v1/contracts/{segment(options.queue)}/{segment(options.group)}"
+
+
+async def _read(session: Session, path: str) -> Any:
+    try:
+        return await session.request("GET", path)
+    except Rejected as error:
+        if error.status != 404:
+            raise
+        return None
+
+
+async def was_deleted(session: Session, options: Options) -> bool:
+    """Tells a deleted contract, whose versions the daemon retains, from one that a restore has lost."""
+    return bool(await _read(session, f"{_path(options)}?version=1")) and not await _read(session, _path(options))
+
+
 @dataclass(frozen=True)
 class Terms:
     """The contract in force, and the effect's settings under it."""
@@ -136,7 +154,7 @@ class Requirements:
         return {key: value for key, value in wanted.items() if key not in OMITTED or value != OMITTED[key]}
 
     async def establish(self, session: Session, options: Options, ledger: Ledger, name: str) -> Terms:
-        path = f"/api/v1/contracts/{segment(options.queue)}/{segment(options.group)}"
+        path = _path(options)
         label = f"the contract of the group {options.group!r} in {options.queue!r}"
         if self.handoff and ledger.commits:
             raise ConfigurationError(f"{name} ends with a handoff, so its confirmed step would never run; remove it")
@@ -154,12 +172,7 @@ class Requirements:
                 "the daemon or its cluster is older than 0.3.0: retry_after counts as a failure, lookups are not "
                 "shared between workers, and a repeated attempt is checked only once"
             )
-        try:
-            response = await session.request("GET", path)
-        except Rejected as error:
-            if error.status != 404:
-                raise
-            response = None
+        response = await _read(session, path)
         if response is None or self.update:
             wanted = self._applied_to(response and response["contract"], ledger, name)
             try:

@@ -421,7 +421,7 @@ class Dispatcher:
     async def _poll(self, source: Source, partitions: int, waits: bool, end_pop: Callable[[], None]) -> None:
         path = f"{await source.subscription.wait_to_pop()}&partitions={partitions}"
         path = path if waits else path.replace("&wait=true", "")
-        self._receive(source, await self._session.intake.poll(path, source.session.route), end_pop)
+        self._receive(source, await source.wait_for_messages(path), end_pop)
 
     def _receive(self, source: Source, response: Json | None, end_pop: Callable[[], None] | None) -> None:
         if end_pop:

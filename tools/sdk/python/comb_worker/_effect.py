@@ -11,7 +11,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 from ._breaker import Breaker
 from ._calls import Call, Overdue, is_async, late_result, require_function, takes_message
 from ._contract import Requirements, Terms
-from ._errors import ConfigurationError, Failure, NoEffect
+from ._errors import ConfigurationError, Failure, NoEffect, Rejected
 from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._pops import group_path
@@ -124,6 +124,8 @@ class EffectRunner(Subscription):
         self._breaker, self._pause_after = Breaker(options.queue, pause_after), pause_after
         self._reconciler: Reconciler | None = None
         self._may_extend = False
+        self._has_warned = asyncio.Event()
+        """About a missing lookup. The copies for other shards share it."""
 
     def for_test(self, call_timeout: float) -> "EffectRunner":
         timeout = min(self._requirements.timeout, call_timeout)
@@ -201,14 +203,22 @@ class EffectRunner(Subscription):
             self._reconciler.wake.set()
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
+        try:
+            return await self._handle(session, batch, message)
+        except Rejected as error:
+            if error.code != "no_such_operation":  # the daemon was restored after the pop
+                raise
+            batch.hand_back(message, CONTENTION_SECONDS)
+            return False
+
+    async def _handle(self, session: Session, batch: Batch, message: Message) -> bool:
         operation, state = message.operation, message.operation["state"]
         if operation["id"] in batch.confirmed:
             return True
         if state in CONFIRMED_STATES:
             return await self._commit(session, batch, message, operation)
         if operation.get("failureStepDue"):
-            batch.acks.append(await self._conclude(session, batch, message))
-            return False
+            return await self._fail(session, batch, message)
         if state in ("conflicting", "terminal_failure"):
             log.warning("operation %s is not attempted, because its state is %s", operation["id"], state)
             batch.acks.append(ack_item(message, "failed", operation.get("reason", state)))
@@ -236,15 +246,8 @@ class EffectRunner(Subscription):
         record = await session.request("GET", f"/api/v1/operations/{operation['id']}") if reconciler else {}
         if "decidedBy" not in record:
             reconciler = None
-        if reconciler:
-            delay = self._remaining_grace(record)
-            found = None if delay else await reconciler.look(record, message)
-            if found and (record := await reconciler.record(record, found))["state"] in CONFIRMED_STATES:
-                log.warning("operation %s: the lookup found its result only after grace; raise grace", record["id"])
-                return await self._commit(session, batch, message, record)
-            if found != []:
-                batch.acks.append(ack_item(message, "retry", delay=delay or self.backoff(message) or 1))
-                return False
+        if (is_complete := await self._look_first(session, batch, message, record if reconciler else None)) is not None:
+            return is_complete
 
         if not await self._attempt(session, batch, message, data):
             return False
@@ -259,6 +262,48 @@ class EffectRunner(Subscription):
             return False
         return await self._commit(session, batch, message, record)
 
+    async def _look_first(self, session: Session, batch: Batch, message: Message, repeated: Json | None) -> bool | None:
+        """Looks for an earlier result after a restore, or before the attempt in the record `repeated` is repeated.
+
+        Returns None if the attempt or the failed step may follow, and otherwise whether the message is complete.
+        """
+        operation, period = message.operation, message.operation.get("lookupFirst")
+        if not (period or repeated):
+            return None
+        if not (reconciler := self._reconciler):
+            self._warn_without_lookup()
+            return None
+        # A crash in the lookup must neither lose the previous result nor count against its message.
+        if batch.steps and not all(result["success"] for result in await _flush(session, batch)):
+            batch.hand_back(message, CONTENTION_SECONDS)
+            return False
+        if self._terms.contract["lease"]["requireProgress"] and "ownerToken" in operation:
+            batch.heartbeat = owner_step(operation, "heartbeat")
+        record, delay = repeated or operation, self._remaining_grace(repeated) if repeated else 0
+        found = None if delay else await reconciler.look(record, message)
+        if found and (record := await reconciler.record(record, found))["state"] in CONFIRMED_STATES:
+            if not period:
+                log.warning("operation %s: the lookup found its result only after grace; raise grace", record["id"])
+            return await self._commit(session, batch, message, record)
+        if found == []:
+            # A call that began just before the restore can stay invisible for this long.
+            delay = self._terms.timeout + self._terms.grace - period["secondsSinceRestore"] if period else 0
+            if delay <= 0 and not session.stopping.is_set():
+                return None
+        delay = delay if delay > 0 else self.backoff(message) or 1
+        batch.hand_back(message, max(delay, 1) if period else delay)
+        return False
+
+    def _warn_without_lookup(self) -> None:
+        if not (self._requirements.repeatable or self._has_warned.is_set()):
+            self._has_warned.set()
+            log.warning(
+                "the daemon was restored, and the effect of the group %r in %r has no lookup, so it may repeat work "
+                "that the restore lost; add a lookup",
+                self.options.group,
+                self.options.queue,
+            )
+
     def _remaining_grace(self, record: Json) -> float:
         """The time to wait if an attempt was declared absent sooner than this worker would have done."""
         absent = "reconciled_did_not_happen"
@@ -270,6 +315,13 @@ class EffectRunner(Subscription):
 
     def _decoded(self, message: Message) -> Message:
         return dataclasses.replace(message, data=self._decode(message.data))
+
+    def _is_decodable(self, message: Message) -> bool:
+        try:
+            self._decode(message.data)
+        except Exception:
+            return False
+        return True
 
     async def _commit(self, session: Session, batch: Batch, message: Message, record: Json) -> bool:
         """Runs the `confirmed` step of a confirmed operation if it is due. Returns whether the message is complete."""
@@ -300,15 +352,25 @@ class EffectRunner(Subscription):
         batch.confirmed.add(record["id"])
         return True
 
+    async def _fail(self, session: Session, batch: Batch, message: Message) -> bool:
+        """Handles a message whose `failed` step is due. It is complete if a lookup finds the effect after all."""
+        operation = message.operation
+        if batch.steps:  # a crash in this step must not count against the previous message
+            await _flush(session, batch)
+        ack = await suspension(session, message, operation, self._terms.contract, self.options.lease)
+        # The step cannot run for an invalid payload, and a lookup that needs the payload would fail forever.
+        looks_first = not ack and "lookupFirst" in operation and self._is_decodable(message)
+        if looks_first and (is_complete := await self._look_first(session, batch, message, None)) is not None:
+            return is_complete
+        ack = ack or await self._conclude(session, batch, message)
+        batch.acks.append(ack)
+        return False
+
     async def _conclude(self, session: Session, batch: Batch, message: Message) -> Json:
         """Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`."""
         operation, function = message.operation, self._effect._failed
         reason, decoded = operation.get("reason", ""), None
         step = {"operationId": operation["id"], "step": "conclude", "fence": operation["fence"]}
-        if batch.steps:  # a crash in this step must not count against the previous message
-            await _flush(session, batch)
-        if ack := await suspension(session, message, operation, self._terms.contract, self.options.lease):
-            return ack
         try:
             decoded = self._decoded(message)
             if not function:

@@ -22,7 +22,7 @@ Lookup = Callable[[str], Awaitable[Found] | Found] | Callable[[str, Message], Aw
 
 INVALID_RESULT = "invalid_result"
 # With these reasons the effect may exist although the provider does not know the key.
-OPERATOR_REASONS = (INVALID_RESULT, "ack_without_evidence", "evidence_expired", "restored", "provider_window_expired")
+OPERATOR_REASONS = (INVALID_RESULT, "ack_without_evidence", "evidence_expired", "provider_window_expired")
 # Another worker or an operator decided first.
 LOST_RACE = (
     "not_unknown",
@@ -36,12 +36,19 @@ LOST_RACE = (
 )
 BUSY_SECONDS, IDLE_SECONDS = 1, 5
 RECHECK_SECONDS = 900
+# A restore can hold thousands of operations, so one warning in this time stands for all.
+HELD_WARNING_SECONDS = 300
 MAX_RESULTS = 32
 MAX_OVERDUE_THREADS = 32
 
 
 def _may_be_running(operation: Json) -> bool:
     return "callBefore" in operation.get("attempt", {})
+
+
+def _is_held(operation: Json) -> bool:
+    """Whether it waits for a release after a restore. A daemon older than 0.5.0 gives only the reason."""
+    return bool(operation.get("held") or operation.get("reason", "").startswith("restored"))
 
 
 @dataclass
@@ -68,6 +75,7 @@ class Reconciler:
         self._owner: str = terms.contract["indeterminate"]["owner"]
         self._overdue: list[Job] = []
         self._resolving = 0
+        self._next_held_warning = 0.0
         self.wake = asyncio.Event()
 
     async def check_permission(self) -> None:
@@ -84,8 +92,8 @@ class Reconciler:
         await self._watch({"awaiting": "recheck"}, asyncio.Event())
 
     async def _watch(self, query: dict[str, str], wake: asyncio.Event) -> None:
-        # An operation's schedule restarts when callBefore passes.
-        schedules: dict[tuple[str, int, bool], _Schedule] = {}
+        # An operation's schedule restarts when callBefore passes, and when it is released.
+        schedules: dict[tuple[str, int, bool, bool], _Schedule] = {}
         while True:
             wake.clear()
             previous, schedules, cursor = schedules, {}, dict[str, str]()
@@ -93,7 +101,7 @@ class Reconciler:
                 page = await self._ledger.page(**query, **cursor)
                 due, now = [], time.monotonic()
                 for operation in page["operations"]:
-                    key = (operation["id"], operation["fence"], _may_be_running(operation))
+                    key = (operation["id"], operation["fence"], _may_be_running(operation), _is_held(operation))
                     schedule = schedules[key] = previous.get(key) or _Schedule(now, now)
                     if schedule.due <= now:
                         schedule.delay = min(max(1, 2 * schedule.delay), MAX_BACKOFF_SECONDS)
@@ -174,8 +182,9 @@ class Reconciler:
 
     async def record(self, operation: Json, found: list[Json]) -> Json:
         """Records the results that the ledger lacks, and returns the operation."""
-        if operation["state"] not in ("effect_indeterminate", "reserved", "pending_effect"):
-            known = [each.get("resultId") for each in (operation.get("evidence", {}), *operation["anomalies"])]
+        is_open = operation["state"] in ("effect_indeterminate", "reserved", "pending_effect")
+        if not (is_open or operation.get("failureStepDue")):
+            known = [each.get("resultId") for each in (operation.get("evidence", {}), *operation.get("anomalies", []))]
             found = [evidence for evidence in found if evidence["resultId"] not in known]
         if not found:
             return operation
@@ -195,6 +204,7 @@ class Reconciler:
         return operation
 
     async def _conclude_absent(self, operation: Json, claims: bool) -> bool:
+        is_held = _is_held(operation)
         if not self._needs_operator(operation, claims):
             step = {
                 "operationId": operation["id"],
@@ -211,8 +221,19 @@ class Reconciler:
                 return True
             if result["code"] in LOST_RACE:
                 return False
-            log_rejected_steps([step], [result])
-        log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
+            if not (is_held := result["code"] == "held_after_restore"):
+                log_rejected_steps([step], [result])
+        if not is_held:
+            log.warning("operation %s: not found, but it may have happened; reconcile it manually", operation["id"])
+        elif time.monotonic() >= self._next_held_warning:
+            self._next_held_warning = time.monotonic() + HELD_WARNING_SECONDS
+            log.warning(
+                "the group %r in %r has operations that are held after a restore and that the lookup does not find, "
+                "such as %s; terminate those that must not run, then run `combctl contracts release`",
+                self._options.group,
+                self._options.queue,
+                operation["id"],
+            )
         return False
 
     def can_resolve(self, operation: Json) -> bool:
@@ -222,7 +243,7 @@ class Reconciler:
         return awaits_lookup or not self._needs_operator(operation, claims)
 
     def _needs_operator(self, operation: Json, claims: bool) -> bool:
-        if "attempt" not in operation or operation["anomalies"]:
+        if "attempt" not in operation or operation["anomalies"] or _is_held(operation):
             return True
         # A daemon with claims checks the provider's window itself.
         age = time.time() - datetime.fromisoformat(operation["attempt"]["openedAt"]).timestamp()

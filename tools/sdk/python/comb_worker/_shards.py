@@ -4,6 +4,7 @@ import random
 import ssl
 import time
 import zlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -114,6 +115,17 @@ class Route:
         return plan.rules != current.rules
 
 
+@dataclass
+class Position:
+    """The latest `Comb-Position` of a shard. Sending it back lets a daemon notice that it has lost commits."""
+
+    value: str = "none"
+
+    def update(self, header: str | None) -> None:
+        if header and len(header) < 100 and header.isascii() and header.isprintable():
+            self.value = header
+
+
 class Deployment:
     """The configured URLs, and what their responses have revealed about shards."""
 
@@ -124,6 +136,7 @@ class Deployment:
         """The shard at the configured URLs."""
         self.failing: set[int] = set()
         """The shards whose latest request failed at all of their nodes."""
+        self.positions = defaultdict[int, Position](Position)
         self._nodes: dict[tuple[str, ...], Nodes] = {}
         self._refresh_at = 0.0
 

@@ -2,11 +2,14 @@
 
 import asyncio
 import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ._contract import was_deleted
+from ._errors import Rejected
 from ._messages import Json
 from ._pops import group_path
 from ._shards import Route
@@ -45,6 +48,23 @@ class Source:
         await self.subscription.prepare(self.session)
         self.is_prepared = True
 
+    async def _repeat_start_up(self, session: Session) -> None:
+        await Source(self.subscription.for_shard(), session, self.register).prepare()
+
+    async def wait_for_messages(self, path: str) -> Any:
+        """Polls. If a restore has lost the contract, it repeats the start-up and returns None."""
+        session, options = self.session, self.subscription.options
+        try:
+            return await session.intake.poll(path, session.route)
+        except Rejected as error:
+            if error.code != "no_contract" or await was_deleted(session, options):
+                raise
+        text = "the daemon has lost the contract of the group %r in %r; repeating the start-up"
+        log.warning(text, options.group, options.queue)
+        await self._repeat_start_up(session)
+        self.pop_after = time.monotonic() + 1
+        return None
+
     def follow_replacements(self) -> Route:
         """A route that first repeats the start-up if the shard was replaced, and may lack the group or the contract."""
         session, shard, lock, prepared = self.session, self.session.route.shard or 0, asyncio.Lock(), ""
@@ -55,7 +75,7 @@ class Source:
                 current = session.transport.map.ids[shard]
                 if prepared not in ("", current):
                     log.warning("shard %d was replaced; repeating the start-up there", shard)
-                    await Source(self.subscription.for_shard(), session, self.register).prepare()
+                    await self._repeat_start_up(session)
                 prepared = current
 
         return replace(session.route, prepare=ensure)

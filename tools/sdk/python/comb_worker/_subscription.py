@@ -28,6 +28,8 @@ PERMIT_SECONDS = 0.25
 # The delay after a rejected ack, because the same batch may be rejected again.
 REJECTED_SECONDS = 0.1
 STEPS_PATH = "/api/v1/operations/batch"
+# The next poll meets these errors too, and handles them.
+LEFT_TO_POLL = ("queue_not_configured", "wrong_shard", "no_contract")
 
 Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Receives the queue and the call of a handler, so that a test can inject a fault."""
@@ -269,7 +271,7 @@ class Subscription(ABC):
             log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
         if error := response.get("popError"):
             rejection = Rejected(error["status"], error["code"], error["error"])
-            if not (is_transient(rejection.status) or rejection.code in ("queue_not_configured", "wrong_shard")):
+            if not (is_transient(rejection.status) or rejection.code in LEFT_TO_POLL):
                 raise rejection
             log.warning("cannot pop from %r: %s", self.options.queue, rejection)
             return 1

@@ -23,13 +23,15 @@ from yarl import URL
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
 from ._messages import Json
 from ._nodes import Nodes
-from ._shards import NO_MAP, Deployment, MapChanged, Route, ShardMap
+from ._shards import NO_MAP, Deployment, MapChanged, Position, Route, ShardMap
 from ._spread import create_queue
 
 log = logging.getLogger("comb_worker")
 
 T = TypeVar("T")
 Headers = dict[str, str]
+Response = tuple[int, bytes, str | None]
+"""The status, the body and the position."""
 Token = str | Callable[[], str | Awaitable[str]]
 
 # The daemon responds within 25 seconds, even if its storage stalls.
@@ -39,6 +41,7 @@ CONNECT_SECONDS = 3
 BRIEF_RESPONSE_SECONDS = 5
 CONFIRM_SECONDS = 1
 MAP_PATH = "/api/v1/shards"
+POSITION_HEADER = "Comb-Position"
 SHARD_0 = Route()
 
 # The start and the end of a path, and a field that each of its successful responses has.
@@ -139,6 +142,8 @@ class Transport(ABC):
         self._deployment = Deployment(urls.split(",") if isinstance(urls, str) else urls, tls)
         self.redirect: Deployment | None = None
         """A test's daemon, for this transport."""
+        self.sends_positions = False
+        """Set by a worker that has an effect."""
         self._token = token
         self._next_warning = 0.0
         self._has_reached_comb = False
@@ -164,8 +169,8 @@ class Transport(ABC):
     @abstractmethod
     async def _exchange(
         self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> tuple[int, bytes]:
-        """Sends a request once, and returns the status and the body."""
+    ) -> Response:
+        """Sends a request once."""
 
     @abstractmethod
     async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]: ...
@@ -226,10 +231,11 @@ class Transport(ABC):
                 nodes.watch()
                 await self._sleep(0.002)
             base, headers = nodes.pick(tried), {"Comb-Shard": known.header(shard)}
+            position = deployment.positions[shard] if self.sends_positions else None
             if path.startswith(("/health", MAP_PATH)):
-                headers.clear()
+                headers, position = {}, None
             try:
-                send = partial(self._send, method, nodes, base, path, data, headers, timeout, token)
+                send = partial(self._send, method, nodes, base, path, data, headers, timeout, token, position)
                 response = await self._with_queues(send, route, token)
                 deployment.failing.discard(shard)
                 return response
@@ -335,11 +341,16 @@ class Transport(ABC):
         headers: Headers,
         timeout: float,
         token: str | None,
+        position: Position | None = None,
     ) -> Any:
         headers = headers | {"Content-Type": "application/json"}
         if (token := await self.token() if token is None else token) is not None:
             headers["Authorization"] = f"Bearer {token}"
-        status, body = await self._exchange(method, nodes, base, path, data, headers, timeout)
+        if position:
+            headers[POSITION_HEADER] = position.value
+        status, body, reached = await self._exchange(method, nodes, base, path, data, headers, timeout)
+        if position and status != 421:  # that may come from another shard
+            position.update(reached)
         try:
             document = None if status == 204 else _parse(body)
             is_comb = _is_from_comb(path, status, document)
@@ -419,7 +430,7 @@ class AsyncTransport(Transport):
 
     async def _exchange(
         self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> tuple[int, bytes]:
+    ) -> Response:
         session, loop, url = await self._session(), asyncio.get_running_loop(), URL(base + path, encoded=True)
         limits = aiohttp.ClientTimeout(total=timeout, connect=CONNECT_SECONDS)
 
@@ -433,7 +444,7 @@ class AsyncTransport(Transport):
                     async with session.request(
                         method, url, data=data, headers=headers, timeout=limits, allow_redirects=False
                     ) as response:
-                        return response.status, await response.read()
+                        return response.status, await response.read(), response.headers.get(POSITION_HEADER)
         except (aiohttp.ClientError, OSError) as error:
             # Not chained: aiohttp's errors hold the request headers, including the token.
             raise self._failure(nodes, base, error) from None

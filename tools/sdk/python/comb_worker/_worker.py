@@ -242,6 +242,7 @@ class Worker:
             raise ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume")
         self._loop = asyncio.get_running_loop()
         transport = self.client._transport
+        transport.sends_positions |= any(each.reserves for each in self._subscriptions)
         session = Session(transport, self._stopping, Intake(transport, self._stopping), self._intercept)
         dispatchers = [Dispatcher(each, session) for each in self._subscriptions]
         try:
