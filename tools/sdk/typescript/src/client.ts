@@ -77,6 +77,7 @@ export class Client {
   readonly #producer: Producer;
   readonly #delayedProducer: Producer;
   readonly #popper: Popper;
+  #hasWarnedOfRestore = false;
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -231,7 +232,15 @@ export class Client {
 
   /** Takes over an operation that a worker has handed off, for 60 seconds by default. */
   async claim(key: string, { seconds = 60, ...options }: Abortable & { seconds?: number } = {}): Promise<Claim> {
-    return new Claim(this, await this.step(key, "claim", { seconds }, options));
+    const operation = await this.step(key, "claim", { seconds }, options);
+    if (operation.lookupFirst && !this.#hasWarnedOfRestore) {
+      this.#hasWarnedOfRestore = true;
+      this.transport.log.warn(
+        "the daemon was restored, so a relay may repeat work that the restore lost; " +
+          "while a claimed operation has lookupFirst, ask the provider for its key before the attempt",
+      );
+    }
+    return new Claim(this, operation);
   }
 
   /** The record of the operation with this provider key. */

@@ -52,7 +52,7 @@ export class Connections {
   async exchange(
     base: string,
     { method, path, seconds, headers, body, signal }: Exchange,
-  ): Promise<{ status: number; text: string }> {
+  ): Promise<{ status: number; text: string; position?: string }> {
     signal?.throwIfAborted();
     const url = new URL(base);
     const [protocol, agent] = url.protocol === "https:" ? [https, this.#secure] : [http, this.#plain];
@@ -70,9 +70,10 @@ export class Connections {
       return await new Promise((resolve, reject) => {
         request.on("error", reject).on("response", (response) => {
           const chunks: Buffer[] = [];
+          const position = response.headers["comb-position"]?.toString();
           response.on("error", reject).on("data", (chunk: Buffer) => chunks.push(chunk));
           response.on("end", () =>
-            resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString() }),
+            resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString(), position }),
           );
         });
         request.end(body);

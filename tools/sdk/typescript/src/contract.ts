@@ -80,6 +80,23 @@ function wantedContract(options: EffectOptions, ledger: Ledger, stored?: Contrac
   return Object.fromEntries(fields.filter(([field, value]) => !isOmitted(field, value)));
 }
 
+function contractPath(queue: string, group: string): string {
+  return `/api/v1/contracts/${segment(queue)}/${segment(group)}`;
+}
+
+function read(session: Session, path: string): Promise<Stored | undefined> {
+  return session.request<Stored>("GET", path).catch((error: unknown) => {
+    if (error instanceof Rejected && error.status === 404) return undefined;
+    throw error;
+  });
+}
+
+/** Tells a deleted contract, whose versions the daemon retains, from one that a restore has lost. */
+export async function wasDeleted(session: Session, queue: string, group: string): Promise<boolean> {
+  const path = contractPath(queue, group);
+  return Boolean(await read(session, `${path}?version=1`)) && !(await read(session, path));
+}
+
 function checkOlderDaemon(options: EffectOptions, log: Logger): void {
   if (options.confirmed) throw new ConfigurationError(`the confirmed step ${UPGRADE}`);
   for (const [field, value] of Object.entries(explicit(options))) {
@@ -142,7 +159,7 @@ function agree(options: EffectOptions, { contract, version }: Stored, label: str
 }
 
 export async function establish(session: Session, ledger: Ledger, options: EffectOptions): Promise<Terms> {
-  const path = `/api/v1/contracts/${segment(ledger.queue)}/${segment(ledger.group)}`;
+  const path = contractPath(ledger.queue, ledger.group);
   const label = `the contract of the group ${show(ledger.group)} in ${show(ledger.queue)}`;
   if (options.failed && !(await ledger.hasFailureStep())) {
     throw new ConfigurationError(
@@ -150,10 +167,7 @@ export async function establish(session: Session, ledger: Ledger, options: Effec
     );
   }
   if (!ledger.isCurrent) checkOlderDaemon(options, session.log);
-  let stored = await session.request<Stored>("GET", path).catch((error: unknown) => {
-    if (error instanceof Rejected && error.status === 404) return undefined;
-    throw error;
-  });
+  let stored = await read(session, path);
   if (!stored || options.updateContract) {
     const wanted = wantedContract(options, ledger, stored?.contract);
     stored = await session.request<Stored>("PUT", path, wanted).catch((cause: unknown) => {

@@ -28,6 +28,8 @@ export class Deployment {
   map: KnownMap;
   /** The shards whose latest request failed. */
   readonly failing = new Set<number>();
+  /** The latest `Comb-Position` of each shard. Sending it back lets a daemon notice that it has lost commits. */
+  readonly positions = new Map<number, string>();
   readonly #nodes = new Map<number, Nodes>();
   #isConfiguredFirst = true;
   #nextRefresh = 0;

@@ -391,11 +391,18 @@ export class Dispatcher {
   }
 
   async #longPoll(part: Part, partitions: number): Promise<void> {
-    const { shard, background } = part.subscription.source;
+    const { source } = part.subscription;
     const reservation = this.#reserve(part, partitions, part.hasReturned ? STALL_SECONDS : IDLE_SECONDS);
     part.hasReturned = false;
     const path = `${await part.subscription.waitToPop()}&partitions=${partitions}`;
-    const report = await this.run.intake.poll<Report>(path, shard, background.target).catch((error: unknown) => {
+    const polling = this.run.intake
+      .poll<Report>(path, source.shard, source.background.target)
+      .catch(async (error: unknown) => {
+        if (!hasCode(error, "no_contract") || !(await source.recoverContract())) throw error;
+        part.popAfter = now() + 1;
+        return null;
+      });
+    const report = await polling.catch((error: unknown) => {
       if (!(error instanceof Rerouted)) throw error;
       part.isRetired = true;
       this.run.spawn(this.join());

@@ -4,7 +4,7 @@ import { type Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
 import { establish } from "./contract.js";
-import { ConfigurationError, Failure, NoEffect } from "./errors.js";
+import { ConfigurationError, Failure, hasCode, NoEffect } from "./errors.js";
 import { type Json } from "./json.js";
 import { Ledger } from "./ledger.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
@@ -19,6 +19,9 @@ import { now } from "./time.js";
 import { Window } from "./window.js";
 
 const CONTENTION_SECONDS = 0.5;
+
+/** The effects that have warned about a missing lookup. All shards of an effect have the same options. */
+const warned = new WeakSet<EffectOptions>();
 
 type Delivery = Message & { operation: Operation };
 
@@ -97,18 +100,22 @@ export class Effect extends Subscription<EffectOptions> {
     return { shard: this.source.shard, partition };
   }
 
-  protected async handle(batch: Batch, message: Delivery): Promise<boolean> {
+  protected handle(batch: Batch, message: Delivery): Promise<boolean> {
+    return this.#handle(batch, message).catch((error: unknown) => {
+      // The daemon was restored after the pop.
+      if (hasCode(error, "no_such_operation")) return retry(batch, message, CONTENTION_SECONDS);
+      throw error;
+    });
+  }
+
+  async #handle(batch: Batch, message: Delivery): Promise<boolean> {
     const { operation } = message;
     if (!operation)
       throw new ConfigurationError(`the group ${show(message.group)} has lost its contract; restart the worker`);
     const { id, state } = operation;
     if (batch.confirmed.has(id)) return true;
     if (isConfirmed(operation)) return this.#commit(batch, message, operation);
-    if (operation.failureStepDue) {
-      const ack = await this.#conclude(batch, message);
-      batch.acks.push(ack);
-      return false;
-    }
+    if (operation.failureStepDue) return this.#fail(batch, message);
     if (state === "conflicting" || state === "terminal_failure") {
       this.session.log.warn(`operation ${id} is not attempted, because its state is ${state}`);
       batch.acks.push(ackItem(message, "failed", operation.reason ?? state));
@@ -135,16 +142,8 @@ export class Effect extends Subscription<EffectOptions> {
     const read = () => batch.waitFor(session.request<Operation>("GET", `/api/v1/operations/${id}`));
     let record = attempt && this.reconciler && (await read());
     const reconciler = record?.decidedBy === undefined ? undefined : this.reconciler;
-    if (record && reconciler) {
-      const delay = this.terms.remainingGrace(record);
-      const found = delay ? undefined : await reconciler.look(session, record, message);
-      if (found?.length) record = await batch.waitFor(reconciler.record(session, record, found));
-      if (found?.length && isConfirmed(record)) {
-        session.log.warn(`operation ${id}: the lookup found its result only after grace; raise graceSeconds`);
-        return this.#commit(batch, message, record);
-      }
-      if (found?.length !== 0) return retry(batch, message, delay || this.backoff(message) || 1);
-    }
+    const isComplete = await this.#lookFirst(batch, message, reconciler && record);
+    if (isComplete !== undefined) return isComplete;
 
     const attempting = this.breaker.admit(id, this.#place(message), () => this.#attempt(batch, message, data));
     if (!attempting) return retry(batch, message, 0);
@@ -159,6 +158,61 @@ export class Effect extends Subscription<EffectOptions> {
     const late = await reconciler?.look(session, record, message);
     if (reconciler && late) await batch.waitFor(reconciler.record(session, record, late));
     return isConfirmed(record) && this.#commit(batch, message, record);
+  }
+
+  /**
+   * Looks for an earlier result after a restore, or before the attempt in the record `repeated` is repeated.
+   *
+   * Returns undefined if the attempt or the failed step may follow, and otherwise whether the message is complete.
+   */
+  async #lookFirst(batch: Batch, message: Delivery, repeated?: Operation): Promise<boolean | undefined> {
+    const { session, reconciler, terms } = this;
+    const { operation } = message;
+    const period = operation.lookupFirst;
+    if (!period && !repeated) return undefined;
+    if (!reconciler) {
+      this.#warnWithoutLookup();
+      return undefined;
+    }
+    // A crash in the lookup must neither lose the previous result nor count against its message.
+    if (batch.steps.length && !(await batch.flush(session)).every(({ success }) => success))
+      return retry(batch, message, CONTENTION_SECONDS);
+    if (terms.contract.lease.requireProgress && operation.ownerToken)
+      batch.heartbeat = ownerStep(operation, "heartbeat");
+    let record = repeated ?? operation;
+    let delay = repeated ? terms.remainingGrace(repeated) : 0;
+    const found = delay ? undefined : await reconciler.look(session, record, message);
+    if (found?.length) record = await batch.waitFor(reconciler.record(session, record, found));
+    if (found?.length && isConfirmed(record)) {
+      if (!period)
+        session.log.warn(`operation ${record.id}: the lookup found its result only after grace; raise graceSeconds`);
+      return this.#commit(batch, message, record);
+    }
+    if (found?.length === 0) {
+      // A call that began just before the restore can stay invisible for this long.
+      delay = period ? Math.max(0, terms.timeout + terms.grace - period.secondsSinceRestore) : 0;
+      if (!delay && !this.run.isStopping) return undefined;
+    }
+    return retry(batch, message, Math.max(delay || this.backoff(message) || 1, period ? 1 : 0));
+  }
+
+  #warnWithoutLookup(): void {
+    const { options } = this;
+    if (options.repeatable || warned.has(options)) return;
+    warned.add(options);
+    this.session.log.warn(
+      `the daemon was restored, and the effect of the group ${show(options.group)} in ${show(this.queue)} has no ` +
+        "lookup, so it may repeat work that the restore lost; add a lookup",
+    );
+  }
+
+  #isDecodable(message: Message): boolean {
+    try {
+      this.decode(message);
+      return true;
+    } catch {
+      return false;
+    }
   }
 
   /** Runs the confirmed step of a confirmed operation if it is due. Returns whether the message is complete. */
@@ -199,15 +253,28 @@ export class Effect extends Subscription<EffectOptions> {
     return true;
   }
 
+  /** Handles a message whose failed step is due. It is complete if a lookup finds the effect after all. */
+  async #fail(batch: Batch, message: Delivery): Promise<boolean> {
+    const { session, options, terms } = this;
+    const { operation } = message;
+    // A crash in this step must not count against the previous message.
+    if (batch.steps.length) await batch.flush(session);
+    let ack = await suspension(session, message, operation, terms, this.#startedAt, options.leaseSeconds);
+    // The step cannot run for an invalid payload, and a lookup that needs the payload would fail forever.
+    if (!ack && operation.lookupFirst && this.#isDecodable(message)) {
+      const isComplete = await this.#lookFirst(batch, message);
+      if (isComplete !== undefined) return isComplete;
+    }
+    ack ??= await this.#conclude(batch, message);
+    batch.acks.push(ack);
+    return false;
+  }
+
   /** Runs the failed step, and returns the ack. The daemon dead-letters the message only after `conclude`. */
   async #conclude(batch: Batch, message: Delivery): Promise<Json> {
     const { session, options, terms } = this;
     const { id, fence, reason = "" } = message.operation;
     const step: Step = { operationId: id, step: "conclude", fence };
-    // A crash in this step must not count against the previous message.
-    if (batch.steps.length) await batch.flush(session);
-    const ack = await suspension(session, message, message.operation, terms, this.#startedAt, options.leaseSeconds);
-    if (ack) return ack;
     let decoded: Message | undefined;
     let result;
     try {

@@ -64,6 +64,10 @@ export interface Operation {
   reservedAt?: string;
   effectAt?: string;
   lookupUntil?: string;
+  /** It waits for an operator after a restore. */
+  held?: boolean;
+  /** The daemon was restored, so the effect may exist although the record does not show it. */
+  lookupFirst?: { secondsSinceRestore: number };
   [field: string]: unknown;
 }
 

@@ -11,13 +11,7 @@ import { type Job, Latch, nextDelay, now, secondsBetween } from "./time.js";
 
 export const INVALID_RESULT = "invalid_result";
 /** With these reasons the effect may exist although the provider does not know the key. */
-const OPERATOR_REASONS = [
-  INVALID_RESULT,
-  "ack_without_evidence",
-  "evidence_expired",
-  "restored",
-  "provider_window_expired",
-];
+const OPERATOR_REASONS = [INVALID_RESULT, "ack_without_evidence", "evidence_expired", "provider_window_expired"];
 /** Another worker or an operator decided first. */
 export const LOST_RACE = [
   "not_unknown",
@@ -32,6 +26,8 @@ export const LOST_RACE = [
 const BUSY_SECONDS = 1;
 const IDLE_SECONDS = 5;
 const RECHECK_SECONDS = 900;
+/** A restore can hold thousands of operations, so one warning in this time stands for all. */
+const HELD_WARNING_SECONDS = 300;
 const MAX_RESULTS = 32;
 const MAX_OVERDUE = 32;
 
@@ -46,10 +42,16 @@ function mayBeRunning(operation: Operation): boolean {
   return operation.attempt?.callBefore !== undefined;
 }
 
+/** Whether it waits for a release after a restore. A daemon older than 0.5.0 gives only the reason. */
+function isHeld({ held, reason }: Operation): boolean {
+  return Boolean(held || reason?.startsWith("restored"));
+}
+
 export class Reconciler {
   readonly #name: string;
   #wake = new Latch();
   #overdue: Job[] = [];
+  #nextHeldWarning = -Infinity;
 
   constructor(
     private readonly session: Session,
@@ -90,8 +92,8 @@ export class Reconciler {
       const shared = page.operations.values();
       const resolveDue = async () => {
         for (const operation of shared) {
-          // An operation's schedule restarts when callBefore passes.
-          const key = `${operation.id} ${operation.fence} ${mayBeRunning(operation)}`;
+          // An operation's schedule restarts when callBefore passes, and when it is released.
+          const key = `${operation.id} ${operation.fence} ${mayBeRunning(operation)} ${isHeld(operation)}`;
           const schedule = previous.get(key) ?? { firstSeen: now(), due: 0, delay: 0 };
           schedules.set(key, schedule);
           if (schedule.due > now()) continue;
@@ -163,7 +165,8 @@ export class Reconciler {
 
   /** Records the results that the ledger lacks, and returns the operation. */
   async record(session: Session, operation: Operation, found: Evidence[]): Promise<Operation> {
-    if (!["effect_indeterminate", "reserved", "pending_effect"].includes(operation.state)) {
+    const isOpen = ["effect_indeterminate", "reserved", "pending_effect"].includes(operation.state);
+    if (!isOpen && !operation.failureStepDue) {
       const known = [operation.evidence, ...(operation.anomalies ?? [])].map((each) => each?.resultId);
       found = found.filter(({ resultId }) => !known.includes(resultId));
     }
@@ -183,7 +186,8 @@ export class Reconciler {
   }
 
   async #concludeAbsent(operation: Operation, claims: boolean): Promise<boolean> {
-    const { session, terms } = this;
+    const { session, terms, ledger } = this;
+    let held = isHeld(operation);
     if (!this.#needsOperator(operation, claims)) {
       const step = {
         operationId: operation.id,
@@ -195,11 +199,21 @@ export class Reconciler {
         fence: operation.fence,
         lookupId: claims ? terms.lookupId : undefined,
       };
-      const result = await session.step(step, LOST_RACE);
+      const result = await session.step(step, [...LOST_RACE, "held_after_restore"]);
       if (result.success) session.log.info(`operation ${operation.id}: reconciled as did_not_happen`);
       if (result.success || LOST_RACE.includes(result.code)) return result.success;
+      held = result.code === "held_after_restore";
     }
-    session.log.warn(`operation ${operation.id}: not found, but it may have happened; reconcile it manually`);
+    if (!held) {
+      session.log.warn(`operation ${operation.id}: not found, but it may have happened; reconcile it manually`);
+    } else if (now() >= this.#nextHeldWarning) {
+      this.#nextHeldWarning = now() + HELD_WARNING_SECONDS;
+      session.log.warn(
+        `the group ${show(ledger.group)} in ${show(ledger.queue)} has operations that are held after a restore and ` +
+          `that the lookup does not find, such as ${operation.id}; terminate those that must not run, then run ` +
+          "`combctl contracts release`",
+      );
+    }
     return false;
   }
 
@@ -209,7 +223,9 @@ export class Reconciler {
   }
 
   /** Whether an empty lookup is not enough to allow another attempt. */
-  #needsOperator({ attempt, anomalies, reason }: Operation, claims: boolean): boolean {
+  #needsOperator(operation: Operation, claims: boolean): boolean {
+    const { attempt, anomalies, reason } = operation;
+    if (isHeld(operation)) return true;
     if (!attempt || anomalies?.length || OPERATOR_REASONS.some((prefix) => reason?.startsWith(prefix))) return true;
     // A daemon with claims checks the provider's window itself.
     const window = this.terms.contract.providerDedupSeconds;

@@ -2,7 +2,7 @@
 
 import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
-import { Cancelled, type Failure, isTransient, Rejected } from "./errors.js";
+import { Cancelled, type Failure, hasCode, isTransient, Rejected } from "./errors.js";
 import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
 import { show, stackOf, typeOf } from "./log.js";
@@ -98,6 +98,8 @@ export interface Source {
   readonly shards: number;
   /** Its requests end with `Rerouted` if a new rule moves the queue. */
   readonly background: Session;
+  /** Repeats the start-up if a restore has lost the contract. Returns false if it was deleted instead. */
+  recoverContract(): Promise<boolean>;
 }
 
 /** A handler for one queue and consumer group on one shard, during one run. */
@@ -217,8 +219,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     if (rejected) log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
     if (!popError) return rejected && !this.reserve ? REJECTED_SECONDS : 0; // an effect delays only the release
     const rejection = new Rejected(popError.status, popError.code, popError.error);
-    // The next poll creates a missing queue.
-    if (!isTransient(rejection.status) && rejection.code !== "queue_not_configured") throw rejection;
+    // The next poll meets a missing queue or contract too, and handles it.
+    if (!isTransient(rejection.status) && !hasCode(rejection, "queue_not_configured", "no_contract")) throw rejection;
     log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
     return 1;
   }

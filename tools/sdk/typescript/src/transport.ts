@@ -105,6 +105,8 @@ export class Transport {
   static defaultRedirect: Deployment | undefined;
   /** The test daemon of this client. */
   redirect: Deployment | undefined;
+  /** Set by a worker that has an effect. */
+  sendsPositions = false;
   readonly log: Logger;
   readonly connections: Connections;
   readonly #deployment: Deployment;
@@ -171,11 +173,19 @@ export class Transport {
         const bearer = token ?? (await this.token(signal));
         if (bearer !== undefined) common.Authorization = `Bearer ${bearer}`;
         const expected = map ? `${map.shards[shard]!.id}/${map.version}` : "none";
-        const headers = path === "/health" || path === MAP_PATH ? common : { ...common, "Comb-Shard": expected };
+        const headers = { ...common };
+        if (path !== "/health" && path !== MAP_PATH) {
+          headers["Comb-Shard"] = expected;
+          if (this.sendsPositions) headers["Comb-Position"] = deployment.positions.get(shard) ?? "none";
+        }
         const exchange = { method, path, body, headers, seconds: wait + RESPONSE_SECONDS };
-        const { status, text } = await nodes.watch(url, signal, (signal) =>
-          this.connections.exchange(url, { ...exchange, signal }),
-        );
+        const {
+          status,
+          text,
+          position = "",
+        } = await nodes.watch(url, signal, (signal) => this.connections.exchange(url, { ...exchange, signal }));
+        // A 421 may come from another shard.
+        if (status !== 421 && /^[ -~]{1,99}$/.test(position)) deployment.positions.set(shard, position);
         const response = this.#decode(url, path, status, text) as T;
         deployment.failing.delete(shard);
         return response;

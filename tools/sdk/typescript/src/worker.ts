@@ -4,7 +4,7 @@ import * as is from "./checks.js";
 import { Breaker } from "./breaker.js";
 import { Client, type ClientOptions } from "./client.js";
 import { Consumer } from "./consumer.js";
-import { checkRequirements } from "./contract.js";
+import { checkRequirements, wasDeleted } from "./contract.js";
 import { Dispatcher } from "./dispatcher.js";
 import { Effect } from "./effect.js";
 import { ConfigurationError, Rerouted } from "./errors.js";
@@ -93,9 +93,17 @@ async function join(run: Run, registration: Registration, add: (subscription: Su
       : Effect.prepare(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5)));
   const prepare = async (shard: number) => {
     const route = oneOf((map) => shardsOf(map, queue), map, shard);
-    const startUp = async (background: Session) => {
+    const startUp = async (background: Session): Promise<Subscription> => {
       if (start) await background.request("POST", registerPath(queue, group), { start });
-      return create({ queue, shard, shards: shards.length, background });
+      const recoverContract = async () => {
+        if (await wasDeleted(background, queue, group!)) return false;
+        run.transport.log.warn(
+          `the daemon has lost the contract of the group ${show(group)} in ${show(queue)}; repeating the start-up`,
+        );
+        await startUp(background);
+        return true;
+      };
+      return create({ queue, shard, shards: shards.length, background, recoverContract });
     };
     const repeat = whenReplaced(async () => {
       run.transport.log.warn(`shard ${shard} was replaced; repeating the start-up there`);
@@ -114,6 +122,7 @@ async function join(run: Run, registration: Registration, add: (subscription: Su
 export async function subscribe(run: Run, registrations: Registration[]): Promise<Dispatcher[]> {
   if (!registrations.length)
     throw new ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume");
+  run.transport.sendsPositions ||= registrations.some(({ kind }) => kind === "effect");
   const deadline = now() + PREPARE_SECONDS;
   const prepare = async (work: () => Promise<void>) => {
     const job = new Job(work);
