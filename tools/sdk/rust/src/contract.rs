@@ -152,7 +152,7 @@ impl Requirements {
             return Err(Error::Configuration(fault.to_owned()));
         }
         let Subscription { queue, group, options, .. } = subscription;
-        let path = format!("/api/v1/contracts/{}/{}", segment(queue)?, segment(group)?);
+        let path = contract_path(subscription)?;
         let label = format!("the contract of the group {group:?} in {queue:?}");
         let stored = match session.request::<Stored>(Method::GET, &path, ()).await {
             Ok(stored) if !self.update => return self.check(stored, options.lease, ledger, &label),
@@ -318,4 +318,18 @@ impl Terms {
         let remaining = window.checked_sub(self.grace.mul_f64(scale) + elapsed)?;
         (remaining > self.timeout.mul_f64(scale / 2.0)).then_some(remaining.min(self.timeout))
     }
+}
+
+fn contract_path(Subscription { queue, group, .. }: &Subscription) -> Result<String, Error> {
+    Ok(format!("/api/v1/contracts/{}/{}", segment(queue)?, segment(group)?))
+}
+
+/// Tells a deleted contract, whose versions the daemon retains, from one that a restore has lost.
+pub(crate) async fn was_deleted(session: &Session, subscription: &Subscription) -> Result<bool, Error> {
+    let exists = async |path: String| match session.request::<Value>(Method::GET, &path, ()).await {
+        Err(error) if error.status() == Some(404) => Ok(false),
+        result => result.map(|_| true),
+    };
+    let path = contract_path(subscription)?;
+    Ok(exists(format!("{path}?version=1")).await? && !exists(path).await?)
 }

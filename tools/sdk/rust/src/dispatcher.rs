@@ -335,7 +335,7 @@ impl<H: Handler> Dispatcher<H> {
             };
             let poll = async {
                 let path = wait_to_pop(&*handler, session.placement.shard, &path).await;
-                session.intake.poll(&session, &path).await
+                session.poll(handler.subscription(), &path).await
             };
             let path = probe_path(&*handler, &path);
             let response = match batches.len() {

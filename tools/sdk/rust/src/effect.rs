@@ -1,6 +1,6 @@
 //! Declares an effect: its handler, its lookup, its local commit, its failure step and its options.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -43,6 +43,8 @@ pub struct Effect {
     pub(crate) confirmed: Option<Box<Prepare<Result<(), BoxError>>>>,
     pub(crate) failed: Option<Box<Prepare<Compensation>>>,
     pub(crate) pause_after: usize,
+    /// Logs, for all shards, that a restore finds it without a lookup.
+    pub(crate) lookup_warning: Once,
 }
 
 impl Effect {
@@ -72,6 +74,7 @@ impl Effect {
             confirmed: None,
             failed: None,
             pause_after: 5,
+            lookup_warning: Once::new(),
         }
     }
 

@@ -57,6 +57,7 @@ mod ledger;
 mod message;
 mod nodes;
 mod pool;
+mod positions;
 mod producer;
 mod reconciler;
 mod recurring;

@@ -339,6 +339,15 @@ pub(crate) struct Operation {
     pub(crate) effect_at: String,
     pub(crate) lookup_until: String,
     pub(crate) history: Vec<Event>,
+    pub(crate) held: bool,
+    pub(crate) lookup_first: Option<LookupFirst>,
+}
+
+/// The daemon was restored, so the effect may exist although the record does not show it.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct LookupFirst {
+    pub(crate) seconds_since_restore: u64,
 }
 
 #[derive(Deserialize)]
@@ -366,6 +375,11 @@ impl Operation {
 
     pub(crate) fn is_confirmed(&self) -> bool {
         matches!(self.state.as_str(), "effect_confirmed" | "ack_pending" | "acknowledged")
+    }
+
+    /// Whether it waits for a release after a restore. A daemon older than 0.5.0 gives only the reason.
+    pub(crate) fn is_held(&self) -> bool {
+        self.held || self.reason.starts_with("restored")
     }
 
     /// An owner makes one attempt, and every owner has a new fence.

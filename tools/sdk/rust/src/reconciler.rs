@@ -1,6 +1,7 @@
 //! Resolves unknown outcomes with an effect's lookup function, and looks for double effects after repeated attempts.
 
 use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -22,8 +23,8 @@ pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Vec<String>
 
 pub(crate) const INVALID_RESULT: &str = "invalid_result: the handler returned no usable result id";
 /// With these reasons the effect may exist although the provider does not know the key.
-const OPERATOR_REASONS: [&str; 5] =
-    ["invalid_result", "ack_without_evidence", "evidence_expired", "restored", "provider_window_expired"];
+const OPERATOR_REASONS: [&str; 4] =
+    ["invalid_result", "ack_without_evidence", "evidence_expired", "provider_window_expired"];
 /// Another worker or an operator decided first.
 const LOST_RACE: [&str; 8] = [
     "not_unknown",
@@ -38,6 +39,8 @@ const LOST_RACE: [&str; 8] = [
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const RECHECK_PERIOD: Duration = Duration::from_secs(900);
+/// A restore can hold thousands of operations, so one warning in this time stands for all.
+const HELD_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_RESULTS: usize = 32;
 
 #[derive(Deserialize)]
@@ -67,6 +70,7 @@ pub(crate) async fn check_permission(session: &Session, owner: &str) -> Result<(
 /// Whether the record has a sign of the effect that an empty lookup cannot refute.
 pub(crate) fn may_exist_unseen(operation: &Operation) -> bool {
     operation.attempt.is_none()
+        || operation.is_held()
         || !operation.anomalies.is_empty()
         || OPERATOR_REASONS.iter().any(|reason| operation.reason.starts_with(reason))
 }
@@ -87,12 +91,14 @@ pub(crate) struct Reconciler<'a> {
     /// Names this worker in its claims.
     pub(crate) id: &'a str,
     pub(crate) concurrency: usize,
+    pub(crate) group: &'a str,
+    pub(crate) next_held_warning: &'a Mutex<Instant>,
 }
 
 impl Reconciler<'_> {
     /// Looks up the operations that `query` lists, for as long as it lists them.
     pub(crate) async fn watch(&self, query: &str, wake: &Notify) -> Result<(), Error> {
-        // An operation's schedule restarts when `callBefore` passes.
+        // An operation's schedule restarts when `callBefore` passes, and when it is released.
         let mut schedules = HashMap::new();
         loop {
             let (previous, mut next) = (std::mem::take(&mut schedules), Some(query.to_owned()));
@@ -100,7 +106,12 @@ impl Reconciler<'_> {
                 let page = self.ledger.page(self.session, &page).await?;
                 let (now, is_empty, mut due) = (Instant::now(), page.operations.is_empty(), Vec::new());
                 for operation in page.operations {
-                    let key = (operation.id.clone(), operation.fence, operation.may_be_running());
+                    let key = (
+                        operation.id.clone(),
+                        operation.fence,
+                        operation.may_be_running(),
+                        operation.is_held(),
+                    );
                     let first = Schedule { first_seen: now, due: now, delay: Duration::ZERO };
                     let mut schedule = previous.get(&key).copied().unwrap_or(first);
                     if schedule.due <= now {
@@ -209,7 +220,9 @@ impl Reconciler<'_> {
         operation: &Operation,
         mut found: Vec<Evidence>,
     ) -> Result<Option<Operation>, Error> {
-        if !matches!(operation.state.as_str(), "effect_indeterminate" | "reserved" | "pending_effect") {
+        let is_open =
+            matches!(operation.state.as_str(), "effect_indeterminate" | "reserved" | "pending_effect");
+        if !(is_open || operation.failure_step_due) {
             let known = || operation.evidence.iter().chain(&operation.anomalies);
             found.retain(|evidence| known().all(|known| known.result_id != evidence.result_id));
         }
@@ -238,6 +251,7 @@ impl Reconciler<'_> {
     }
 
     async fn conclude_absent(&self, operation: &Operation, claims: bool) -> Result<bool, Error> {
+        let mut is_held = operation.is_held();
         if !self.needs_operator(operation, claims) {
             let step = operation.step(Action::Reconcile {
                 attempt_id: operation.attempt.as_ref().map(|attempt| attempt.id.clone()),
@@ -254,14 +268,35 @@ impl Reconciler<'_> {
                 if result.success || LOST_RACE.contains(&result.code.as_str()) {
                     return Ok(result.success);
                 }
-                log_rejected(&operation.id, &result);
+                is_held = result.code == "held_after_restore";
+                if !is_held {
+                    log_rejected(&operation.id, &result);
+                }
             }
         }
-        tracing::warn!(
-            operation = operation.id,
-            "not found, but it may have happened; reconcile it manually"
-        );
+        if is_held {
+            self.warn_of_held(operation);
+        } else {
+            tracing::warn!(
+                operation = operation.id,
+                "not found, but it may have happened; reconcile it manually"
+            );
+        }
         Ok(false)
+    }
+
+    fn warn_of_held(&self, example: &Operation) {
+        let mut next = self.next_held_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if Instant::now() >= *next {
+            *next = Instant::now() + HELD_WARNING_INTERVAL;
+            tracing::warn!(
+                queue = self.session.placement.queue,
+                group = self.group,
+                example = example.id,
+                "the group has operations that are held after a restore and that the lookup does not find; \
+                 terminate those that must not run, then run `combctl contracts release`"
+            );
+        }
     }
 
     fn needs_operator(&self, operation: &Operation, claims: bool) -> bool {

@@ -1,6 +1,6 @@
 //! Runs an effect: records the attempt, calls the handler, records what is known of the outcome, and commits locally.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -24,6 +24,10 @@ use crate::transport::segment;
 
 const CONTENTION_DELAY: Duration = Duration::from_millis(500);
 
+fn later(message: &Delivery) -> Ack {
+    message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))
+}
+
 /// Runs an effect on one shard, which has its own ledger and contract. All shards share the breaker.
 pub(crate) struct EffectRunner {
     effect: Arc<Effect>,
@@ -33,6 +37,7 @@ pub(crate) struct EffectRunner {
     breaker: Arc<Breaker>,
     lookup_id: String,
     unknown_recorded: Notify,
+    next_held_warning: Mutex<Instant>,
     /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
     late: mpsc::UnboundedSender<Batch>,
 }
@@ -96,6 +101,7 @@ impl EffectRunner {
             breaker,
             lookup_id,
             unknown_recorded,
+            next_held_warning: Mutex::new(Instant::now()),
             late,
         });
         Ok((Arc::clone(&runner), Box::pin(runner.maintain(session, results))))
@@ -109,6 +115,8 @@ impl EffectRunner {
             lookup: self.effect.lookup.as_ref()?,
             id: &self.lookup_id,
             concurrency: self.subscription().options.concurrency.div_ceil(session.placement.shards.len()),
+            group: &self.subscription().group,
+            next_held_warning: &self.next_held_warning,
         })
     }
 
@@ -134,31 +142,74 @@ impl EffectRunner {
         (self.terms.timeout + self.terms.grace).checked_sub(age).filter(|_| last.event == absent)
     }
 
-    /// Looks for an earlier attempt before it is repeated. Returns `None` if the next one may be made.
-    async fn look_before(
+    /// Looks for an earlier result after a restore, or before the attempt in the record `repeated` is repeated.
+    /// Returns `None` if the attempt or the `failed` step may follow.
+    async fn look_first(
         &self,
-        reconciler: &Reconciler<'_>,
+        session: &Session,
         batch: &mut Batch,
         message: &Delivery,
-        record: &Operation,
+        operation: &Operation,
+        repeated: Option<&Operation>,
     ) -> Result<Option<Flow>, Error> {
-        let remaining = self.remaining_grace(record);
+        let period = operation.lookup_first;
+        if period.is_none() && repeated.is_none() {
+            return Ok(None);
+        }
+        let Some(reconciler) = self.reconciler(session) else {
+            self.warn_without_lookup();
+            return Ok(None);
+        };
+        // A crash in the lookup must neither lose the previous result nor count against its message.
+        if !batch.steps.is_empty() && !batch.flush(session).await?.iter().all(|result| result.success) {
+            return Ok(Some(batch.end_with(later(message))));
+        }
+        if self.terms.requires_progress && operation.owner_token.is_some() {
+            batch.heartbeat.send_replace(Some(operation.step(Action::Heartbeat)));
+        }
+        let record = repeated.unwrap_or(operation);
+        let mut remaining = repeated.and_then(|record| self.remaining_grace(record));
         if remaining.is_none()
             && let Some(found) = reconciler.look(record, Some(message)).await
         {
             if found.is_empty() {
-                return Ok(None);
-            }
-            if let Some(record) = reconciler.record(record, found).await?.filter(Operation::is_confirmed) {
-                tracing::warn!(
-                    operation = record.id,
-                    "the lookup found its result only after grace; raise grace"
-                );
-                return Ok(Some(self.commit(reconciler.session, batch, message, &record).await));
+                // A call that began just before the restore can stay invisible for this long.
+                let lag = self.terms.timeout + self.terms.grace;
+                remaining = period
+                    .map(|period| lag.saturating_sub(Duration::from_secs(period.seconds_since_restore)))
+                    .filter(|remaining| !remaining.is_zero());
+                if remaining.is_none() && !session.is_stopping() {
+                    return Ok(None);
+                }
+            } else if let Some(record) =
+                reconciler.record(record, found).await?.filter(Operation::is_confirmed)
+            {
+                if period.is_none() {
+                    tracing::warn!(
+                        operation = record.id,
+                        "the lookup found its result only after grace; raise grace"
+                    );
+                }
+                return Ok(Some(self.commit(session, batch, message, &record).await));
             }
         }
-        let delay = remaining.unwrap_or_else(|| self.pause(message));
+        let minimum = Duration::from_secs(period.is_some().into());
+        let delay = remaining.unwrap_or_else(|| self.pause(message)).max(minimum);
         Ok(Some(batch.end_with(message.ack(Status::Retry).delay(Some(delay)))))
+    }
+
+    fn warn_without_lookup(&self) {
+        let Subscription { queue, group, .. } = self.subscription();
+        if !self.effect.requirements.repeatable {
+            self.effect.lookup_warning.call_once(|| {
+                tracing::warn!(
+                    queue,
+                    group,
+                    "the daemon was restored, and the effect has no lookup, so it may repeat work that the restore \
+                     lost; add a lookup"
+                );
+            });
+        }
     }
 
     async fn run_confirmed(&self, message: &Delivery, record: &Operation) -> Result<(), BoxError> {
@@ -244,6 +295,28 @@ impl EffectRunner {
         Ok(results.map(|result_id| Action::Conclude { result_id, reason: None }).collect())
     }
 
+    /// Handles a message whose `failed` step is due. It is complete if a lookup finds the effect after all.
+    async fn fail(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+    ) -> Result<Flow, Error> {
+        if let Some(ack) = self.before_step(session, batch, message, operation).await? {
+            return Ok(batch.end_with(ack));
+        }
+        // The step cannot run for an invalid payload, and a lookup that needs the payload would fail forever.
+        if operation.lookup_first.is_some()
+            && self.effect.failed.as_ref().is_none_or(|failed| failed(message, String::new()).is_ok())
+            && let Some(flow) = self.look_first(session, batch, message, operation, None).await?
+        {
+            return Ok(flow);
+        }
+        let ack = self.conclude(batch, message, operation).await;
+        Ok(batch.end_with(ack))
+    }
+
     /// Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`.
     async fn conclude(&self, batch: &mut Batch, message: &Delivery, operation: &Operation) -> Ack {
         match self.run_failed(message, operation).await {
@@ -275,7 +348,7 @@ impl EffectRunner {
             return Ok(batch.end_with(message.hand_back()));
         };
         let Some(mut call) = self.open_attempt(session, batch, message, operation).await? else {
-            return Ok(batch.end_with(message.ack(Status::Retry).delay(Some(CONTENTION_DELAY))));
+            return Ok(batch.end_with(later(message)));
         };
         let (pending, heartbeat) = (batch.heartbeat.clone(), operation.step(Action::Heartbeat));
         let progress: Arc<dyn Fn() + Send + Sync> =
@@ -416,22 +489,9 @@ impl EffectRunner {
         }
         Flow::EndBatch
     }
-}
 
-impl Handler for EffectRunner {
-    const RESERVES: bool = true;
-
-    fn subscription(&self) -> &Subscription {
-        &self.effect.subscription
-    }
-
-    fn breaker(&self) -> Option<&Breaker> {
-        Some(&self.breaker)
-    }
-
-    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
-        let later = || message.ack(Status::Retry).delay(Some(CONTENTION_DELAY));
-        let Some(operation) = &message.operation else { return Ok(batch.end_with(later())) };
+    async fn process(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+        let Some(operation) = &message.operation else { return Ok(batch.end_with(later(message))) };
         match operation.state.as_str() {
             _ if batch.confirmed.contains(&operation.id) => return Ok(Flow::Completed),
             _ if operation.is_confirmed() => {
@@ -443,13 +503,7 @@ impl Handler for EffectRunner {
                 }
                 return Ok(self.commit(session, batch, message, operation).await);
             }
-            _ if operation.failure_step_due => {
-                let ack = match self.before_step(session, batch, message, operation).await? {
-                    Some(ack) => ack,
-                    None => self.conclude(batch, message, operation).await,
-                };
-                return Ok(batch.end_with(ack));
-            }
+            _ if operation.failure_step_due => return self.fail(session, batch, message, operation).await,
             state @ ("conflicting" | "terminal_failure") => {
                 tracing::warn!(operation = operation.id, state, "not attempted, because of its state");
                 return Ok(batch.end_with(message.ack(Status::Failed).reason(&operation.reason)));
@@ -459,7 +513,7 @@ impl Handler for EffectRunner {
             _ if self.effect.requirements.handoff && operation.handoff.is_some() => {
                 return Ok(Flow::Completed);
             }
-            _ if operation.owner_token.is_none() => return Ok(batch.end_with(later())),
+            _ if operation.owner_token.is_none() => return Ok(batch.end_with(later(message))),
             _ => {}
         }
         if let delay @ Some(_) = self.breaker.deferral(&operation.id, &message.partition) {
@@ -474,17 +528,16 @@ impl Handler for EffectRunner {
         };
 
         // If a decision allowed this attempt, the provider may have shown the earlier one since.
-        let mut repeats = None;
-        if let Some(reconciler) = self.reconciler(session).filter(|_| operation.attempt.is_some()) {
+        let mut repeated = None;
+        if self.effect.lookup.is_some() && operation.attempt.is_some() {
             let path = format!("/api/v1/operations/{}", operation.id);
             let record: Operation = session.request(Method::GET, &path, ()).await?;
-            if record.decided_by.is_some() {
-                if let Some(flow) = self.look_before(&reconciler, batch, message, &record).await? {
-                    return Ok(flow);
-                }
-                repeats = Some(reconciler);
-            }
+            repeated = Some(record).filter(|record| record.decided_by.is_some());
         }
+        if let Some(flow) = self.look_first(session, batch, message, operation, repeated.as_ref()).await? {
+            return Ok(flow);
+        }
+        let repeats = repeated.and_then(|_| self.reconciler(session));
 
         if self.attempt(session, batch, message, operation, work).await? == Flow::EndBatch {
             return Ok(Flow::EndBatch);
@@ -507,6 +560,26 @@ impl Handler for EffectRunner {
         } else {
             Flow::EndBatch
         })
+    }
+}
+
+impl Handler for EffectRunner {
+    const RESERVES: bool = true;
+
+    fn subscription(&self) -> &Subscription {
+        &self.effect.subscription
+    }
+
+    fn breaker(&self) -> Option<&Breaker> {
+        Some(&self.breaker)
+    }
+
+    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+        match self.process(session, batch, message).await {
+            // The daemon was restored after the pop.
+            Err(error) if error.has_code("no_such_operation") => Ok(batch.end_with(later(message))),
+            result => result,
+        }
     }
 
     fn shares_leases(&self) -> bool {

@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::breaker::Breaker;
+use crate::contract::was_deleted;
 use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
 use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
@@ -208,6 +209,22 @@ impl Session {
             failure => failure,
         };
         Ok(response)
+    }
+
+    /// Waits for messages. If a restore has lost the contract, it repeats the start-up and returns none.
+    pub(crate) async fn poll(&self, subscription: &Subscription, path: &str) -> Result<Response, Error> {
+        let result = self.intake.poll(self, path).await;
+        if result.as_ref().is_err_and(|error| error.has_code("no_contract"))
+            && let Some(start_up) = &self.placement.start_up
+            && !was_deleted(self, subscription).await?
+        {
+            let Subscription { queue, group, .. } = subscription;
+            tracing::warn!(queue, group, "the daemon has lost the contract; repeating the start-up");
+            (start_up.run)().await?;
+            sleep(Duration::from_secs(1)).await;
+            return Ok(Response::default());
+        }
+        result
     }
 
     pub(crate) fn takes_messages(&self) -> bool {
@@ -439,7 +456,8 @@ impl Response {
             }
         }
         if let Some(error) = self.failure.take() {
-            if !error.is_transient() {
+            // The next poll meets a missing contract too, and handles it.
+            if !(error.is_transient() || error.has_code("no_contract")) {
                 return Err(error);
             }
             tracing::warn!(queue = subscription.queue, "cannot pop: {error}");

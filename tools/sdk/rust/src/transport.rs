@@ -2,7 +2,7 @@
 
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::error::{BoxError, Error, NEVER_FITS};
+use crate::positions::Positions;
 use crate::router::{Link, Placement, Router, Target};
 
 /// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
@@ -153,6 +154,9 @@ impl<'a> Outgoing<'a> {
 pub(crate) struct Transport {
     http: reqwest::Client,
     pub(crate) router: Arc<Router>,
+    pub(crate) positions: Positions,
+    /// Logs that a relay has claimed an operation after a restore.
+    pub(crate) relay_warning: Once,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
     has_reached_comb: AtomicBool,
@@ -172,6 +176,8 @@ impl Transport {
         Ok(Transport {
             http,
             router,
+            positions: Positions::default(),
+            relay_warning: Once::new(),
             token,
             next_warning: Mutex::new(Instant::now()),
             has_reached_comb: AtomicBool::new(false),
@@ -214,7 +220,7 @@ impl Transport {
             if let Target::Queue(Placement { start_up: Some(start_up), .. }) = target {
                 start_up.ensure(&self.router, shard).await?;
             }
-            let mut error = match self.send_once(link, request, &mut named).await {
+            let mut error = match self.send_once(shard, link, request, &mut named).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -296,6 +302,7 @@ impl Transport {
     /// Sets `owner` if the response names one.
     async fn send_once<T: DeserializeOwned>(
         &self,
+        shard: u8,
         Link { header, nodes }: &Link,
         Outgoing { method, path, body, token, .. }: &Outgoing<'_>,
         owner: &mut Option<u8>,
@@ -309,9 +316,10 @@ impl Transport {
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
+        let request = self.positions.add_to(request, shard, path).body(body.clone());
         let result = tokio::select! {
             biased;
-            result = self.exchange(base, nodes.count() == 1, path, request.body(body.clone()), (token, owner)) => result,
+            result = self.exchange(shard, base, nodes.count() == 1, path, request, (token, owner)) => result,
             () = nodes.replaced(node, token) => {
                 Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
             }
@@ -325,6 +333,7 @@ impl Transport {
 
     async fn exchange<T: DeserializeOwned>(
         &self,
+        shard: u8,
         base: &str,
         is_only_node: bool,
         path: &str,
@@ -340,6 +349,7 @@ impl Transport {
             cause => Error::Unavailable(format!("no response from {base}: {cause}")),
         };
         let response = request.send().await.map_err(failed)?;
+        self.positions.update(shard, &response);
         let status = response.status().as_u16();
         let body = response.bytes().await.map_err(failed)?;
         let body: &[u8] = if status == 204 { b"null" } else { &body };

@@ -94,6 +94,9 @@ impl Worker {
     /// Runs until `stop` completes, then shuts down gracefully. Dropping the future cancels the running handlers.
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
         self.validate()?;
+        if !self.effects.is_empty() {
+            self.client.transport.positions.enable();
+        }
         let stopping = watch::Sender::new(false);
         let session = Session {
             transport: self.client.transport,
