@@ -6,7 +6,7 @@ import json
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -145,11 +145,17 @@ def _needs_0_3(step: dict[str, Any]) -> bool:
     return lacks_attempt or any(name in ADDED_IN_0_3 for name in [step["step"], *step])
 
 
+def _forwarded(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in headers.items() if name.lower() in ("authorization", "comb-position")}
+
+
 class Proxy:
     def __init__(self, target: str, http: aiohttp.ClientSession) -> None:
         self._target, self._http = target, http
         self.url = ""
         self.steps = Counter[str]()
+        self.requests: list[tuple[str, str | None]] = []
+        """The path and the `Comb-Position` of each request."""
         self.writes = 0
         """Completed requests other than GET."""
         self.faults: dict[str, float | None] = {}
@@ -182,6 +188,7 @@ class Proxy:
             status, text = self.own_responses.pop(0)
             return web.Response(status=status, text=text)
         body, path = await request.read(), request.raw_path
+        self.requests.append((request.path, request.headers.get("Comb-Position")))
         fields: dict[str, Any] = json.loads(body or "{}")
         if self.outdated and (any(map(_needs_0_3, fields.get("steps", []))) or "start" in fields):
             return web.json_response({"code": "bad_request", "error": "not supported"}, status=400)
@@ -202,11 +209,11 @@ class Proxy:
         ids = {item.get("transactionId", "") for item in fields.get("items", [])}
         if self.hold in ids:
             await self.released.wait()
-        token = {name: value for name, value in request.headers.items() if name.lower() == "authorization"}
+        headers = _forwarded(request.headers)
         if self._http.closed:
             return disconnect(request)
         try:
-            async with self._http.request(request.method, self._target + path, data=body, headers=token) as response:
+            async with self._http.request(request.method, self._target + path, data=body, headers=headers) as response:
                 content = await response.read()
         except aiohttp.ClientError:
             return disconnect(request)
@@ -223,7 +230,7 @@ class Proxy:
                 if (delay := self.faults.pop(name)) is None:
                     return disconnect(request)
                 await asyncio.sleep(delay)
-        return web.Response(status=response.status, body=content)
+        return web.Response(status=response.status, body=content, headers=_forwarded(response.headers))
 
 
 @contextlib.asynccontextmanager
