@@ -386,7 +386,7 @@ async def test_an_effect_repeats_its_start_up_only_on_a_shard_that_was_replaced(
     await push(deployment, B)  # precedes the group's start, also in the copy
     if is_copy:
         await deployment.combctl(f"--data={original.nodes[0].data}", "restore", node.data)
-    worker = shop.worker(start="new")
+    worker = shop.worker(start="new", timeout=3, grace=0)  # on the copy, the first call waits for both
 
     async def has_contract() -> bool:
         return bool((await deployment.shards[1].request("GET", "contracts"))["contracts"])
