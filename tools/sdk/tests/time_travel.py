@@ -15,7 +15,7 @@ from chained_shop import OPERATOR, ChainedShop, Json
 from shop import kill
 
 BLOCK = 4096
-FRAME = struct.Struct("<4s2xB5xQ8xQQ")
+FRAME = struct.Struct("<4s2xB9xQ8xQQ")
 """The magic, kind, file number, seq and watermark of a frame header; see docs/internals/FORMAT.md."""
 COMMIT = 1
 
@@ -142,11 +142,12 @@ class TimeTravel:
         """Corrupts the commit at this place among those since the last checkpoint."""
         shop = self.shop
         await self._halt()
-        while not (commits := replayed_commits(shop.data)):
+        if not replayed_commits(shop.data):  # a checkpoint was just written
             await shop.start()
             for _ in range(4):
                 await shop.place(1)
             await self._halt()
+        commits = replayed_commits(shop.data)
         path, position = commits[len(commits) * percent // 100]
         with path.open("r+b") as file:
             file.seek(position + 128)
