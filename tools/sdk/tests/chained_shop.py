@@ -16,7 +16,7 @@ from comb_worker import CombError, Push
 from shop import SMALL_FILES, UNFINISHED, Process, Shop, kill, until
 
 Json = dict[str, Any]
-OPERATOR = ("--by=operator", "--reason=restore test", "--yes")
+OPERATOR = ("--reason=restore test", "--yes")
 
 
 def shop_worker(language: str) -> list[str]:
@@ -103,7 +103,7 @@ class ChainedShop(Shop):
         process = await asyncio.create_subprocess_exec(
             os.environ["COMBCTL"],
             *map(str, arguments),
-            env=os.environ | {"COMB_URL": self.url},
+            env=os.environ | {"COMB_URL": self.url, "USER": "operator"},
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
@@ -195,7 +195,7 @@ class ChainedShop(Shop):
         undecided = await self.undecided()
         for record in undecided.values():
             if record.get("state") == "effect_indeterminate" and "callBefore" not in record.get("attempt", {}):
-                decision = ("--outcome=did-not-happen", "--terminate", *OPERATOR[1:])
+                decision = ("--outcome=did-not-happen", "--terminate", *OPERATOR)
                 await self.combctl("operations", "reconcile", record["id"], *decision)
         return not undecided
 
