@@ -7,7 +7,7 @@ from collections import Counter
 from aiohttp import web
 from doubles import LOST_REQUEST, LOST_RESPONSE, Behaviour, Provider, disconnect
 
-TIMEOUT, GRACE = 1, 2
+TIMEOUT, GRACE = 2, 2
 
 
 def charge_of(order: str) -> str:

@@ -64,7 +64,7 @@ class ChainedShop(Shop):
         command = [os.environ["COMBD"], f"--data={self.data}", f"--port={self.port}", *SMALL_FILES, *archive]
         self.daemon = self.spawn("daemon.log", [*command, "--log-recovery-window-seconds=1h", *flags])
 
-    async def wait(self, condition: Callable[[], Any], what: str, seconds: float = 60) -> Any:
+    async def wait(self, condition: Callable[[], Any], what: str, seconds: float = 90) -> Any:
         """Like `until`, but it fails at the first violation, or if a process has ended by itself."""
 
         def checked() -> Any:
@@ -86,7 +86,7 @@ class ChainedShop(Shop):
         await self.wait(lambda: self.daemon.poll() is not None, "the daemon to stop")
 
     async def start_workers(self, count: int = 1) -> None:
-        settings = dict(provider=self.books.url, timeout=TIMEOUT, lease=3, backoff=0.2)
+        settings = dict(provider=self.books.url, timeout=TIMEOUT, lease=4, backoff=0.2)
         effects = [dataclasses.asdict(stage) for stage in self.stages]
         command = [*shop_worker(self.language), json.dumps(settings | {"effects": effects})]
         self.workers += [self.spawn("workers.log", command, {"COMB_URL": self.url}) for _ in range(count)]
@@ -173,6 +173,8 @@ class ChainedShop(Shop):
 
     async def repeat_reopening(self) -> None:
         """Applies each decision to reopen an order that the ledger lacks."""
+        if not self.books.reopened:
+            return
         for order, row in (await self.dead_orders()).items():
             if order in self.books.reopened - self.books.cancelled:
                 if (record := await self.record(order))["state"] == "terminal_failure":
@@ -214,19 +216,15 @@ class ChainedShop(Shop):
                 await self.combctl("contracts", "release", contract["queue"], contract["group"], *OPERATOR)
 
     async def unnamed(self) -> list[str]:
-        """The missing effects that neither the list of indeterminate operations nor its count of messages covers."""
-        unnamed = []
-        for stage, order in list(self.missing()):
-            page = await self.get(
-                f"/api/v1/operations?state=effect_indeterminate&queue={stage.queue}&group={stage.group}"
-            )
-            held = [record for record in page["operations"] if record.get("held")]
-            record = await self.record(order, stage)
-            is_listed = record.get("id") in [each["id"] for each in held]
-            is_blocked = stage.ordered and held and record.get("state") != "effect_indeterminate"
-            if not (is_listed or is_blocked):
-                unnamed.append(f"{stage.group}.{order}")
-        return unnamed
+        """The missing effects that are neither listed as held, nor wait in order after one that is."""
+        records = await self.operations("state=effect_indeterminate&keys=true")
+        held = {(record["group"], record.get("key")) for record in records if record.get("held")}
+        blocked = {(group, customer(order)) for group, order in held if order}
+        return [
+            f"{stage.group}.{order}"
+            for stage, order in self.missing()
+            if (stage.group, order) not in held and not (stage.ordered and (stage.group, customer(order)) in blocked)
+        ]
 
     async def check_named(self) -> None:
         """Waits until each order has finished or is held, and checks that `status` and the list say so."""

@@ -153,7 +153,10 @@ class TimeTravel:
             file.seek(position + 128)
             file.write(b"corruption" * 4)
         await shop.combctl("--data", shop.data, "salvage", target := self._new("data"), statuses=(1,))
+        is_empty = not (target / "SUPERBLOCK").exists()
         await self._resume(target)
+        if is_empty:  # no commit was restorable, and a new log cannot know of a loss
+            await shop.combctl("contracts", "declare-restore", *OPERATOR)
         if (later := target.with_suffix(".ndjson")).exists():
             messages: list[Json] = [json.loads(line) for line in later.read_text().splitlines()]
             kept = [json.dumps(each) for each in messages if each["payload"] not in shop.books.cancelled]
@@ -195,6 +198,8 @@ class TimeTravel:
         shop = self.shop
         effects = [f"billing.{order}" for order in await shop.place(4)]
         await shop.wait(lambda: any(map(shop.books.callers.get, effects)), "a call for a new order")
+        await shop.wait(shop.is_deployed, "the contracts")
+        contracts = [each["contract"] for each in await shop.contracts()]
         kill(shop.daemon)
         shop.interrupted_at, killed_at = time.monotonic(), datetime.now(UTC)
         for worker in [each for each in shop.workers if each.pid not in map(shop.books.callers.get, effects)]:
@@ -208,3 +213,7 @@ class TimeTravel:
             return bool(period and datetime.fromisoformat(period["beganAt"]) > killed_at)
 
         await shop.wait(is_noticed, "the daemon to notice the rollback")
+        # Only the start of a worker applies a lost deployment's contracts again.
+        if contracts != [each["contract"] for each in await shop.contracts()]:
+            shop.kill_workers()
+            await shop.start_workers()
