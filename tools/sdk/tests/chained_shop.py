@@ -219,12 +219,16 @@ class ChainedShop(Shop):
         """The missing effects that are neither listed as held, nor wait in order after one that is."""
         records = await self.operations("state=effect_indeterminate&keys=true")
         held = {(record["group"], record.get("key")) for record in records if record.get("held")}
-        blocked = {(group, customer(order)) for group, order in held if order}
+        blocked = {(group, customer(order)) for group, order in held if order in self.books.orders}
         return [
             f"{stage.group}.{order}"
             for stage, order in self.missing()
             if (stage.group, order) not in held and not (stage.ordered and (stage.group, customer(order)) in blocked)
         ]
+
+    async def groups_with_held_work(self) -> set[str]:
+        status = json.loads(await self.combctl("--json", "status", statuses=(0, 1)))
+        return {each["group"] for each in status["problems"] if each["code"] == "work_held"}
 
     async def check_named(self) -> None:
         """Waits until each order has finished or is held, and checks that `status` and the list say so."""
@@ -234,9 +238,8 @@ class ChainedShop(Shop):
             self.waiting_for = await self.unnamed()
             if self.waiting_for:
                 return False
-            status = await self.combctl("--json", "status", statuses=(0, 1))
+            groups = await self.groups_with_held_work()
             listed = await self.combctl("--json", "operations", "list", "--state=indeterminate", "--all")
-            groups = {each.get("group") for each in json.loads(status)["problems"] if each["code"] == "work_held"}
             groups &= {record["group"] for record in json.loads(listed)}
             self.waiting_for = sorted({stage.group for stage, _ in self.missing()} - groups)
             return not self.waiting_for
@@ -274,7 +277,7 @@ class ChainedShop(Shop):
         await self.check_named()
         await self.release()
         await self.finish()
-        assert "work_held" not in await self.combctl("--json", "status", statuses=(0, 1))
+        assert not await self.groups_with_held_work()
         assert not await self.operations("verdict=double_effect")
 
     async def report(self) -> str:
