@@ -23,6 +23,9 @@ mod model;
 mod routes;
 pub(crate) mod routing;
 pub mod server;
+#[cfg(feature = "sim")]
+#[doc(hidden)]
+pub mod sim;
 mod wire;
 
 pub use self::app::App;

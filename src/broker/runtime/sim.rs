@@ -15,6 +15,7 @@ use super::storage::Storage;
 use crate::broker::delivery::controls::change::{Change, ChangeControls};
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
+use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
 use crate::broker::query::segments::FindSegment;
@@ -78,6 +79,11 @@ pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, Pa
     handle.run(EndPolls).await.is_ok()
         && handle.run(FindSegment(FileNumber(1))).await.is_ok()
         && handle.run(ShortenLease { lease, last: vec![(partition, Offset(0))] }).await.is_ok()
+}
+
+/// Reports a start on a copy of the data directory, as the daemon does. `Some` once that is durable.
+pub async fn report_copy(handle: Handle, is_certain: bool) -> Option<bool> {
+    handle.run(ReportLoss::new(Loss { cause: LossCause::Copy, is_certain })).await.ok()
 }
 
 /// The task types that have run on this thread since the last call. The first call starts recording.

@@ -22,6 +22,10 @@ use crate::service::inflight::account;
 
 /// Runs a handler on a blocking thread. If the client leaves, the handler stops at its next wait.
 pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {
+    #[cfg(feature = "sim")]
+    if crate::http::sim::HAS_INLINE_LISTS.get() {
+        return (route.handler)(request).await;
+    }
     // The body is read first, so that a slow client holds no permit.
     let body = if route.method == "GET" { None } else { Some(request.json_body().await?) };
     let (app, mut request) = (Arc::clone(&request.app), request.detach(body));
