@@ -18,6 +18,7 @@ pub mod payload;
 pub mod policies;
 pub mod process;
 pub mod profile;
+pub mod restores;
 pub mod spread;
 pub mod state;
 pub mod tour;

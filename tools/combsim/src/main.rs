@@ -9,8 +9,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use clap::{Parser, Subcommand};
+use combsim::cluster::Counts;
 use combsim::damage::{Ended, Hurt};
-use combsim::failure::Invariant;
+use combsim::failure::{Failure, Invariant};
 use combsim::history::{Broken, History};
 
 /// Runs the daemon's core over a simulated disk and judges every answer and every restart.
@@ -67,17 +68,9 @@ enum Command {
         seeds: std::ops::Range<u64>,
     },
     /// Run histories of three or five replicated nodes, with network and disk faults.
-    Cluster {
-        /// Range of seeds, excluding the end: `0..1000`.
-        #[arg(long, default_value = "0..1000", value_parser = range)]
-        seeds: std::ops::Range<u64>,
-        /// Number of threads.
-        #[arg(long, default_value_t = 2)]
-        threads: usize,
-        /// Print each event and the nodes' logs; use it with one seed.
-        #[arg(long)]
-        trace: bool,
-    },
+    Cluster(Counted),
+    /// Run histories of a shop whose daemon or cluster is restored and rolled back.
+    Restores(Counted),
     /// Write the data directory of a killed history, for upgrade tests.
     Leave {
         /// The seed.
@@ -95,6 +88,20 @@ enum Command {
     },
 }
 
+/// Histories that count their events.
+#[derive(Debug, clap::Args)]
+struct Counted {
+    /// Range of seeds, excluding the end: `0..1000`.
+    #[arg(long, default_value = "0..1000", value_parser = range)]
+    seeds: std::ops::Range<u64>,
+    /// Number of threads.
+    #[arg(long, default_value_t = 2)]
+    threads: usize,
+    /// Print each event and the nodes' logs; use it with one seed.
+    #[arg(long)]
+    trace: bool,
+}
+
 fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
     let (first, end) = text.split_once("..").ok_or("write first..end")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
@@ -109,7 +116,8 @@ fn main() -> ExitCode {
         Command::State { seeds } => state(seeds),
         Command::Effects { seeds } => effects(seeds),
         Command::Equivalence { seeds } => equivalence(seeds),
-        Command::Cluster { seeds, threads, trace } => cluster(seeds, threads, trace),
+        Command::Cluster(options) => counted(options, combsim::cluster::run),
+        Command::Restores(options) => counted(options, combsim::restores::run),
         Command::Leave { seed, dir } => leave(seed, &dir),
         Command::Seed { history, trace } => one(&history, trace),
     }
@@ -156,12 +164,12 @@ fn state(seeds: std::ops::Range<u64>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn cluster(seeds: std::ops::Range<u64>, threads: usize, trace: bool) -> ExitCode {
+fn counted(Counted { seeds, threads, trace }: Counted, run: fn(u64) -> Result<Counts, Failure>) -> ExitCode {
     if trace {
         print_log();
     }
     let (began, count) = (Instant::now(), seeds.end - seeds.start);
-    let (totals, failures) = combsim::cluster::run_many(seeds, threads);
+    let (totals, failures) = combsim::cluster::run_each(seeds, threads, run);
     for (seed, failure) in &failures {
         println!("seed {seed}: {failure}");
     }

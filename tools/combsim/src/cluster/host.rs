@@ -41,7 +41,7 @@ pub struct Host {
     pub installed_format: u16,
     /// The same for the build that was started last.
     pub(super) running_format: u16,
-    pub(super) hands: ManualClock,
+    pub(crate) hands: ManualClock,
     /// The broker that serves here, and its term.
     pub(super) broker: Option<(u64, Handle, mpsc::UnboundedReceiver<Answers>)>,
     pub(super) clock: Clock,

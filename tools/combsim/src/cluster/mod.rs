@@ -70,6 +70,10 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         cluster.compare_states()?;
         Ok(cluster.counts)
     };
+    catch_panic(history)
+}
+
+fn catch_panic(history: impl FnOnce() -> Result<Counts, Failure>) -> Result<Counts, Failure> {
     catch_unwind(AssertUnwindSafe(history))
         .unwrap_or_else(|panic| Err(Failure::new(Invariant::Panic, crate::history::said(panic.as_ref()))))
 }
@@ -77,11 +81,20 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
 /// Runs many histories. Returns the sum of their counts, and the failures by seed.
 #[must_use]
 pub fn run_many(seeds: Range<u64>, threads: usize) -> (Counts, BTreeMap<u64, Failure>) {
+    run_each(seeds, threads, run)
+}
+
+/// Like [`run_many`], for any kind of history. A panic is a failure.
+pub fn run_each(
+    seeds: Range<u64>,
+    threads: usize,
+    run: impl Fn(u64) -> Result<Counts, Failure> + Sync,
+) -> (Counts, BTreeMap<u64, Failure>) {
     let seeds = Mutex::new(seeds);
     let results = Mutex::new((Counts::new(), BTreeMap::new()));
     let work = || {
         while let Some(seed) = seeds.lock().ok().and_then(|mut seeds| seeds.next()) {
-            let result = run(seed);
+            let result = catch_panic(|| run(seed));
             let mut results = results.lock().expect("a panic of a history is caught");
             let (totals, failures) = &mut *results;
             match result {

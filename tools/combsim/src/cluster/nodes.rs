@@ -143,8 +143,13 @@ impl Cluster {
     /// # Errors
     /// A node breaks a rule of consensus, or ends without a fault.
     pub fn round(&mut self) -> Result<(), Failure> {
+        self.round_lasting(ROUND_US)
+    }
+
+    /// A round that advances the hosts' clocks by `us`. `now` counts it as an ordinary one.
+    pub(crate) fn round_lasting(&mut self, us: u64) -> Result<(), Failure> {
         self.round += 1;
-        self.hosts.iter().for_each(|host| host.hands.advance_us(ROUND_US));
+        self.hosts.iter().for_each(|host| host.hands.advance_us(us));
         for index in 0..self.hosts.len() {
             let _span = tracing::info_span!("node", index, round = self.round).entered();
             while let Some((to, packet)) = self.network.arrival(self.round) {

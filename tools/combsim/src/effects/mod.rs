@@ -4,7 +4,7 @@
 //! `workers` interleaves the steps of truthful workers, which die at random, while the daemon crashes at random disk operations.
 //! `oracle::effects` holds the provider's books and the application's database, and compares them with the ledger.
 
-mod workers;
+pub(crate) mod workers;
 
 use std::collections::BTreeSet;
 

@@ -44,7 +44,7 @@ pub(super) enum Task {
     Operate,
 }
 
-fn merged(mut base: Value, more: Value) -> Value {
+pub(crate) fn merged(mut base: Value, more: Value) -> Value {
     if let (Some(base), Value::Object(more)) = (base.as_object_mut(), more) {
         base.extend(more);
     }
@@ -55,26 +55,26 @@ fn ownership(message: &Value) -> Value {
     json!({"ownerToken": at(message, "/operation/ownerToken"), "fence": at(message, "/operation/fence")})
 }
 
-fn owner_step(message: &Value, name: &str, more: Value) -> Value {
+pub(crate) fn owner_step(message: &Value, name: &str, more: Value) -> Value {
     let step = json!({"operationId": at(message, "/operation/id"), "step": name});
     merged(merged(step, ownership(message)), more)
 }
 
 /// The decision that the latest attempt had no effect.
-fn did_not_happen(record: &Value, lookup: Option<&str>, reason: u64) -> Value {
+pub(crate) fn did_not_happen(record: &Value, lookup: Option<&str>, reason: u64) -> Value {
     json!({"operationId": at(record, "/id"), "step": "reconcile", "outcome": "did_not_happen", "reconciler": "sim",
         "reason": reason.to_string(), "lookupId": lookup, "attemptId": at(record, "/attempt/id"), "fence": at(record, "/fence")})
 }
 
-fn found(record: &Value, result: &str) -> Value {
+pub(crate) fn found(record: &Value, result: &str) -> Value {
     json!({"operationId": at(record, "/id"), "step": "found", "resultId": result, "reconciler": "sim"})
 }
 
-fn is_indeterminate(record: &Value) -> bool {
+pub(crate) fn is_indeterminate(record: &Value) -> bool {
     at(record, "/state") == "effect_indeterminate"
 }
 
-fn may_be_running(record: &Value) -> bool {
+pub(crate) fn may_be_running(record: &Value) -> bool {
     at(record, "/attempt/callBefore").is_string()
 }
 

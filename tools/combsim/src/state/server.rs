@@ -15,6 +15,40 @@ use crate::process::Process;
 /// The status and body of a response, once it has arrived.
 pub(crate) type Pending = Arc<OnceLock<(u16, Value)>>;
 
+#[derive(Clone, Debug)]
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    /// The status line and the headers.
+    pub(crate) head: String,
+    pub(crate) body: Value,
+}
+
+/// Serves a new connection on `runtime`, and returns its client. `headers` are complete lines.
+pub(crate) fn exchange(
+    runtime: &Runtime,
+    app: &Arc<App>,
+    route: &str,
+    headers: &str,
+    body: &str,
+) -> impl Future<Output = Option<Response>> + use<> {
+    let request = format!(
+        "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\
+         content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let (mut client, server) = tokio::io::duplex(1 << 20);
+    runtime.spawn(serve_one(server, Arc::clone(app)));
+    async move {
+        client.write_all(request.as_bytes()).await.ok()?;
+        let mut text = String::new();
+        client.read_to_string(&mut text).await.ok()?;
+        let (head, body) = text.split_once("\r\n\r\n")?;
+        let as_text = |_| if body.is_empty() { Value::Null } else { body.into() };
+        let body = serde_json::from_str(body).unwrap_or_else(as_text);
+        Some(Response { status: head.split(' ').nth(1)?.parse().ok()?, head: head.to_owned(), body })
+    }
+}
+
 pub(crate) struct Server {
     /// Dropped first, because the runtime waits for a listing, which waits for the process.
     pub(crate) process: Process,
@@ -61,23 +95,12 @@ impl Server {
 
     /// `headers` are complete lines.
     pub(crate) fn send_text(&self, route: &str, headers: &str, body: &str) -> Pending {
-        let request = format!(
-            "{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\
-             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let exchange = exchange(&self.runtime, &self.app, route, headers, body);
         let pending = Pending::default();
         let response = Arc::clone(&pending);
-        self.runtime.spawn(serve_one(server, Arc::clone(&self.app)));
         self.runtime.spawn(async move {
-            client.write_all(request.as_bytes()).await.ok()?;
-            let mut text = String::new();
-            client.read_to_string(&mut text).await.ok()?;
-            let (head, body) = text.split_once("\r\n\r\n")?;
-            let as_text = |_| if body.is_empty() { Value::Null } else { body.into() };
-            let body = serde_json::from_str(body).unwrap_or_else(as_text);
-            response.set((head.split(' ').nth(1)?.parse().ok()?, body)).ok()
+            let Response { status, body, .. } = exchange.await?;
+            response.set((status, body)).ok()
         });
         self.run_tasks();
         pending

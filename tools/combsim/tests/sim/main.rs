@@ -10,5 +10,6 @@ mod equivalence;
 mod mutilation;
 mod paging;
 mod power;
+mod restores;
 mod short;
 mod spares;
