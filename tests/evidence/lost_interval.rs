@@ -192,23 +192,20 @@ async fn the_problems_the_list_and_the_contract_count_the_work_in_doubt() {
 #[tokio::test]
 async fn a_local_commit_from_the_lost_interval_does_not_replace_the_step() {
     let (_daemon, desk) = isolated(json!({"localCommit": "required"})).await;
-    let ((own, confirmed), (other, attempted)) =
-        (order(&desk, "confirmed").await, order(&desk, "found").await);
-    for job in [&confirmed, &attempted] {
-        desk.take(job, "attempt", json!({"attemptId": "1"})).await;
-    }
+    let ((own, confirmed), (other, found)) = (order(&desk, "confirmed").await, order(&desk, "found").await);
+    desk.take(&confirmed, "attempt", json!({"attemptId": "1"})).await;
     desk.take(&confirmed, "confirm", json!({"resultId": "ch_1"})).await;
+    assert!(other.ack(&found, "retry").await.success);
     declare(&desk).await;
     assert_eq!(desk.refusal(confirmed.id(), "commit", &json!({})).await, "commit_before_restore");
     assert!(!own.ack(&confirmed, "completed").await.success);
     assert!(own.ack(&confirmed, "retry").await.success);
-    let confirmed = own.reserve().await;
-    desk.taken(attempted.id(), "found", &json!({"resultId": "ch_2", "reconciler": "on-call"})).await;
+    own.reserve_for(1).await;
+    desk.taken(found.id(), "found", &json!({"resultId": "ch_2", "reconciler": "on-call"})).await;
 
-    for (own, job) in [(own, confirmed), (other, attempted)] {
-        // This commit arrives while a worker that then fails has the message, so either of them may have sent it.
+    for (own, job) in [(own, confirmed), (other, found)] {
+        // No ack follows this commit, so it may be an old one.
         desk.taken(job.id(), "commit", &json!({})).await;
-        assert!(own.ack(&job, "retry").await.success);
         let again = own.reserve().await;
         assert_eq!(again.operation["localCommittedAt"], Value::Null, "{again:?}");
         desk.taken(job.id(), "commit", &json!({})).await;
