@@ -18,7 +18,7 @@ use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::Delta;
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
 use crate::format::note;
-use crate::types::{GroupId, LogTime, OperationId};
+use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
 /// The reason of an operation whose evidence was recovered without its acknowledgement.
 pub(crate) const RECOVERED: &str = "evidence recovered from the source of a restore or salvage";
@@ -132,6 +132,14 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
     if let Some(attempt) = &mut merged.attempt {
         attempt.call_before =
             attempt.call_before.min(now.plus_seconds(u64::from(contract.attempt_max_seconds)));
+    }
+    // Its contract version may be lost too. Without one, its record could not show its key and messages.
+    if merged.effect != Effect::Confirmed
+        && state.cited_version(&merged).is_none()
+        && let Some(current) = state.current_version(merged.group)
+    {
+        merged.version = current.def.version;
+        note::CITED_VERSION.set(&mut merged, &vec![current.queue_id.0, current.def.changed.0], WallTime(0));
     }
     if merged.settlement == Settlement::Intended {
         merged.settlement = Settlement::Open;

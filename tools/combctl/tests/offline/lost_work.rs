@@ -139,7 +139,7 @@ async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import()
     assert_eq!(ctl(&daemon.data(), &["salvage", salvaged.to_str().unwrap()]).status, 1);
     for desk in [restored, start_on(&salvaged, &desk)] {
         let again = desk.reserve().await;
-        assert_eq!((again.id(), again.state()), (job.id(), "effect_confirmed"));
+        assert_eq!((again.id(), again.state()), (job.id(), "acknowledged"));
         assert!(desk.ack(&again, "completed").await.success && desk.is_drained().await);
     }
 }
@@ -164,4 +164,20 @@ async fn salvage_holds_the_messages_of_a_contract_that_it_cannot_restore() {
         assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
         assert_eq!(unowned(&desk).await["held"], true);
     }
+}
+
+#[tokio::test]
+async fn held_work_shows_its_key_although_its_contract_version_is_lost() {
+    let (daemon, lane) = small("plain");
+    let desk = Desk::on(daemon.clone(), "deployed", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    lane.configure(json!({})).await;
+    let seq = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap()["seq"].to_string();
+    assert_eq!(desk.put_contract(&contract(json!({"attemptMaxSeconds": 9}))).await.json()["version"], 2);
+    desk.take(&desk.reserve().await, "attempt", json!({"attemptId": "1"})).await;
+    daemon.kill();
+    let (_guard, restored) = target();
+    assert_eq!(ctl(&daemon.data(), &["restore", restored.to_str().unwrap(), "--to-seq", &seq]).status, 0);
+    let held = unowned(&start_on(&restored, &desk)).await;
+    assert_eq!((&held["held"], &held["key"]), (&json!(true), &json!("order-1")), "{held}");
 }
