@@ -179,10 +179,7 @@ class ChainedShop(Shop):
             if order in self.books.reopened - self.books.cancelled:
                 if (record := await self.record(order))["state"] == "terminal_failure":
                     await self.combctl("operations", "reopen", record["id"], *OPERATOR)
-                replay = ("dlq", "replay", "orders", "--id", row["id"], "--scope=group", "--yes")
-                # A salvage can keep a replayed message and lose the deletion of its dead letter.
-                if "Replayed 0" in await self.combctl(*replay, statuses=(0, 1)):
-                    await self.combctl("dlq", "purge", "orders", "--transaction-id", row["transactionId"], "--yes")
+                await self.combctl("dlq", "replay", "orders", "--id", row["id"], "--scope=group", "--yes")
 
     async def undecided(self) -> dict[str, Json]:
         """The cancelled orders that the daemon has, but does not know as terminated."""
