@@ -19,6 +19,10 @@ fn superblock_of(directory: &Path) -> Option<Superblock> {
 pub(crate) fn inspect(directory: &Path) -> Option<Loss> {
     let own = superblock_of(directory)?;
     let source = match origin::read(directory) {
+        // Replacing the source is the usual way to go back, and leaves nothing to compare with.
+        Origin::CopyOf(source) if directory.canonicalize().is_ok_and(|own| own == source) => {
+            return Some(Loss::certain(LossCause::Copy));
+        }
         Origin::CopyOf(source) => superblock_of(&source),
         // The backups of older releases have no such file. Their superblock was written once, with a checkpoint.
         Origin::Unknown if own.generation == 1 && own.checkpoint > Seq(0) => None,

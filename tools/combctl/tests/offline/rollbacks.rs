@@ -94,6 +94,12 @@ async fn a_copy_holds_every_group_if_its_source_has_continued_and_otherwise_thos
     for data in [crashed.path(), outdated.path(), &outdated_backup] {
         assert_eq!(loss(&start_on(data, &desk)).await, (json!("copy"), 2));
     }
+    daemon.terminate(PATIENCE);
+    let in_place = copy(&daemon.data());
+    fs::remove_dir_all(daemon.data()).unwrap();
+    fs::rename(in_place.path(), daemon.data()).unwrap();
+    daemon.restart();
+    assert_eq!(loss(&desk).await, (json!("copy"), 2));
 }
 
 #[tokio::test]
