@@ -131,8 +131,13 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     let (reported, popped) = app.ack_and_pop(call, |claimed| asked.render(claimed)).await?;
     // `respond` adds the space for the messages, and charges it to the request.
     let mut out = Vec::with_capacity(64 + results_bytes(&acks));
-    out.extend_from_slice(b"{\"steps\":");
-    put_json(&mut out, &reported.steps.iter().map(steps::batch_result).collect::<Vec<_>>());
+    out.extend_from_slice(b"{\"steps\":[");
+    // One at a time, because a result takes more memory than its text.
+    for (index, outcome) in reported.steps.iter().enumerate() {
+        out.extend((index > 0).then_some(b','));
+        put_json(&mut out, &steps::batch_result(outcome));
+    }
+    out.push(b']');
     out.extend_from_slice(b",\"acks\":");
     put_results(&mut out, &acks, &reported.acks);
     respond(&asked, out, popped)
