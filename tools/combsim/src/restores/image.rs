@@ -91,7 +91,7 @@ impl Source {
                 let mut operations = Vec::new();
                 for record in comb::cursor::read_body(&frame.body)?.1.records() {
                     if let Record::Delta(Delta::Ledger(delta)) = record? {
-                        operations.extend(delta.operations().into_iter().cloned());
+                        operations.extend(delta.operations().iter().cloned());
                     }
                 }
                 commits.push(operations);
