@@ -256,6 +256,10 @@ impl<'a> Shipper<'a> {
             return self.write_gap(store, None, 1, 1);
         };
         if head.log != fingerprint(self.files.log) {
+            // A log that was created at this start has taken the place of that one, as it does if a mount is missing.
+            if self.shared.status.positions().0 == 1 {
+                self.note_loss();
+            }
             let cause = "the archive belongs to another log, such as the source of a restore";
             return Err(Failure::Diverged(cause.to_owned()));
         }

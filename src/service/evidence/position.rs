@@ -1,7 +1,8 @@
 //! The `Comb-Position` header, with which a worker reveals that the log has gone back in time.
 //!
-//! The value is a run, a seq and an HMAC of both under the log's id. A position of another log is thus ignored, and a client cannot
-//! invent one in order to hold the work of others.
+//! The value is a run, a seq and an HMAC of both under the log's id. A position of another log shows that this daemon has replaced
+//! that one, as an empty daemon or the source of a restore does. It cannot be verified, so it is ignored from a caller that is
+//! limited to some queues, who could otherwise invent one in order to hold the work of others.
 
 use std::sync::atomic::Ordering;
 
@@ -17,17 +18,12 @@ fn key(log: LogId) -> hmac::Key {
 }
 
 /// The position in a header, the text that is signed, and the signature.
-fn parse(header: &str) -> Option<(Position, &str, &str)> {
-    let (signed, signature) = header.rsplit_once('.')?;
+fn parse(header: &str) -> Option<(Position, &str, [u8; 32])> {
+    let (signed, hex) = header.rsplit_once('.')?;
+    let signature = base16ct::lower::decode(hex, &mut [0; 32]).ok()?.try_into().ok()?;
     let (run, seq) = signed.split_once('.')?;
     let [run, seq] = [run, seq].map(|number| u64::from_str_radix(number, 16).ok());
     Some((Position { run: WallTime(run?), seq: Seq(seq?) }, signed, signature))
-}
-
-fn is_signed(log: LogId, signed: &str, signature: &str) -> bool {
-    let mut bytes = [0; 32];
-    let signature = base16ct::lower::decode(signature, &mut bytes);
-    signature.is_ok_and(|signature| hmac::verify(&key(log), signed.as_bytes(), signature).is_ok())
 }
 
 impl Service {
@@ -40,8 +36,11 @@ impl Service {
         if (run > 0 && is_current) || self.status.format_version() < SINCE_FORMAT {
             return Ok(());
         }
-        let log = self.handle()?.log();
-        let seen = seen.filter(|(_, signed, signature)| is_signed(log, signed, signature));
+        let key = key(self.handle()?.log());
+        let is_scoped = self.caller().is_some_and(|caller| caller.scope().is_some());
+        let seen = seen.filter(|(_, signed, signature)| {
+            !is_scoped || hmac::verify(&key, signed.as_bytes(), signature).is_ok()
+        });
         if let Some(run) = self.run(CheckPosition::new(seen.map(|(seen, ..)| seen), last)).await? {
             self.status.run.store(run.0, Ordering::Release);
         }

@@ -124,8 +124,7 @@ async fn a_worker_reveals_a_rollback_even_after_its_seq_was_reused() {
             desk.partition("new").push(&format!("new-{is_run_lost}-{number}"), json!(1)).await;
         }
         restart(&daemon);
-        let forged = lost.replacen('.', ".f", 1);
-        for harmless in ["none", "", "1.2.3", &kept, &forged] {
+        for harmless in ["none", "", "1.2.3", &kept] {
             exchange(&daemon, harmless);
         }
         assert_eq!(loss(&desk).await, (Value::Null, 0));
@@ -210,4 +209,29 @@ async fn status_the_list_and_the_release_preview_count_the_work_in_doubt() {
     assert!(format!("{preview:?}").contains("37 undelivered messages"), "{preview:?}");
     cli.text(&format!("{release} --yes"));
     assert_eq!(cli.json("status")["lookupPeriod"]["cause"], "declared");
+}
+
+#[tokio::test]
+async fn a_worker_or_the_archive_reveals_that_another_log_has_taken_over() {
+    let home = TempDir::new().unwrap();
+    let archive = format!("--archive={}", home.path().join("archive").display());
+    let archived = [SMALL_FILES, &[&archive]].concat();
+    let source = Arc::new(Daemon::start(&archived));
+    let desk = shop(Arc::clone(&source)).await;
+    let position = exchange(&source, "none");
+    source.terminate(PATIENCE);
+
+    let empty = Desk { lane: lane_on(Daemon::start(&archived), &desk.lane) };
+    wait::until(async || loss(&empty).await.0 == "archive").await;
+    let empty = Desk { lane: lane_on(Daemon::start(SMALL_FILES), &desk.lane) };
+    exchange(&empty.lane.api.daemon, &position);
+    assert_eq!(loss(&empty).await.0, "worker");
+
+    let (_guard, restored) = target();
+    assert_eq!(ctl(&source.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+    let restored = start_on(&restored, &desk);
+    let position = exchange(&restored.lane.api.daemon, &position);
+    source.restart();
+    exchange(&source, &position);
+    assert_eq!(loss(&desk).await, (json!("worker"), 2));
 }
