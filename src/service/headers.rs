@@ -12,6 +12,7 @@ use super::json::put_text;
 use super::json::schema::inline_schema;
 use super::read::Message;
 use super::{Error, ErrorKind, original_id};
+use crate::broker::evidence::details::PushedAgain;
 
 const HEADERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
@@ -19,6 +20,9 @@ const NAME_BYTES_MAX: usize = 256;
 const BYTES_MAX: usize = 8192;
 /// Longer JSON is not parsed. An escape takes at most six times the size of its character.
 const SENT_BYTES_MAX: usize = 8 * BYTES_MAX;
+
+/// The header of a message that may repeat one from a lost interval.
+const IN_DOUBT: &str = "comb-in-doubt";
 
 /// The type under which schemas describe headers.
 pub(crate) enum Headers {}
@@ -70,6 +74,16 @@ fn fits_without_original_id(headers: &[u8]) -> bool {
         && original_id::split(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
 }
 
+/// What compact headers say about a lost interval.
+#[inline]
+pub(crate) fn pushed_again(headers: &[u8]) -> Option<PushedAgain> {
+    if headers.is_empty() || !str::from_utf8(headers).ok()?.contains(IN_DOUBT) {
+        return None;
+    }
+    let headers: serde_json::Value = serde_json::from_slice(headers).ok()?;
+    Some(if headers.get(IN_DOUBT)? == "step" { PushedAgain::ByStep } else { PushedAgain::ByImport })
+}
+
 /// A string that is borrowed unless it has escapes.
 #[derive(serde::Deserialize)]
 struct Part<'a>(#[serde(borrow)] Cow<'a, str>);
@@ -95,7 +109,7 @@ impl<'de> Visitor<'de> for Compactor {
             if names.contains(&name) {
                 return Err(wrong(&"duplicate name"));
             }
-            limit += usize::from(name == original_id::HEADER);
+            limit += usize::from(name == original_id::HEADER || name == IN_DOUBT);
             if names.len() == limit {
                 return Err(wrong(&"too many headers"));
             }

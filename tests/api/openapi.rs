@@ -2,11 +2,13 @@
 //! the hand-written renderers produce each of their optional fields.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use testkit::desk::Desk;
 use testkit::lane::Lane;
 use testkit::openapi::OpenApi;
+use testkit::{Daemon, SHARED};
 
 /// Together, the objects have exactly the fields of the schema.
 #[track_caller]
@@ -136,7 +138,19 @@ async fn a_redelivered_operation_renders_every_documented_field() {
     failing.ack(&due, "failed").await;
     api.ask(&format!("/api/v1/dlq/replay?queue={}", failing.lane.queue), &json!({})).await;
     let (committed, concluded) = (desk.reserve().await, failing.reserve().await);
-    assert_covers("DeliveredOperation", [&second, &committed, &due, &concluded].map(|job| &job.operation));
+
+    let restored =
+        Desk::on(Arc::new(Daemon::start(SHARED)), "schema-restore", json!({"localCommit": "required"})).await;
+    restored.lane.push(&["a"]).await;
+    let job = restored.reserve().await;
+    restored.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    restored.take(&job, "confirm", json!({"resultId": "r"})).await;
+    restored.ack(&job, "retry").await;
+    restored.lane.api.ask("/api/v1/lost-interval", &json!({"by": "on-call", "reason": "rolled back"})).await;
+    restored.lane.push(&["b"]).await;
+    let jobs = restored.reserve_all(2).await;
+    let jobs = [&second, &committed, &due, &concluded].into_iter().chain(&jobs);
+    assert_covers("DeliveredOperation", jobs.map(|job| &job.operation));
 }
 
 #[tokio::test]

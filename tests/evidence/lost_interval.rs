@@ -240,3 +240,49 @@ async fn an_old_timer_is_held_under_a_contract_that_is_created_later() {
         assert_eq!(desk.reserve().await.state(), "effect_indeterminate");
     }
 }
+
+#[tokio::test]
+async fn what_a_repeated_step_pushes_is_held_if_it_may_have_been_cancelled() {
+    let (daemon, charges) = isolated(json!({"localCommit": "required"})).await;
+    charges.push("order-1", json!(1)).await;
+    declare(&charges).await;
+    let job = charges.reserve().await;
+    let found = charges.taken(job.id(), "found", &json!({"resultId": "ch_1", "reconciler": "on-call"})).await;
+    assert_eq!(found["stepInDoubt"], true);
+    let payouts = Desk::on(daemon, "payouts", json!({"failureStep": "required"})).await;
+    for (desk, marked) in [(payouts, "effect_indeterminate"), (charges.partition("next"), "reserved")] {
+        let item = |id: &str, headers: Value| json!({"queue": desk.lane.queue, "partition": desk.lane.partition, "transactionId": id, "payload": 1, "headers": headers});
+        let items = [item("new", json!({})), item("again", json!({"comb-in-doubt": "step"}))];
+        assert_eq!(desk.lane.api.post("/api/v1/push", &json!({"items": items})).await.status, 201);
+        let jobs = desk.reserve_all(2).await;
+        assert_eq!([jobs[0].state(), jobs[1].state()], ["reserved", marked]);
+    }
+}
+
+#[tokio::test]
+async fn ending_the_period_early_leaves_earlier_work_protected() {
+    let (_daemon, desk) = isolated(json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    declare(&desk).await;
+    let added = Desk { lane: desk.lane.group("added") };
+    let end = async || assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], true);
+    end().await;
+    assert_eq!(added.put_contract(&contract(json!({}))).await.status, 200);
+    let job = added.reserve().await;
+    assert_eq!(job.state(), "effect_indeterminate");
+    added.taken(job.id(), "found", &json!({"resultId": "ch_1", "reconciler": "on-call"})).await;
+    end().await;
+    release(&desk).await;
+    assert!(desk.reserve().await.operation["lookupFirst"].is_object());
+}
+
+#[tokio::test]
+async fn messages_that_leave_without_a_delivery_are_no_longer_counted() {
+    let (_daemon, desk) = isolated(json!({})).await;
+    desk.lane.push(&["a", "b"]).await;
+    assert_eq!(declare(&desk).await["groups"][0]["undeliveredInDoubt"], 2);
+    let Lane { api, queue, group, .. } = &desk.lane;
+    let seek = json!({"toEnd": true, "skip": true});
+    api.ask(&format!("/api/v1/consumer-groups/{group}/queues/{queue}/seek"), &seek).await;
+    assert_eq!(desk.contract().await["undeliveredInDoubt"], 0);
+}

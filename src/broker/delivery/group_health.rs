@@ -49,7 +49,11 @@ pub(crate) struct ListGroupHealth {
 }
 
 impl ListGroupHealth {
-    fn list_groups(&mut self, cx: &Staging<'_, impl Journal>, dispatcher: &Dispatcher) -> Result<(), Wait> {
+    fn list_groups(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        dispatcher: &Dispatcher,
+    ) -> Result<(), Wait> {
         let end = self.remaining.unwrap_or(usize::MAX).min(cx.state.groups.len());
         let start = *self.remaining.insert(end.saturating_sub(ROWS_PER_STEP));
         self.groups.reserve(end);
@@ -68,13 +72,24 @@ impl ListGroupHealth {
                 events: if has_ledger { meter.events.counts().collect() } else { Vec::new() },
                 indeterminate: 0,
                 held: 0,
-                undelivered_in_doubt: cx.state.ledger.contract(*id).map_or(0, |_| undelivered(cx.state, *id)),
+                undelivered_in_doubt: 0,
                 uncommitted: 0,
                 unconcluded: 0,
                 overdue: 0,
                 serialized_backlog: dispatcher.serialized_backlog(cx, queue, group),
             };
             self.groups.insert(*id, health);
+        }
+        for at in start..end {
+            let id = cx
+                .state
+                .groups
+                .get_index(at)
+                .map(|(id, _)| *id)
+                .filter(|id| cx.state.ledger.contract(*id).is_some());
+            if let Some((id, health)) = id.and_then(|id| Some((id, self.groups.get_mut(&id)?))) {
+                health.undelivered_in_doubt = undelivered(cx.state, id);
+            }
         }
         if start > 0 { Err(Wait::Yield) } else { Ok(()) }
     }

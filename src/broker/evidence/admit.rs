@@ -169,10 +169,17 @@ impl EvidenceKeeper {
                 done.push(admitted(&operation, None, true));
                 continue;
             }
-            let is_counted = at.is_none() && waiting::is_counted(cx.state, group, message)?;
+            // An operation from the source of a restore lists its messages as passed.
+            let is_counted = place.is_none_or(|place| place == Place::Passed)
+                && waiting::is_counted(cx.state, group, message)?;
             // A listed message can be in doubt too, if a new version of the contract has put its group in doubt.
             if (at.is_none() && check_unlisted(cx, &mut operation, message))
-                || doubt_if_restored(cx, &mut operation, message)?
+                || doubt_if_restored(
+                    cx,
+                    &mut operation,
+                    message,
+                    details.pushed_again.filter(|_| at.is_none()),
+                )?
             {
                 seen.is_owner = None;
             }

@@ -19,6 +19,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::contract_options::ContractOptions;
+use crate::format::attribute::lost_interval::SINCE_FORMAT;
 use crate::format::contract::Contract;
 use crate::format::ledger::{Effect, Operation, Place, Settlement};
 use crate::format::note::{self, Event};
@@ -111,7 +112,10 @@ impl EvidenceKeeper {
             local_commit::require(&mut next);
         }
         let is_looked_up = matches!(request.action, Action::Found { .. }) || request.lookup.is_some();
-        if is_confirmed_now && is_looked_up && seconds_since_restore(cx.view()).is_some() {
+        if is_confirmed_now
+            && (held::is_held(operation) || (is_looked_up && seconds_since_restore(cx.view()).is_some()))
+            && cx.allows_format(SINCE_FORMAT)
+        {
             stale_commit::note_found(Arc::make_mut(&mut next));
         }
         // If the contract requires the step anyway, only an operation that fails needs the note.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::period;
+use super::lost_interval::waiting::undelivered;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use super::{privacy, relay};
@@ -45,7 +46,8 @@ impl Release {
                 let event = Event { subject: cx.subject().unwrap_or_default().into(), ..event };
                 let mut released = held::release(known, event);
                 relay::settle(&mut released, cx.moment());
-                ledger_room(cx, record_bytes(&released))?;
+                ledger_room(cx, record_bytes(&released) + DELTA_BYTES)?;
+                period::extend(cx);
                 stage_operation(cx, Arc::new(released));
                 self.released += 1;
             }
@@ -78,7 +80,7 @@ impl Task for Release {
         // The mark goes first, so that no admission adds an operation behind the scan.
         ledger_room(cx, 3 * DELTA_BYTES)?;
         let mark = LostInterval::key(group.queue, &group.name);
-        if cx.state.attributes.get::<LostInterval>(mark).is_some() {
+        if undelivered(cx.state, self.group) > 0 {
             period::extend(cx);
         }
         cx.remove_attribute::<LostInterval>(mark);

@@ -15,6 +15,7 @@ use crate::types::WallTime;
 
 const UNDELIVERED: [u64; 1] = [0];
 const DELIVERED: [u64; 1] = [1];
+const WITHDRAWN: [u64; 1] = [2];
 
 fn has_waiting_message(operation: &Operation) -> bool {
     operation.deliveries.iter().rev().any(|known| known.place == Place::Waiting)
@@ -22,12 +23,12 @@ fn has_waiting_message(operation: &Operation) -> bool {
 
 /// Call it for each operation that the ledger has when a loss is recorded.
 pub(in crate::broker) fn expect_delivery(operation: &mut Operation) {
-    if local_commit::is_awaited(operation) && has_waiting_message(operation) {
+    if local_commit::is_awaited(operation) {
         COMMIT_IN_DOUBT.set(operation, &UNDELIVERED, WallTime(0));
     }
 }
 
-/// Call it when a lookup has found a result that may be from the lost interval.
+/// Call it when a lookup or an operator has found a result that may be from the lost interval.
 pub(in crate::broker) fn note_found(operation: &mut Operation) {
     if local_commit::is_awaited(operation) {
         COMMIT_IN_DOUBT.set(operation, &DELIVERED, WallTime(0));
@@ -36,11 +37,12 @@ pub(in crate::broker) fn note_found(operation: &mut Operation) {
 
 /// Call it when a message is delivered whose operation has the note.
 pub(in crate::broker) fn note_delivery(operation: &mut Operation) {
-    if Standing::of(operation).is_settled() {
-        COMMIT_IN_DOUBT.remove(operation);
-    } else if note::LOCAL_COMMIT.is_on(operation) {
+    if Standing::of(operation).is_settled() || COMMIT_IN_DOUBT.get(operation) == Some(WITHDRAWN) {
+        return;
+    }
+    if note::LOCAL_COMMIT.is_on(operation) {
         note::LOCAL_COMMIT.remove(operation);
-        COMMIT_IN_DOUBT.remove(operation);
+        COMMIT_IN_DOUBT.set(operation, &WITHDRAWN, WallTime(0));
     } else {
         COMMIT_IN_DOUBT.set(operation, &DELIVERED, WallTime(0));
     }

@@ -76,7 +76,7 @@ pub(crate) const FAILURE_STEP: Note<()> = Note::new("\0failure_step");
 /// Since format version 6: a restore holds an operation whose outcome was unknown (0) or that awaited its failure step (1).
 pub(crate) const HELD: Note<[u64; 1]> = Note::new("\0held");
 
-/// Since format version 6: a worker may report a local commit from a lost interval. 1 if a message was delivered since, else 0.
+/// Since format version 6: a worker may report a local commit from a lost interval. See `stale_commit` for the values.
 pub(crate) const COMMIT_IN_DOUBT: Note<[u64; 1]> = Note::new("\0commit_in_doubt");
 
 /// The value of a note.

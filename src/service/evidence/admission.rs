@@ -25,7 +25,7 @@ use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::encryption::Keyring;
 use crate::format::id_hash;
 use crate::service::inflight::Charge;
-use crate::service::{Error, Service, read};
+use crate::service::{Error, Service, headers, read};
 use crate::types::Offset;
 
 /// Payload bytes that are hashed on the spot. More are hashed where they hold up no other request.
@@ -213,7 +213,11 @@ fn admissions(
             read::entries(keys, piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
                 let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
-                let (intent, details) = reader.read(&Asking { partition, offset, transaction_id, payload });
+                let (intent, mut details) =
+                    reader.read(&Asking { partition, offset, transaction_id, payload });
+                if let Some(by) = headers::pushed_again(entry.headers) {
+                    details.get_or_insert_default().pushed_again = Some(by);
+                }
                 if let Some(details) = details {
                     all_details.resize_with(admissions.len(), MessageDetails::default);
                     all_details.push(details);

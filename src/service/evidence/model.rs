@@ -216,6 +216,9 @@ pub(crate) struct Progress {
     /// The operation is complete only with a local commit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_commit_required: Option<bool>,
+    /// The step before that commit may have run in an interval that a restore lost. Give what it pushes the header `comb-in-doubt: step`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) step_in_doubt: Option<bool>,
     /// When a worker or operator reported that the application has stored the result.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_committed_at: Option<Timestamp>,

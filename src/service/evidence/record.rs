@@ -192,6 +192,8 @@ fn progress(view: &OperationView) -> Progress {
         evidence: operation.evidence.as_ref().map(|known| evidence(view, known)),
         reason: text(&operation.reason),
         local_commit_required: note::COMMIT_REQUIRED.is_on(operation).then_some(true),
+        step_in_doubt: (note::COMMIT_IN_DOUBT.is_on(operation) && local_commit::is_missing(operation))
+            .then_some(true),
         local_committed_at: note::LOCAL_COMMIT.time(operation).and_then(time),
         local_commit_failures: Some(local_commit::failures(operation)).filter(|count| *count > 0),
         failure_step_due: failure_step::is_missing(operation).then_some(true),

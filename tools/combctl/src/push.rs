@@ -25,6 +25,7 @@ use crate::directory::Directory;
 use crate::export::{Order, ProgressFile, Selection, each_message};
 use crate::failure::Failure;
 use crate::headers::Headers;
+use crate::import_guard::ImportGuard;
 use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
@@ -34,7 +35,6 @@ use crate::ndjson::Lines;
 use crate::output::Output;
 use crate::progress::Progress;
 use crate::repeats::Repeats;
-use crate::replayed::Replayed;
 
 /// Maximum size of a request with more than one message, until the target rejects one as too large.
 const REQUEST_BYTES: usize = 4 << 20;
@@ -100,7 +100,7 @@ struct Pusher<'a> {
     stored: u64,
     duplicates: u64,
     conflicts: Conflicts,
-    replayed: Replayed,
+    guard: ImportGuard,
 }
 
 impl<'a> Pusher<'a> {
@@ -124,6 +124,7 @@ impl<'a> Pusher<'a> {
             destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
         Ok(Pusher {
             target,
+            guard: ImportGuard::new(destination.client()),
             destination,
             keys: keys.load()?,
             decrypted_into: HashSet::new(),
@@ -141,7 +142,6 @@ impl<'a> Pusher<'a> {
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
-            replayed: Replayed::default(),
         })
     }
 
@@ -179,7 +179,7 @@ impl<'a> Pusher<'a> {
             is_ambiguous: is_repeat && !keeps_id,
             place,
         };
-        self.replayed.restore_id(self.destination.client(), line, &mut item);
+        self.guard.prepare(line, &mut item);
         let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
             self.read_place = Some(item.place);
@@ -362,7 +362,7 @@ pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<
     let target =
         Target { to: None, to_data, into: None, rate: None, batch: Some(1000), stored: Stored::default() };
     let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message")?;
-    pusher.replayed.is_all_contracted = true;
+    pusher.guard.is_all_contracted = true;
     pusher.add_file(open(file)?, 0)?;
     pusher.conflicts.report(pusher.unit);
     Ok(())

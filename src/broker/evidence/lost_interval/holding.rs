@@ -35,8 +35,13 @@ pub(in crate::broker) fn is_holding(state: &State) -> bool {
 /// A copy that may only have been moved must not stop every group. Lookups prevent a second effect, so it holds only the groups
 /// with a failure step: they cancel work, and no lookup can see that.
 pub(super) fn holds_group(state: &State, period: &LookupPeriod, group: GroupId) -> bool {
+    let has_contract = state.ledger.contract(group).is_some_and(|bound| bound.current().is_some());
+    (period.is_certain && has_contract) || has_failure_step(state, group)
+}
+
+pub(super) fn has_failure_step(state: &State, group: GroupId) -> bool {
     let contract = state.ledger.contract(group).and_then(|bound| bound.current());
-    contract.is_some_and(|def| period.is_certain || state.contract_options(def).failure_step)
+    contract.is_some_and(|def| state.contract_options(def).failure_step)
 }
 
 impl EvidenceKeeper {

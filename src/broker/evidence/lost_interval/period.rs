@@ -32,11 +32,12 @@ pub(super) fn latest(state: &State) -> Option<LookupPeriod> {
 
 /// The period, unless it has ended.
 pub(super) fn current(cx: View<'_>) -> Option<LookupPeriod> {
-    latest(cx.state).filter(|period| match period.phase {
-        PeriodPhase::Recorded | PeriodPhase::Holding => true,
-        PeriodPhase::Running => cx.now < period.ends,
-        PeriodPhase::Ended => false,
-    })
+    unexpired(cx).filter(|period| period.phase != PeriodPhase::Ended)
+}
+
+/// The period, even if an operator has ended it early. That ends the lookups, but not the doubt about earlier work.
+pub(super) fn unexpired(cx: View<'_>) -> Option<LookupPeriod> {
+    latest(cx.state).filter(|period| period.phase.is_unfinished() || cx.now < period.ends)
 }
 
 /// The age of the period in whole seconds, while workers have to look up before they run anything.
@@ -91,16 +92,19 @@ pub(super) fn begin(
     Ok(period)
 }
 
-/// Makes the period last for at least about a week from now, unless an operator has ended it. Takes `DELTA_BYTES`.
+/// Makes the period last for at least about a week from now, even if an operator has ended it. Takes `DELTA_BYTES`.
 ///
 /// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
 /// that was.
 pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
-    if let Some(period) = latest(cx.state).filter(|period| period.phase == PeriodPhase::Running)
-        && period.ends < cx.now.plus_us(LENGTH_US - DAY_US)
-    {
-        cx.set_attribute(Owner::Log, LookupPeriod { ends: cx.now.plus_us(LENGTH_US), ..period });
+    let Some(period) = latest(cx.state).filter(|period| !period.phase.is_unfinished()) else { return };
+    if period.phase == PeriodPhase::Ended {
+        tracing::warn!("the lookup period begins again, because held work continues");
+    } else if period.ends >= cx.now.plus_us(LENGTH_US - DAY_US) {
+        return;
     }
+    let ends = period.ends.max(cx.now.plus_us(LENGTH_US));
+    cx.set_attribute(Owner::Log, LookupPeriod { phase: PeriodPhase::Running, ends, ..period });
 }
 
 /// A sign that the log has lost commits.

@@ -70,7 +70,7 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
                 group: Arc::clone(&group.name),
                 since,
                 operations: 0,
-                undelivered: undelivered(state, *id),
+                undelivered: 0,
             }
         })
     };
@@ -88,6 +88,7 @@ impl Task for ShowLoss {
         let LossReport { period, groups } = &mut self.report;
         if let Some(query) = self.query.take() {
             *groups = held_groups(cx, &query);
+            groups.iter_mut().for_each(|group| group.undelivered = undelivered(cx.state, group.id));
         }
         if let Some(last) = self.counted.as_mut().filter(|_| !groups.is_empty()) {
             let mut unknown = cx.state.ledger.unknown_after(*last);

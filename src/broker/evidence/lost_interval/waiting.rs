@@ -7,8 +7,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::holding::holds_group;
+use super::holding::{has_failure_step, holds_group};
 use super::period;
+use crate::broker::evidence::details::PushedAgain;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
@@ -31,13 +32,17 @@ pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 /// Puts the messages of a group that were created up to `since` in doubt, and counts them.
 pub(super) fn mark_group(cx: &mut Staging<'_, impl Journal>, id: GroupId, since: WallTime) {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return };
-    let all = (id, PartitionId(0), Offset(0))..=(id, PartitionId(u64::MAX), Offset(u64::MAX));
-    let delivered = cx.state.ledger.places().range(all).count() as u64;
-    let timers =
-        cx.state.queues.get(&group.queue).map_or(0, |queue| pending_timers(cx.state, &queue.name, since));
-    let messages = backlog(cx.state, &group).saturating_sub(delivered) + timers;
+    let messages = without_operation(cx.state, &group, since);
     cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
     set_undelivered(cx, id, Undelivered { messages, counted_at: cx.state.last_stamp });
+}
+
+/// The waiting messages of a group that have no operation, and the timers of its queue that were set up to `since`.
+fn without_operation(state: &mut State, group: &Group, since: WallTime) -> u64 {
+    let all = (group.id, PartitionId(0), Offset(0))..=(group.id, PartitionId(u64::MAX), Offset(u64::MAX));
+    let delivered = state.ledger.places().range(all).count() as u64;
+    let timers = state.queues.get(&group.queue).map_or(0, |queue| pending_timers(state, &queue.name, since));
+    backlog(state, group).saturating_sub(delivered) + timers
 }
 
 fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Undelivered) {
@@ -49,12 +54,12 @@ fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Un
 
 /// Whether the period holds the earlier work of a group under its present contract.
 pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: GroupId) -> bool {
-    period::current(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
+    period::unexpired(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
 }
 
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
 pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, id: GroupId) {
-    let Some((period, group)) = period::current(cx.view()).zip(cx.state.groups.get(&id)) else { return };
+    let Some((period, group)) = period::unexpired(cx.view()).zip(cx.state.groups.get(&id)) else { return };
     let Some(queue) = cx.state.queues.get(&group.queue) else { return };
     let starts_later = matches!(group.start, StartPolicy::From(start) if start > period.since);
     // An old timer can store its message at any time, and can create the queue by that.
@@ -62,8 +67,15 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, i
         cx.state.attributes.count::<RestoredTimers>() > 0
             || pending_timers(cx.state, &queue.name, period.since) > 0
     };
-    if is_covered(cx, id) && ((queue.created <= period.since && !starts_later) || has_timers()) {
+    if !is_covered(cx, id) {
+        return;
+    }
+    if (queue.created <= period.since && !starts_later) || has_timers() {
         mark_group(cx, id, period.since);
+    } else if has_failure_step(cx.state, id) {
+        // It has no earlier messages, but a step that is repeated may push some again.
+        let key = LostInterval::key(group.queue, &group.name);
+        cx.set_attribute(key, LostInterval(period.since));
     }
 }
 
@@ -101,17 +113,18 @@ pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> 
 }
 
 /// An upper bound on the messages and timers of a group that will be held when they are delivered.
-pub(in crate::broker) fn undelivered(state: &State, group: GroupId) -> u64 {
-    let count =
-        lost_since(state, group).and_then(|_| state.attributes.get::<Undelivered>(Owner::Group(group)));
-    count.map_or(0, |count| count.messages)
+pub(in crate::broker) fn undelivered(state: &mut State, id: GroupId) -> u64 {
+    let counted = lost_since(state, id).zip(state.attributes.get::<Undelivered>(Owner::Group(id)).copied());
+    let Some(((since, count), group)) = counted.zip(state.groups.get(&id).cloned()) else { return 0 };
+    // Messages also leave without a delivery, as by a seek, retention or a cancellation.
+    count.messages.min(without_operation(state, &group, since))
 }
 
 /// The time up to which the timers of a queue are in doubt. During the period, the queue or its contract may be yet to come.
 pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<WallTime> {
     let owner = cx.state.queue_named(queue).map(|queue| Owner::Queue(queue.id));
     let marks = owner.into_iter().flat_map(|owner| cx.state.attributes.of::<LostInterval>(owner));
-    marks.map(|(_, lost)| lost.0).chain(period::current(cx).map(|period| period.since)).max()
+    marks.map(|(_, lost)| lost.0).chain(period::unexpired(cx).map(|period| period.since)).max()
 }
 
 /// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
@@ -170,17 +183,21 @@ pub(in crate::broker::evidence) fn note_delivered(
     }
 }
 
-/// Holds an operation if this message was waiting during a lost interval. Returns whether it did.
+/// Holds an operation if this message was waiting during a lost interval, or may repeat one from it. Returns whether it did.
 pub(in crate::broker::evidence) fn doubt_if_restored(
     cx: &Staging<'_, impl Journal>,
     operation: &mut Arc<Operation>,
     message: &Admission,
+    pushed_again: Option<PushedAgain>,
 ) -> Result<bool, Wait> {
     let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
     let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
         unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
-    let is_in_doubt = is_open && was_waiting(cx.state, message, since)?;
+    // Lookups suffice for the push of a step, unless its work may have been cancelled.
+    let is_repeat = pushed_again
+        .is_some_and(|by| by == PushedAgain::ByImport || has_failure_step(cx.state, operation.group));
+    let is_in_doubt = is_open && (is_repeat || was_waiting(cx.state, message, since)?);
     if is_in_doubt {
         held::hold(Arc::make_mut(operation), cx.moment());
     }

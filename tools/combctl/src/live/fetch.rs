@@ -77,7 +77,7 @@ pub(crate) fn read<'a>(
     // An export has the original id of a replayed message in its stored form, so that an import keeps it.
     for record in entries.iter_mut().flat_map(|entry| &mut entry.records) {
         record.headers.extend(
-            record.original_transaction_id.take().map(|id| (crate::replayed::ORIGINAL_ID.to_owned(), id)),
+            record.original_transaction_id.take().map(|id| (crate::import_guard::ORIGINAL_ID.to_owned(), id)),
         );
     }
     Ok(entries)

@@ -25,6 +25,14 @@ pub(super) fn period(client: &Client) -> Value {
     client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
 }
 
+/// The queues with a group that is not released, if there are any or a lookup period runs.
+pub(crate) fn held_queues(client: &Client) -> Option<Vec<String>> {
+    let report: Value = client.get(&route()).ok()?;
+    let queues: Vec<_> =
+        rows(&report["groups"]).iter().map(|row| print::text(&row["queue"]).to_owned()).collect();
+    (!queues.is_empty() || !report["lookupPeriod"].is_null()).then_some(queues)
+}
+
 /// A sentence about a lookup period, or nothing for null.
 pub(super) fn describe(period: &Value) -> String {
     if period.is_null() {
@@ -77,9 +85,12 @@ pub(super) fn declare(session: &Session, by: &str, reason: &str, confirm: Confir
 pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> {
     let Session { client, output } = session;
     let affected: Value = client.get(&route())?;
-    let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed or released \
-                  from now on";
+    let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed from now on";
     let (period, held) = (&affected["lookupPeriod"], print::table(HELD, rows(&affected["groups"])));
+    let has_work = |row: &Value| number(&row["heldOperations"]) + number(&row["undeliveredInDoubt"]) > 0;
+    if rows(&affected["groups"]).iter().any(has_work) {
+        warn("work is still held; the period begins again when that work continues");
+    }
     let (details, confirm) = (print::sections(&[describe(period), held]), confirm.only_if(!period.is_null()));
     confirm.run(session, Plan { action: action.into(), details, affected }, || {
         let response = client.change(Method::DELETE, &route(), "")?;
@@ -104,7 +115,9 @@ pub(super) fn release(
         count(undelivered, "undelivered message")
     );
     let repeats = match period(client).is_null() {
-        true => "There is no lookup period, so every effect that was not reconciled is repeated.",
+        true => {
+            "The lookup period begins again if this restore had one. Otherwise every effect that was not reconciled is repeated."
+        }
         false => {
             "Workers look up each effect first. A worker without a lookup, or with a library before 0.5.0, repeats every effect \
              that was not reconciled."

@@ -23,7 +23,7 @@ mod groups;
 mod input;
 mod kv;
 mod locks;
-mod lost_interval;
+pub(crate) mod lost_interval;
 pub(crate) mod members;
 mod messages;
 mod migrate;

@@ -141,6 +141,7 @@ async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import()
         let again = desk.reserve().await;
         assert_eq!((again.id(), again.state()), (job.id(), "acknowledged"));
         assert!(desk.ack(&again, "completed").await.success && desk.is_drained().await);
+        assert_eq!(desk.contract().await["undeliveredInDoubt"], 0);
     }
 }
 
@@ -180,4 +181,21 @@ async fn held_work_shows_its_key_although_its_contract_version_is_lost() {
     assert_eq!(ctl(&daemon.data(), &["restore", restored.to_str().unwrap(), "--to-seq", &seq]).status, 0);
     let held = unowned(&start_on(&restored, &desk)).await;
     assert_eq!((&held["held"], &held["key"]), (&json!(true), &json!("order-1")), "{held}");
+}
+
+#[tokio::test]
+async fn lost_pushes_that_are_replayed_before_the_release_are_held() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "resent", json!({})).await;
+    let (_guard, copy) = target();
+    assert_eq!(ctl(&daemon.data(), &["backup", copy.to_str().unwrap()]).status, 0);
+    desk.push("order-1", json!(1)).await;
+    daemon.kill();
+    let restored = start_on(&copy, &desk);
+    let replay =
+        || ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to", &restored.lane.api.daemon.url()]);
+    assert!(replay().error.contains("held too"));
+    assert_eq!(unowned(&restored).await["held"], true);
+    Cli::of(&restored.lane).text("contracts release Q G --reason checked --by on-call --yes");
+    assert!(replay().error.contains("declare-restore"));
 }
