@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::period;
-use super::lost_interval::waiting::undelivered;
+use super::lost_interval::waiting::{lost_since, undelivered};
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use super::{privacy, relay};
@@ -80,7 +80,9 @@ impl Task for Release {
         // The mark goes first, so that no admission adds an operation behind the scan.
         ledger_room(cx, 3 * DELTA_BYTES)?;
         let mark = LostInterval::key(group.queue, &group.name);
-        if undelivered(cx.state, self.group) > 0 {
+        // An older release did not count the undelivered messages.
+        let is_uncounted = period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some();
+        if is_uncounted || undelivered(cx.state, self.group) > 0 {
             period::extend(cx);
         }
         cx.remove_attribute::<LostInterval>(mark);

@@ -26,7 +26,7 @@ const LOST_US_MAX: u64 = 83 * DAY_US;
 const SAME_LOSS_US: u64 = 60 * 1_000_000;
 
 /// The latest period, even if it has ended.
-pub(super) fn latest(state: &State) -> Option<LookupPeriod> {
+pub(in crate::broker::evidence) fn latest(state: &State) -> Option<LookupPeriod> {
     (state.attributes.count::<LookupPeriod>() > 0).then(|| state.attributes.get(Owner::Log).copied())?
 }
 
@@ -97,9 +97,19 @@ pub(super) fn begin(
 /// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
 /// that was.
 pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
-    let Some(period) = latest(cx.state).filter(|period| !period.phase.is_unfinished()) else { return };
+    // An older release held work without a period.
+    let none = || LookupPeriod {
+        phase: PeriodPhase::Ended,
+        began: cx.now,
+        began_at: cx.moment(),
+        ..recorded(cx.state, Loss { cause: LossCause::Restore, is_certain: false })
+    };
+    let period = latest(cx.state).unwrap_or_else(none);
+    if period.phase.is_unfinished() || !cx.allows_format(SINCE_FORMAT) {
+        return;
+    }
     if period.phase == PeriodPhase::Ended {
-        tracing::warn!("the lookup period begins again, because held work continues");
+        tracing::warn!("a lookup period begins, because held work continues");
     } else if period.ends >= cx.now.plus_us(LENGTH_US - DAY_US) {
         return;
     }

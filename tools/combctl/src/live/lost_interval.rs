@@ -116,7 +116,7 @@ pub(super) fn release(
     );
     let repeats = match period(client).is_null() {
         true => {
-            "The lookup period begins again if this restore had one. Otherwise every effect that was not reconciled is repeated."
+            "No lookup period is running. A daemon before 0.5.0 begins none, so it repeats every effect that was not reconciled."
         }
         false => {
             "Workers look up each effect first. A worker without a lookup, or with a library before 0.5.0, repeats every effect \

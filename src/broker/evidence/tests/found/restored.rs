@@ -12,6 +12,8 @@ use crate::broker::operation::local_commit;
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::AckStatus;
 use crate::broker::tests::bench::{named, pop};
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::LookupPeriod;
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::types::WallTime;
@@ -132,6 +134,16 @@ fn the_lookup_period_ends_after_a_week_and_a_late_release_extends_it() {
     world.pass(2 * DAY);
     release(&mut world);
     assert_eq!(age(&world), None);
+}
+
+#[test]
+fn work_that_an_older_release_has_held_begins_a_period_when_it_continues() {
+    let mut world = backup();
+    restore(&mut world, Vec::new());
+    world.bench.core.with(|cx, _| cx.remove_attribute::<LookupPeriod>(Owner::Log));
+    assert_eq!(seconds_since_restore(world.bench.core.view()), None);
+    release(&mut world);
+    assert_eq!(seconds_since_restore(world.bench.core.view()), Some(0));
 }
 
 #[test]
