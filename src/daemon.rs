@@ -59,6 +59,8 @@ const TASKS_PER_POLL: u32 = 255;
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
 /// Maximum time that a start waits for the archive to show whether the log has gone back in time.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(5);
+/// A copy that is older than this is recognized even if it overwrites the files of a crashed daemon.
+const ORIGIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between status reports to the service manager.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -125,7 +127,7 @@ where
         return ExitCode::from(EXIT_CONFIGURATION);
     }
     let Some(prepared) = Prepared::load(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
-    run_to_end(settings.config.http.workers, live(settings, prepared, start))
+    run_to_end(&settings.config.clone(), live(settings, prepared, start))
 }
 
 /// Runs the daemon to its end: as a cluster node if `cluster.address` is set, and otherwise as a single node.
@@ -141,7 +143,7 @@ pub fn run_node(settings: Settings, options: BrokerOptions) -> ExitCode {
         });
     };
     let Some(prepared) = Prepared::load(&settings) else { return ExitCode::from(EXIT_CONFIGURATION) };
-    run_to_end(settings.config.http.workers, cluster::live(settings, cluster, options, prepared))
+    run_to_end(&settings.config.clone(), cluster::live(settings, cluster, options, prepared))
 }
 
 /// What a start reads before it opens a port or the data directory.
@@ -162,9 +164,9 @@ impl Prepared {
     }
 }
 
-fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError>>) -> ExitCode {
+fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonError>>) -> ExitCode {
     keep_large_blocks_apart();
-    let mut runtime = match workers as usize {
+    let mut runtime = match config.http.workers as usize {
         // One thread needs no queue that others take work from.
         1 => {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -181,6 +183,7 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
+            runtime.spawn(renew_origin(config.data.clone()));
             let ended = runtime.block_on(life);
             // Whatever still runs was given its time.
             runtime.shutdown_background();
@@ -190,6 +193,7 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
     };
     match ended {
         Ok(Ended::Cleanly) => {
+            origin::renew(&config.data);
             info!("stopped");
             ExitCode::SUCCESS
         }
@@ -201,6 +205,14 @@ fn run_to_end(workers: u32, life: impl Future<Output = Result<Ended, DaemonError
             error!(%error, "the daemon failed to start");
             ExitCode::FAILURE
         }
+    }
+}
+
+async fn renew_origin(data: std::path::PathBuf) {
+    loop {
+        tokio::time::sleep(ORIGIN_INTERVAL).await;
+        let data = data.clone();
+        let _ = tokio::task::spawn_blocking(move || origin::renew(&data)).await;
     }
 }
 

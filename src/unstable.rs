@@ -5,6 +5,7 @@ pub use crate::archive::tiering::offline::{
 };
 #[cfg(feature = "sim")]
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
+pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::usage::Tally;
 pub use crate::engine::recovery::redo::Redo;

@@ -1,12 +1,12 @@
 //! The file `ORIGIN`, which shows whether a data directory is a copy.
 //!
 //! It contains its own inode number and birth time, and the path of its directory. A copy of the file has another birth time, so
-//! it no longer describes itself. Every start replaces the file, so an older one that is written over it in place is noticed too.
+//! it no longer describes itself. A daemon replaces the file regularly, so an older one that is written over it in place is noticed too.
 //! A snapshot of a whole file system keeps both values and cannot be recognized.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -32,8 +32,9 @@ fn identity(file: &Metadata) -> (u64, u128) {
 
 pub(crate) fn read(directory: &Path) -> Origin {
     let parse = || {
-        let path = directory.join(NAME);
-        let (content, (inode, born)) = (std::fs::read(&path).ok()?, identity(&path.metadata().ok()?));
+        // One descriptor serves for both, because a daemon may replace the file meanwhile.
+        let (mut file, mut content) = (File::open(directory.join(NAME)).ok()?, Vec::new());
+        let (inode, born) = identity(&file.read_to_end(&mut content).and_then(|_| file.metadata()).ok()?);
         let mut fields = content.strip_suffix(b"\n")?.splitn(3, |byte| *byte == b' ');
         let mut number = || str::from_utf8(fields.next()?).ok()?.parse::<u128>().ok();
         let (then_inode, then_born) = (number()?, number()?);

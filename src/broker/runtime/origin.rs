@@ -57,6 +57,23 @@ pub(crate) fn adopt(directory: &Path) {
     }
 }
 
+/// Replaces the record of an original, so that an earlier copy is recognized even if it is written over the same files.
+pub(crate) fn renew(directory: &Path) {
+    if origin::read(directory) == Origin::Original {
+        adopt(directory);
+    }
+}
+
+/// If `source` is a copy, lets a new log that was made from it count as one too.
+///
+/// # Errors
+/// The file that records this cannot be written.
+pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
+    // A copy at the path of its own source is a certain loss.
+    inspect(source)
+        .map_or(Ok(()), |loss| origin::write(target, Some(if loss.is_certain { target } else { source })))
+}
+
 /// The first comparison of the log with its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ArchiveComparison {

@@ -153,6 +153,9 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
             ))
         })?;
     }
+    if restored.is_some() {
+        comb::unstable::pass_on_origin(path, target)?;
+    }
     if !rest.contracted_queues.is_empty() && restored.is_none() {
         warn(CONTRACT_LOST);
     }

@@ -235,3 +235,21 @@ async fn a_worker_or_the_archive_reveals_that_another_log_has_taken_over() {
     exchange(&source, &position);
     assert_eq!(loss(&desk).await, (json!("worker"), 2));
 }
+
+#[tokio::test]
+async fn a_copy_is_recognized_after_a_salvage_and_when_it_overwrites_its_source() {
+    let daemon = Arc::new(Daemon::start(SMALL_FILES));
+    let desk = shop(Arc::clone(&daemon)).await;
+    daemon.signal(Signal::STOP);
+    let hot = copy(&daemon.data());
+    daemon.signal(Signal::CONT);
+    daemon.terminate(PATIENCE);
+    let (_guard, salvaged) = target();
+    assert_eq!(ctl(hot.path(), &["salvage", salvaged.to_str().unwrap()]).status, 0);
+    assert_eq!(loss(&start_on(&salvaged, &desk)).await, (json!("copy"), 2));
+
+    roll_back(&daemon.data(), &hot);
+    fs::copy(hot.path().join("ORIGIN"), daemon.data().join("ORIGIN")).unwrap();
+    daemon.restart();
+    assert_eq!(loss(&desk).await, (json!("copy"), 2));
+}
