@@ -70,8 +70,9 @@ class Books(Provider):
         if action == "find":
             self.searches[subject] += 1
         elif action == "cancel" and response.status == 200:
-            self.note(f"  cancel {order}")
-            self.cancelled.add(order)
+            self.note(f"  cancel {subject}")
+            if group == "billing":
+                self.cancelled.add(order)
             if subject in self.charged:
                 self.violations.append(f"the paid order {order} is cancelled")
         return response

@@ -88,6 +88,39 @@ async def test_a_payout_that_a_confirmed_step_pushes_again_is_looked_up(shop: Ch
     assert len(await shop.operations("queue=payouts&verdict=complete")) == 10
 
 
+async def test_a_cancelled_payout_that_a_confirmed_step_pushes_again_is_held(
+    shop: ChainedShop, travel: TimeTravel
+) -> None:
+    async def are_held() -> bool:
+        assert not payouts & set(books.charged), "a cancelled payout was made"
+        records = await shop.operations("queue=payouts&state=effect_indeterminate")
+        return sum(record.get("held", False) for record in records) == len(payouts)
+
+    async def marks(queue: str) -> list[str | None]:
+        lines = (await shop.combctl("--json", "peek", queue, "--all")).splitlines()
+        return [json.loads(line).get("headers", {}).get("comb-in-doubt") for line in lines]
+
+    books, shop.paying.cancels = shop.books, True
+    await back_up_waiting_orders(shop, travel, 3)
+    payouts = {f"paying.{order}" for order in books.orders}
+    books.script |= {payout: [DECLINED] for payout in payouts}
+    await shop.start_workers()
+    await shop.wait(lambda: len(set(books.cancellations)) == 3, "the cancellations")
+    assert await marks("payouts") == [None] * 3
+    await travel.restore("waiting")
+    await shop.start_workers()
+    await shop.wait(are_held, "the payouts to be held")
+    await shop.wait(lambda: shop.operations("queue=reminders"), "a delayed message")
+    assert await marks("payouts") == ["step"] * 3
+    assert set(await marks("reminders")) == {"step"}
+    assert "paying" in await shop.groups_with_held_work()
+    # Work that is not held waits for the same time after the restore, so its payout shows that this time has passed.
+    (order,) = await shop.place(1)
+    await shop.wait(lambda: f"paying.{order}" in books.charged, "the payout of a new order")
+    assert (await marks("payouts")).count(None) == 1
+    assert await are_held()
+
+
 async def test_work_that_is_released_before_the_workers_start_is_looked_up(
     shop: ChainedShop, travel: TimeTravel
 ) -> None:

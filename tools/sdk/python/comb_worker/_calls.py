@@ -6,11 +6,12 @@ import time
 import types
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from ._errors import ConfigurationError
 from ._late import finish_later, is_at_last_await, work_behind
-from ._messages import Message, ResultId
+from ._messages import Message, Push, ResultId
 from ._threads import Job, Threads
 from ._transport import log
 
@@ -34,6 +35,7 @@ class Call:
         self.attempt = 1
         """The number of the effect's attempt, or of the delivery if no attempts are recorded."""
         self._deadline: float | None = None
+        self._is_in_doubt = False
         self._progress: Callable[[], None] = lambda: None
         self._record: Callable[[ResultId], None] | None = None
 
@@ -77,6 +79,13 @@ class Call:
 
 
 CURRENT: ContextVar[Call] = ContextVar("comb_worker.call")
+
+
+def with_doubt(push: Push) -> Push:
+    """Marks the message if it comes from a `confirmed` step that may already have run before a restore."""
+    if (handle := CURRENT.get(None)) and handle._is_in_doubt:
+        return replace(push, headers={**push.headers, "comb-in-doubt": "step"})
+    return push
 
 
 def is_async(function: Callable[..., object]) -> bool:

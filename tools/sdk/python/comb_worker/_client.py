@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 
+from ._calls import with_doubt
 from ._claim import Claim
 from ._delays import MAX_OPERATIONS, is_delayed, withdraw
 from ._errors import CombError, ConfigurationError, Rejected, check_seconds
@@ -145,7 +146,7 @@ class Client:
 
         Each shard and the delayed messages have requests of their own, so see the `results` of an error.
         """
-        if not (pushes := list(messages)):
+        if not (pushes := list(map(with_doubt, messages))):
             return []
         for push in pushes:
             if not push.transaction_id:

@@ -338,6 +338,7 @@ class EffectRunner(Subscription):
                     raise ConfigurationError("the operation requires a local commit; register a confirmed step")
                 result_id = record.get("evidence", {}).get("resultId", "")
                 handle = Call._of(message, self._terms.timeout)
+                handle._is_in_doubt = record.get("stepInDoubt", False)
                 await session.deliver(handle, function, self._decoded(message), result_id, span="confirm")
             except Exception as error:
                 log.exception("operation %s: the confirmed step failed and will be repeated", record["id"])

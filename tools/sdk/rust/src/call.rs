@@ -9,11 +9,17 @@ use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep};
 
 use crate::fault::FaultKind;
-use crate::message::{Delivery, Headers, Message};
+use crate::message::{Delivery, Headers, Message, Push};
 use crate::telemetry::Span;
 
 tokio::task_local! {
     static CURRENT: Call;
+}
+
+/// Marks the messages if the current call is in doubt. Returns `None` otherwise.
+pub(crate) fn with_doubt<T>(items: &[Push<T>]) -> Option<Vec<Push<&T>>> {
+    let is_in_doubt = CURRENT.try_with(|call| call.is_in_doubt).unwrap_or(false);
+    is_in_doubt.then(|| items.iter().map(|item| item.borrowed().header("comb-in-doubt", "step")).collect())
 }
 
 /// Why application code returned nothing.
@@ -33,6 +39,8 @@ pub struct Call {
     message: Option<Arc<Message<Box<RawValue>>>>,
     deadline: Option<Instant>,
     pub(crate) attempt: u32,
+    /// It is a `confirmed` step that may already have run before a restore.
+    pub(crate) is_in_doubt: bool,
     /// Gone when the handler has ended.
     pub(crate) progress: Weak<dyn Fn() + Send + Sync>,
     pub(crate) record: Arc<dyn Fn(String) + Send + Sync>,
@@ -51,6 +59,7 @@ impl Call {
             deadline: Instant::now().checked_add(timeout),
             message: message.map(|message| Arc::new(message.undecoded())),
             attempt: message.map_or(1, |message| message.delivery_attempt),
+            is_in_doubt: false,
             progress: Weak::<fn()>::new(),
             record: Arc::new(|result| {
                 tracing::error!(result, "not recorded; use Call::current in the handler of a running effect");

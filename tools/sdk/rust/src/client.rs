@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::call::with_doubt;
 use crate::claim::Claim;
 use crate::delays::{MAX_OPERATIONS, withdraw};
 use crate::error::{BoxError, Error};
@@ -206,6 +207,13 @@ impl Client {
         if items.iter().any(|item| item.delay.is_some() && item.at.is_some()) {
             return Err(Error::Configuration("delay and at are both set; use only one".to_owned()));
         }
+        match with_doubt(items) {
+            Some(marked) => Box::pin(self.store_traced(&marked)).await,
+            None => self.store_traced(items).await,
+        }
+    }
+
+    async fn store_traced<T: Serialize>(&self, items: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
         let span = Span::send(items);
         let result = match items.iter().any(Push::is_delayed) {
             true => Box::pin(self.store_with_delays(items, &span)).await,

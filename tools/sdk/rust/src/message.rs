@@ -331,6 +331,7 @@ pub(crate) struct Operation {
     pub(crate) anomalies: Vec<Evidence>,
     pub(crate) decided_by: Option<String>,
     pub(crate) local_commit_required: bool,
+    pub(crate) step_in_doubt: bool,
     pub(crate) local_commit_failures: usize,
     pub(crate) local_committed_at: Option<String>,
     pub(crate) failure_step_due: bool,

@@ -218,8 +218,9 @@ impl EffectRunner {
         let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
         let work = confirmed(message, result_id).map_err(|_| "cannot decode the payload")?;
         let span = Span::step("confirm", message, &self.subscription().group);
-        let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
-        result.map_err(|aborted| aborted.reason)?
+        let mut call = Call::new(Some(message), self.terms.timeout);
+        call.is_in_doubt = record.step_in_doubt;
+        call.run_in(span, None, |_| "Error", work).await.map_err(|aborted| aborted.reason)?
     }
 
     /// Runs the `confirmed` step of a confirmed operation if it is due.

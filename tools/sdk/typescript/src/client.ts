@@ -5,6 +5,7 @@ import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
 import { isDelayed, MAX_OPERATIONS, withdraw } from "./delays.js";
+import { withDoubt } from "./doubt.js";
 import { CombError, ConfigurationError, hasCode, withResults } from "./errors.js";
 import { uuid7 } from "./ids.js";
 import { type Json, stringify } from "./json.js";
@@ -140,7 +141,7 @@ export class Client {
       if (at && delaySeconds !== undefined)
         throw new ConfigurationError("delaySeconds and at are both set; pass only one");
       // A copy, because the caller may change its objects as soon as this function returns its promise.
-      const copies = { data: stringify(data), headers: { ...headers }, at: at && new Date(at) };
+      const copies = { data: stringify(data), headers: { ...withDoubt(headers) }, at: at && new Date(at) };
       return { queue, partition, transactionId, hasGeneratedId: !push.transactionId, delaySeconds, ...copies };
     });
     if (!pushes.length) return [];

@@ -4,6 +4,7 @@ import { type Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
 import { establish } from "./contract.js";
+import { runInDoubt } from "./doubt.js";
 import { ConfigurationError, Failure, hasCode, NoEffect } from "./errors.js";
 import { type Json } from "./json.js";
 import { Ledger } from "./ledger.js";
@@ -231,9 +232,8 @@ export class Effect extends Subscription<EffectOptions> {
         if (!options.confirmed)
           throw new ConfigurationError("the operation requires a local commit; add a confirmed step");
         const call = new RunningCall(session, message, this.terms.timeout);
-        await call.deliver("confirm", () =>
-          options.confirmed?.(this.decode(message), record.evidence?.resultId ?? "", call),
-        );
+        const step = () => options.confirmed?.(this.decode(message), record.evidence?.resultId ?? "", call);
+        await call.deliver("confirm", record.stepInDoubt ? () => runInDoubt(step) : step);
       } catch (error) {
         rethrowInterruption(error, session);
         session.log.error(`operation ${record.id}: the confirmed step failed and will be repeated: ${stackOf(error)}`);

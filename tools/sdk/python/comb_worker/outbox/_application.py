@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Protocol, overload
 
+from .._calls import with_doubt
 from .._errors import ConfigurationError
 from .._messages import Json, Push, random_id
 from .._tracing import creating
@@ -106,6 +107,7 @@ def add(
     name = random_id() if transaction_id is None else transaction_id
     push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})
     _check(push)
+    push = with_doubt(push)  # after the check, because this header does not count towards MAX_HEADERS
     payload, timing = _encode(data), _timers.timing(delay, at)
     if timing and len(payload) > _timers.MAX_PAYLOAD_BYTES:
         raise ConfigurationError("the data of a delayed message exceeds 1 MiB; store it elsewhere and pass a reference")
@@ -115,7 +117,7 @@ def add(
     if timing:
         values |= _timers.columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
     else:
-        values |= {"partition": partition, "headers": _encode(dict(headers)) if headers else None}
+        values |= {"partition": partition, "headers": _encode(dict(push.headers)) if push.headers else None}
     return _insert(connection, table, push, values, name)
 
 

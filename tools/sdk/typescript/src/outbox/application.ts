@@ -3,6 +3,7 @@
 import { createHash, randomBytes } from "node:crypto";
 import { types } from "node:util";
 import * as is from "../checks.js";
+import { withDoubt } from "../doubt.js";
 import { ConfigurationError } from "../errors.js";
 import { uuid7 } from "../ids.js";
 import { type Json, stringify } from "../json.js";
@@ -123,7 +124,8 @@ async function insert(client: Queryable, table: string | undefined, row: Columns
 /** Adds a message to the client's transaction, and returns its transaction id. A `Relay` publishes it. */
 export async function add(client: Queryable, queue: string, data: unknown, options: AddOptions = {}): Promise<string> {
   is.checkOptions(options, ADD);
-  const { table, partition = "Default", transactionId = uuid7(), headers, delaySeconds, at } = options;
+  const { table, partition = "Default", transactionId = uuid7(), delaySeconds, at } = options;
+  const headers = withDoubt(options.headers);
   checkNames(queue, transactionId, partition);
   if (["undefined", "function", "symbol"].includes(typeof data))
     throw new ConfigurationError("data must be a JSON value, such as null");
