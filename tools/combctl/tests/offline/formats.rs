@@ -29,7 +29,7 @@ fn attributes(data: &Path) -> BTreeSet<(&'static str, String)> {
             found.insert(("row", format!("{row:?}")));
         }
         if let Record::Attribute(record) = record
-            && !["timeline", "lost_interval"].contains(&record.name())
+            && !["timeline", "lost_interval", "lookupPeriod"].contains(&record.name())
         {
             found.insert((record.name(), format!("{record:?}")));
         }

@@ -206,7 +206,7 @@ async fn a_replay_goes_no_faster_than_it_may() {
     assert_eq!(to.partition("one").ids().await, ["one-0", "one-1", "one-2", "one-3"]);
 }
 
-/// Takes one request, and answers it with this or nothing. Returns its body.
+/// Takes one push, and answers it with this or nothing. Returns its body. A request without a body gets 404.
 fn answer(listener: &TcpListener, answer: Option<(&str, &str)>) -> String {
     let (mut stream, _) = listener.accept().unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -220,6 +220,12 @@ fn answer(listener: &TcpListener, answer: Option<(&str, &str)>) -> String {
         if line.trim().is_empty() {
             break;
         }
+    }
+    if length == 0 {
+        stream
+            .write_all(b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
+            .unwrap();
+        return self::answer(listener, answer);
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).unwrap();

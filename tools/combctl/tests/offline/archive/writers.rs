@@ -26,10 +26,13 @@ async fn a_diverged_copy_reports_a_conflict_and_never_takes_over() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
     lane.push(&["a"]).await;
-    let copy = start_copy(&archive, &lane);
+    daemon.terminate(PATIENCE);
+    let files = crate::ctl::copy(&daemon.data());
     daemon.restart();
     lane.push(&["original"]).await;
     archived(&lane).await;
+    // A copy commits at its start, so it would otherwise be the first to continue the archive.
+    let copy = lane_on(Daemon::start_on(files.path(), &archive.flags()), &lane);
     for id in ["copy-1", "copy-2", "copy-3"] {
         copy.push(&[id]).await;
     }
