@@ -8,6 +8,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::destination::Item;
+use crate::failure::Failure;
 use crate::import_line::Line;
 use crate::live::{Client, contracts, lost_interval};
 use crate::output::warn;
@@ -22,6 +23,7 @@ pub(crate) struct ImportGuard {
     client: Option<Client>,
     /// The queues with a group that is not released. `None` unless the target was restored lately.
     held_queues: Option<Vec<String>>,
+    was_unavailable: bool,
     has_contract: HashMap<String, bool>,
     /// Every target queue is known to have a contract.
     pub(crate) is_all_contracted: bool,
@@ -30,8 +32,21 @@ pub(crate) struct ImportGuard {
 
 impl ImportGuard {
     pub(crate) fn new(client: Option<&Client>) -> ImportGuard {
-        let held_queues = client.and_then(lost_interval::held_queues);
-        ImportGuard { client: client.cloned(), held_queues, ..ImportGuard::default() }
+        let response = client.map_or(Ok(None), lost_interval::held_queues);
+        let was_unavailable = matches!(response, Err(Failure::Unavailable(_)));
+        let held_queues = response.unwrap_or_default();
+        ImportGuard { client: client.cloned(), held_queues, was_unavailable, ..ImportGuard::default() }
+    }
+
+    /// Warns if the target was restored, but could not say so when the import began.
+    pub(crate) fn finish(&self) {
+        let client = self.client.as_ref().filter(|_| self.was_unavailable);
+        if client.is_some_and(|client| matches!(lost_interval::held_queues(client), Ok(Some(_)))) {
+            warn(
+                "the daemon was restored, but was not ready when the import began, so these messages are not held; under a \
+                 contract, run `combctl contracts declare-restore` before you start the workers",
+            );
+        }
     }
 
     pub(crate) fn prepare(&mut self, line: &Line<'_>, item: &mut Item) {

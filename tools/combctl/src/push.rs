@@ -311,6 +311,7 @@ impl<'a> Pusher<'a> {
 
     /// Prints the summary, and returns whether every message is in the destination.
     fn end(self, output: &Output) -> Result<bool, Failure> {
+        self.guard.finish();
         let conflicts = self.conflicts.report(self.unit);
         let (new, known) = (self.stored - self.duplicates, self.duplicates - conflicts);
         match (output.is_json, conflicts) {

@@ -26,11 +26,11 @@ pub(super) fn period(client: &Client) -> Value {
 }
 
 /// The queues with a group that is not released, if there are any or a lookup period runs.
-pub(crate) fn held_queues(client: &Client) -> Option<Vec<String>> {
-    let report: Value = client.get(&route()).ok()?;
+pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failure> {
+    let report: Value = client.get(&route())?;
     let queues: Vec<_> =
         rows(&report["groups"]).iter().map(|row| print::text(&row["queue"]).to_owned()).collect();
-    (!queues.is_empty() || !report["lookupPeriod"].is_null()).then_some(queues)
+    Ok((!queues.is_empty() || !report["lookupPeriod"].is_null()).then_some(queues))
 }
 
 /// A sentence about a lookup period, or nothing for null.
@@ -124,7 +124,8 @@ pub(super) fn release(
         }
     };
     let details = format!(
-        "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first."
+        "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first.\n\
+         That includes delayed messages and timers, which are not listed before they are due; cancel those again."
     );
     confirm.run(session, Plan { action, details, affected }, || {
         let response =
