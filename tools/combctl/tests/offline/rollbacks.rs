@@ -246,7 +246,8 @@ async fn a_copy_is_recognized_after_a_salvage_and_when_it_overwrites_its_source(
     daemon.terminate(PATIENCE);
     let (_guard, salvaged) = target();
     assert_eq!(ctl(hot.path(), &["salvage", salvaged.to_str().unwrap()]).status, 0);
-    assert_eq!(loss(&start_on(&salvaged, &desk)).await, (json!("copy"), 2));
+    let started = Daemon::start_through(&[], Some(&salvaged), SMALL_FILES);
+    assert_eq!(loss(&Desk { lane: lane_on(started, &desk.lane) }).await, (json!("copy"), 2));
 
     roll_back(&daemon.data(), &hot);
     fs::copy(hot.path().join("ORIGIN"), daemon.data().join("ORIGIN")).unwrap();
