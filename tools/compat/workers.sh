@@ -17,6 +17,8 @@ slow='test_kills|failover|ten_thousand'
 # Since 0.3.0, the libraries accept synchronous handlers, and no longer report progress on behalf of a handler.
 declare -A outdated=([0.2.0]="--deselect test_python.py::test_mistakes_are_reported_before_any_message_is_taken
     --deselect test_effects.py::test_a_slow_call_keeps_its_lease_with_heartbeats")
+# Since 0.5.0, the first call after a restore waits for the timeout and the grace, which is longer than this test waits.
+outdated[0.4.0]="--deselect test_shards.py::test_an_effect_repeats_its_start_up_only_on_a_shard_that_was_replaced"
 
 with_test_python
 with_node_modules
