@@ -210,7 +210,11 @@ class Requirements:
                 f"{label} requires a failure step; register a failed step, or update failureStep to 'none'"
             )
         if stored["failureStep"] != "required" and ledger.concludes:
-            log.warning("%s lets other workers skip the failed step; pass update_contract=True", label)
+            log.warning(
+                "%s lets other workers skip the failed step; pass update_contract=True. "
+                "Until then, cancelled work can run again after a restore",
+                label,
+            )
         if stored["lease"]["requireProgress"] and self.timeout > options.lease:
             log.warning("%s requires progress: a slow handler keeps its lease only with Call.progress", label)
         grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace

@@ -230,7 +230,9 @@ impl Requirements {
             )));
         }
         if text("/failureStep") != "required" && ledger.concludes {
-            tracing::warn!("{label} lets other workers skip the failed step; use update_contract");
+            tracing::warn!(
+                "{label} lets other workers skip the failed step; use update_contract. Until then, cancelled work can run again after a restore"
+            );
         }
         if flag("/lease/requireProgress") && self.timeout > lease {
             tracing::warn!(

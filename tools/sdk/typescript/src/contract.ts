@@ -140,7 +140,10 @@ function agree(options: EffectOptions, { contract, version }: Stored, label: str
     );
   }
   if (contract.failureStep !== "required" && options.failed) {
-    log.warn(`${label} lets other workers skip the failed step; set updateContract`);
+    log.warn(
+      `${label} lets other workers skip the failed step; set updateContract. ` +
+        "Until then, cancelled work can run again after a restore",
+    );
   }
   if (contract.lease.requireProgress && timeout > (options.leaseSeconds ?? DEFAULT_LEASE_SECONDS)) {
     log.warn(`${label} requires progress: a slow handler keeps its lease only with call.progress`);
