@@ -249,6 +249,11 @@ async fn what_a_repeated_step_pushes_is_held_if_it_may_have_been_cancelled() {
     let job = charges.reserve().await;
     let found = charges.taken(job.id(), "found", &json!({"resultId": "ch_1", "reconciler": "on-call"})).await;
     assert_eq!(found["stepInDoubt"], true);
+    let (_, new) = order(&charges, "order-2").await;
+    charges.take(&new, "attempt", json!({"attemptId": "1"})).await;
+    charges.take(&new, "unknown", json!({"attemptId": "1"})).await;
+    let found = charges.taken(new.id(), "found", &json!({"resultId": "ch_2", "reconciler": "on-call"})).await;
+    assert_eq!((text(&found, "state"), &found["stepInDoubt"]), ("effect_confirmed", &Value::Null));
     let payouts = Desk::on(daemon, "payouts", json!({"failureStep": "required"})).await;
     for (desk, marked) in [(payouts, "effect_indeterminate"), (charges.partition("next"), "reserved")] {
         let item = |id: &str, headers: Value| json!({"queue": desk.lane.queue, "partition": desk.lane.partition, "transactionId": id, "payload": 1, "headers": headers});

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::archive::{is_ahead, is_awaited};
 use super::keeper::EvidenceKeeper;
-use super::lost_interval::period::seconds_since_restore;
+use super::lost_interval::period::{may_be_earlier, seconds_since_restore};
 use super::lost_interval::waiting::doubt_reopened;
 use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::request::{Action, AnyStep};
@@ -113,7 +113,7 @@ impl EvidenceKeeper {
         }
         let is_looked_up = matches!(request.action, Action::Found { .. }) || request.lookup.is_some();
         if is_confirmed_now
-            && (held::is_held(operation) || (is_looked_up && seconds_since_restore(cx.view()).is_some()))
+            && (held::is_held(operation) || (is_looked_up && may_be_earlier(cx.view(), operation)))
             && cx.allows_format(SINCE_FORMAT)
         {
             stale_commit::note_found(Arc::make_mut(&mut next));

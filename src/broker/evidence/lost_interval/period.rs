@@ -11,6 +11,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 pub(crate) use crate::format::attribute::lost_interval::LossCause;
 use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase, RUNS_BYTES, SINCE_FORMAT};
+use crate::format::ledger::Operation;
 use crate::types::{LogTime, WallTime};
 
 const DAY_US: u64 = 86_400 * 1_000_000;
@@ -38,6 +39,12 @@ pub(super) fn current(cx: View<'_>) -> Option<LookupPeriod> {
 /// The period, even if an operator has ended it early. That ends the lookups, but not the doubt about earlier work.
 pub(super) fn unexpired(cx: View<'_>) -> Option<LookupPeriod> {
     latest(cx.state).filter(|period| period.phase.is_unfinished() || cx.now < period.ends)
+}
+
+/// Whether a result that a lookup finds may be from the lost interval, and not from an attempt since then.
+pub(in crate::broker::evidence) fn may_be_earlier(cx: View<'_>, operation: &Operation) -> bool {
+    current(cx)
+        .is_some_and(|period| operation.attempt.as_ref().is_none_or(|last| last.opened <= period.began_at))
 }
 
 /// The age of the period in whole seconds, while workers have to look up before they run anything.
