@@ -349,3 +349,14 @@ impl Comb {
         Ok(full_statement(&self.executor.run(self.service.operation_report(id))?))
     }
 }
+
+/// The queues with a group that is not released after a restore, if there are any or a lookup period runs.
+///
+/// # Errors
+/// The directory is closed.
+#[cfg(feature = "unstable")]
+pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
+    let report = comb.executor.run(comb.service.lost_interval(Default::default()))?;
+    let queues: Vec<_> = report.groups.iter().map(|group| group.queue.to_string()).collect();
+    Ok((!queues.is_empty() || report.period.is_some()).then_some(queues))
+}

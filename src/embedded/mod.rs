@@ -20,6 +20,8 @@ use serde_json::{Value, json};
 
 pub use self::ack::{Ack, Acked};
 pub use self::builder::Builder;
+#[cfg(feature = "unstable")]
+pub use self::evidence::held_queues;
 pub use self::evidence::{Contract, Evidence, Operation, Step};
 use self::executor::Executor;
 pub use self::kv::{Entry, Put};

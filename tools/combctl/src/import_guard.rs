@@ -7,7 +7,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::destination::Item;
+use crate::destination::{Destination, Item};
 use crate::failure::Failure;
 use crate::import_line::Line;
 use crate::live::{Client, contracts, lost_interval};
@@ -27,15 +27,25 @@ pub(crate) struct ImportGuard {
     has_contract: HashMap<String, bool>,
     /// Every target queue is known to have a contract.
     pub(crate) is_all_contracted: bool,
+    /// The source of a replay has a contract, which the workers will create in the target too.
+    pub(crate) is_source_contracted: bool,
     warnings: HashSet<String>,
 }
 
 impl ImportGuard {
-    pub(crate) fn new(client: Option<&Client>) -> ImportGuard {
-        let response = client.map_or(Ok(None), lost_interval::held_queues);
+    pub(crate) fn new(destination: &Destination) -> ImportGuard {
+        let response = match destination {
+            Destination::Running(client) => lost_interval::held_queues(client),
+            Destination::Offline(inside) => inside.held_queues(),
+        };
         let was_unavailable = matches!(response, Err(Failure::Unavailable(_)));
         let held_queues = response.unwrap_or_default();
-        ImportGuard { client: client.cloned(), held_queues, was_unavailable, ..ImportGuard::default() }
+        ImportGuard {
+            client: destination.client().cloned(),
+            held_queues,
+            was_unavailable,
+            ..ImportGuard::default()
+        }
     }
 
     /// Warns if the target was restored, but could not say so when the import began.
@@ -53,17 +63,23 @@ impl ImportGuard {
         if item.transaction_id.starts_with(REPLAY_PREFIX) && item.headers.contains_key(ORIGINAL_ID) {
             self.restore_id(line, item);
         }
-        let Some(held) = &self.held_queues else { return };
-        let queue = &item.queue;
-        if held.contains(queue) {
-            item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
-            self.warn(format!(
-                "queue {queue:?} has held work, so these messages are held too, in each group that is not released yet"
-            ));
-        } else if self.is_contracted(queue) {
+        // A salvage holds its messages itself.
+        let Some(held) = self.held_queues.as_ref().filter(|_| !self.is_all_contracted) else { return };
+        let (queue, is_held) = (&item.queue, held.contains(&item.queue));
+        if !is_held && self.is_contracted(queue) {
             self.warn(format!(
                 "queue {queue:?} is released after a restore, so these messages run even if their work was cancelled in the lost \
                  interval; to hold them, stop the workers before the import and run `combctl contracts declare-restore` after it"
+            ));
+        } else if is_held || self.is_source_contracted {
+            item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
+            self.warn(format!(
+                "queue {queue:?} was restored, so these messages are held too, under each contract that is not released yet"
+            ));
+        } else {
+            self.warn(format!(
+                "queue {queue:?} was restored; if it has a contract that is released or yet to be created, run \
+                 `combctl contracts declare-restore` before you start its workers, or cancelled work can run"
             ));
         }
     }

@@ -96,6 +96,10 @@ impl Inside {
         write(&self.comb.borrow())
     }
 
+    pub(crate) fn held_queues(&self) -> Result<Option<Vec<String>>, Failure> {
+        comb::unstable::held_queues(&self.comb.borrow()).map_err(|error| Failure::Plain(error.to_string()))
+    }
+
     /// Sets `encryptionEnabled` on a queue.
     pub(crate) fn encrypt(&self, queue: &str) -> Result<(), Failure> {
         let configured = self.comb.borrow().configure(queue, serde_json::json!({"encryptionEnabled": true}));

@@ -124,7 +124,7 @@ impl<'a> Pusher<'a> {
             destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
         Ok(Pusher {
             target,
-            guard: ImportGuard::new(destination.client()),
+            guard: ImportGuard::new(&destination),
             destination,
             keys: keys.load()?,
             decrypted_into: HashSet::new(),
@@ -393,6 +393,7 @@ pub(crate) fn replay(
     }
     let target = &Target { batch: target.batch.or(target.rate.is_none().then_some(1000)), ..target.clone() };
     let (mut pusher, mut selection) = (Pusher::new(target, connection, keys, "message")?, selection.clone());
+    pusher.guard.is_source_contracted = crate::salvage::has_contract(directory, &selection.queue);
     if let Some(path) = progress_file {
         let Selection { queue, partition, .. } = &selection;
         let partition = partition.as_ref().map(|name| format!(", partition {name},")).unwrap_or_default();

@@ -192,7 +192,7 @@ fn import_in_doubt(
     Ok(fs::remove_file(file)?)
 }
 
-fn has_contract(directory: &Directory, queue: &str) -> bool {
+pub(crate) fn has_contract(directory: &Directory, queue: &str) -> bool {
     let mut groups = directory.state.queue_named(queue).into_iter().flat_map(|queue| queue.groups.values());
     groups.any(|group| directory.state.ledger.contract(*group).is_some())
 }

@@ -116,7 +116,8 @@ pub(super) fn release(
     );
     let repeats = match period(client).is_null() {
         true => {
-            "No lookup period is running. A daemon before 0.5.0 begins none, so it repeats every effect that was not reconciled."
+            "Workers with a lookup ask it first, from version 0.5.0 of the daemon and library on. Otherwise every effect that was \
+             not reconciled is repeated."
         }
         false => {
             "Workers look up each effect first. A worker without a lookup, or with a library before 0.5.0, repeats every effect \

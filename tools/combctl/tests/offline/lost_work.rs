@@ -199,3 +199,21 @@ async fn lost_pushes_that_are_replayed_before_the_release_are_held() {
     Cli::of(&restored.lane).text("contracts release Q G --reason checked --by on-call --yes");
     assert!(replay().error.contains("declare-restore"));
 }
+
+#[tokio::test]
+async fn an_offline_replay_is_held_under_a_contract_that_is_newer_than_the_backup() {
+    let (daemon, _) = small("unused");
+    let lane = testkit::lane::Lane::on(daemon.clone(), "deployed-later");
+    lane.configure(json!({})).await;
+    let (_guard, copy) = target();
+    let path = copy.to_str().unwrap();
+    assert_eq!(ctl(&daemon.data(), &["backup", path]).status, 0);
+    let desk = Desk { lane };
+    assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
+    desk.push("order-1", json!(1)).await;
+    daemon.kill();
+    assert!(ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to-data", path]).error.contains("held too"));
+    let desk = start_on(&copy, &desk);
+    assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
+    assert_eq!(unowned(&desk).await["held"], true);
+}
