@@ -16,7 +16,7 @@ use crate::engine::machine::Machine;
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::Delta;
-use crate::format::ledger::{Effect, LedgerDelta, Operation, Place, Settlement};
+use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place, Settlement};
 use crate::format::note;
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
@@ -148,6 +148,11 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
     note::LOCAL_COMMIT.remove(&mut merged);
     if note::FAILURE_STEP.time(&merged) != stored.and_then(|stored| note::FAILURE_STEP.time(stored)) {
         failure_step::reset(&mut merged);
+    }
+    // The review queue delivers no message of a settled operation, so the step would never run.
+    let is_parked = |known: &Delivery| known.place == Place::Waiting && Some(known.partition) == merged.lane;
+    if local_commit::is_missing(&merged) && merged.deliveries.iter().any(is_parked) {
+        merged.settlement = Settlement::Open;
     }
     let is_awaited = merged
         .deliveries

@@ -217,3 +217,28 @@ async fn an_offline_replay_is_held_under_a_contract_that_is_newer_than_the_backu
     assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
     assert_eq!(unowned(&desk).await["held"], true);
 }
+
+#[tokio::test]
+async fn a_parked_operation_that_finished_in_the_lost_interval_is_delivered_for_its_step() {
+    let (daemon, lane) = small("plain");
+    let terms = json!({"localCommit": "required", "indeterminate": {"order": "park"}});
+    let desk = Desk::on(daemon.clone(), "parked", terms).await;
+    desk.push("order-1", json!(1)).await;
+    let job = desk.reserve().await;
+    desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    desk.take(&job, "unknown", json!({"attemptId": "1"})).await;
+    desk.ack(&job, "failed").await;
+    wait::until(async || desk.operation(job.id()).await["inLane"] == true).await;
+    lane.configure(json!({})).await;
+    let seq = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap()["seq"].to_string();
+    desk.taken(job.id(), "found", &json!({"resultId": "charge-1", "reconciler": "on-call"})).await;
+    assert_eq!(desk.taken(job.id(), "commit", &json!({})).await["state"], "acknowledged");
+    daemon.kill();
+    let (_guard, restored) = target();
+    assert_eq!(ctl(&daemon.data(), &["restore", restored.to_str().unwrap(), "--to-seq", &seq]).status, 0);
+    let Desk { lane } = start_on(&restored, &desk);
+    let pop =
+        format!("/api/v1/pop/queue/{}?consumerGroup={}&wait=true&timeout=20000", lane.queue, lane.group);
+    let operation = lane.api.get(&pop).await.json()["messages"][0]["operation"].take();
+    assert_eq!((&operation["id"], &operation["stepInDoubt"]), (&json!(job.id()), &json!(true)));
+}
