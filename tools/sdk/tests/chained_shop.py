@@ -194,7 +194,8 @@ class ChainedShop(Shop):
         undecided = await self.undecided()
         for record in undecided.values():
             if record.get("state") == "effect_indeterminate" and "callBefore" not in record.get("attempt", {}):
-                decision = ("--outcome=did-not-happen", "--terminate", *OPERATOR)
+                # The daemon takes a second decision with the same reason for a resend.
+                decision = ("--outcome=did-not-happen", "--terminate", f"--reason=cancelled {time.time_ns()}", "--yes")
                 await self.combctl("operations", "reconcile", record["id"], *decision)
         return not undecided
 
