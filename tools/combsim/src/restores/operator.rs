@@ -168,11 +168,14 @@ impl History {
         }
         // The operator who reopened an order finds its charge terminated again, or waiting for the lost replay.
         for order in 0..self.orders.len() {
-            if self.order(order)?.was_reopened
-                && matches!(
-                    text(&self.charge(order)?, "/state").as_str(),
-                    "terminal_failure" | "pending_effect"
-                )
+            if !self.order(order)?.was_reopened {
+                continue;
+            }
+            let record = self.charge(order)?;
+            let is_dead_letter = !rows(&record, "/deadLetters").is_empty();
+            let state = text(&record, "/state");
+            if matches!(&*state, "terminal_failure" | "pending_effect")
+                || (state == "acknowledged" && is_dead_letter)
             {
                 unnamed.retain(|(other, effect)| *other != order || *effect == Effect::Receipt);
             }

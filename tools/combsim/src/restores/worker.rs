@@ -166,8 +166,8 @@ impl History {
         self.prepare(worker, effect)?;
         let response = self.poll(worker, effect, &json!({}))?;
         if at(&response.body, "/code") == "no_contract" {
-            // A rollback has removed the contract. The worker exits, and its supervisor restarts it.
-            self.kill_worker(worker);
+            // A rollback has removed the contract. The worker repeats its start-up, and keeps its position.
+            self.workers.get_mut(worker).into_iter().for_each(|it| it.prepared.clear());
             return Ok(());
         }
         check(response.status == 200, Invariant::Progress, || format!("a pop fails: {response:?}"))?;
