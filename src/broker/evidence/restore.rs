@@ -127,7 +127,11 @@ fn merge(state: &State, now: LogTime, later: &Operation) -> Option<Operation> {
     match stored {
         Some(stored) => merged.deliveries.clone_from(&stored.deliveries),
         // Its offsets may belong to other messages now. Admission binds them again by key.
-        None => merged.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed),
+        None => {
+            // Its next copy in the review queue can get the same place, and would then be listed twice.
+            merged.deliveries.retain(|delivery| Some(delivery.partition) != later.lane);
+            merged.deliveries.iter_mut().for_each(|delivery| delivery.place = Place::Passed);
+        }
     }
     if let Some(attempt) = &mut merged.attempt {
         attempt.call_before =

@@ -14,9 +14,9 @@ use crate::broker::protocol::AckStatus;
 use crate::broker::tests::bench::{named, pop};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::LookupPeriod;
-use crate::format::ledger::Operation;
+use crate::format::ledger::{Delivery, Operation};
 use crate::format::note;
-use crate::types::WallTime;
+use crate::types::{PartitionId, WallTime};
 
 fn backup() -> World {
     let mut world = world(|_| {});
@@ -144,6 +144,19 @@ fn work_that_an_older_release_has_held_begins_a_period_when_it_continues() {
     assert_eq!(seconds_since_restore(world.bench.core.view()), None);
     release(&mut world);
     assert_eq!(seconds_since_restore(world.bench.core.view()), Some(0));
+}
+
+#[test]
+fn an_operation_from_the_source_forgets_its_lost_copy_in_the_review_queue() {
+    let mut source = backup();
+    let held = source.take_messages(1).remove(0);
+    let mut later = Operation::clone(source.bench.core.state.ledger.operations.get(&held.operation).unwrap());
+    let lane = PartitionId(99);
+    later.lane = Some(lane);
+    later.deliveries.push(Delivery { partition: lane, ..later.deliveries[0] });
+    let mut world = backup();
+    restore(&mut world, vec![Arc::new(later)]);
+    assert_eq!(world.bench.core.state.ledger.operations.get(&held.operation).unwrap().deliveries.len(), 1);
 }
 
 #[test]
