@@ -175,7 +175,7 @@ impl History {
             let is_dead_letter = !rows(&record, "/deadLetters").is_empty();
             let state = text(&record, "/state");
             if matches!(&*state, "terminal_failure" | "pending_effect")
-                || (state == "acknowledged" && is_dead_letter)
+                || (state == "effect_confirmed" && is_dead_letter)
             {
                 unnamed.retain(|(other, effect)| *other != order || *effect == Effect::Receipt);
             }
