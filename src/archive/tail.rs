@@ -11,6 +11,7 @@ use super::batch::Batch;
 use crate::engine::Layout;
 use crate::engine::export::{Pins, invalid, open_walk};
 use crate::engine::rebuild::{Group, Messages};
+use crate::format::attribute::lost_interval::records_loss;
 use crate::format::attribute::timeline::Timeline;
 use crate::format::delta::Deltas;
 use crate::format::file_header::FileKind;
@@ -55,11 +56,13 @@ struct Commit {
 }
 
 impl Commit {
-    /// Whether it records nothing but the time. In a cluster, every read causes such a commit.
+    /// Whether it records nothing but the time, as every read in a cluster does, or a lost interval, which a restore records
+    /// anyway. A copy records one at its start, and must not take the archive from its original by that alone.
     fn is_empty(&self) -> bool {
-        let is_time =
-            |record| matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some());
-        self.messages.is_none() && Deltas::new(&self.records).records().all(is_time)
+        let is_needless = |record| {
+            matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some() || records_loss(&it))
+        };
+        self.messages.is_none() && Deltas::new(&self.records).records().all(is_needless)
     }
 
     fn digest(&self) -> u64 {

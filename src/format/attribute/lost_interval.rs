@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Key, Owner, attribute};
+use super::{AttributeRecord, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::field::Field;
 use crate::format::wire::Reader;
@@ -161,3 +161,11 @@ pub(crate) struct Runs {
 }
 
 attribute!(Runs = 79, "runs" { forgotten, list });
+
+/// Whether a record is one of those that begin a lookup period and mark the groups.
+pub(crate) fn records_loss(record: &AttributeRecord) -> bool {
+    record.value::<LookupPeriod>().is_some()
+        || record.value::<LostInterval>().is_some()
+        || record.value::<Undelivered>().is_some()
+        || record.value::<Runs>().is_some()
+}

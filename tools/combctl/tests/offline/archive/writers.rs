@@ -26,13 +26,13 @@ async fn a_diverged_copy_reports_a_conflict_and_never_takes_over() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
     lane.push(&["a"]).await;
-    daemon.terminate(PATIENCE);
-    let files = crate::ctl::copy(&daemon.data());
+    let copy = start_copy(&archive, &lane);
+    // The lookup period that it has begun is no reason to upload.
+    assert!(copy.api.get("/api/v1/lost-interval").await.json()["lookupPeriod"].is_object());
+    health_when(&copy, |health| health["archive"]["state"] == "ok" && health["archive"]["lagSeconds"] == 0).await;
     daemon.restart();
     lane.push(&["original"]).await;
     archived(&lane).await;
-    // A copy commits at its start, so it would otherwise be the first to continue the archive.
-    let copy = lane_on(Daemon::start_on(files.path(), &archive.flags()), &lane);
     for id in ["copy-1", "copy-2", "copy-3"] {
         copy.push(&[id]).await;
     }
