@@ -5,7 +5,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use comb::auth::read_credential;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -68,6 +67,15 @@ impl Options {
         };
         CONNECTOR.get_or_init(|| Arc::new(config).into());
         Ok(())
+    }
+}
+
+/// The text of a file, which may have a byte order mark or be in UTF-16, without surrounding white space.
+fn read_credential(path: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| format!("{}: cannot read the file: {error}", path.display()))?;
+    match encoding_rs::UTF_8.decode(&bytes).0.replace('\u{feff}', "").trim() {
+        "" => Err(format!("{}: the file is empty", path.display())),
+        text => Ok(text.to_owned()),
     }
 }
 
