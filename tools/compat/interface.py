@@ -22,7 +22,7 @@ def flags(program: Path, *command: str) -> Iterator[str]:
     text = output(program, *command, "--help")
     for flag in re.findall(r"^ {2}(?:-\w,| {3}) (--[\w-]+)", text, re.MULTILINE):
         yield " ".join(["flag", program.name, *command, flag])
-    subcommands = text.partition("Commands:\n")[2].partition("\n\n")[0]
+    subcommands = "".join(re.findall(r"^[\w ]*[Cc]ommands:\n((?:.+\n)+)", text, re.MULTILINE))
     for name in re.findall(r"^ {2}(?!help)([\w-]+)", subcommands, re.MULTILINE):
         yield from flags(program, *command, name)
 

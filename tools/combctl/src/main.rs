@@ -29,6 +29,7 @@ mod export;
 mod failure;
 mod groups;
 mod headers;
+mod help;
 mod history;
 mod import_guard;
 mod import_line;
@@ -71,16 +72,15 @@ use output::Output;
 use remote::Offloaded;
 
 /// Operate a Comb daemon, and inspect, back up and recover its data directory.
-///
-/// The commands from `status` to `operations` connect to the daemon at --url.
-///
-/// The commands from `evidence` to `replay` read files. Only `reindex` modifies the --data directory. Commands
-/// other than `reindex` and `salvage` also work while a daemon is running, and see the data that was durable
-/// when they started.
 #[derive(Parser)]
 #[command(
     version,
     after_help = "\
+Run `combctl COMMAND --help` for its options and examples.
+
+Daemon commands connect to --url. File commands, `backup` and `restore` read --data, which only `reindex` modifies.
+Except for `reindex` and `salvage`, they also work while a daemon is running, and see what was durable when they started.
+
 Exit status: 0 success, 1 negative result or cancelled, 2 invalid input or other failure.
 Commands that use --url: 3 not found, 4 access denied, 5 daemon unavailable."
 )]
@@ -351,7 +351,7 @@ Examples:
 }
 
 fn main() -> ExitCode {
-    let matches = Args::command().get_matches();
+    let matches = help::by_topic(Args::command()).get_matches();
     let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
     // `COMB_URL` must not redirect an export that has a directory to read.

@@ -7,6 +7,7 @@ mod compact;
 mod config;
 mod confirm;
 mod connection;
+mod consume;
 pub(crate) mod contracts;
 mod controls;
 mod decisions;
@@ -80,6 +81,25 @@ Examples:
   combctl push reminders '{\"order\": 4711}' --delay 10m --id remind-4711
   echo hello | combctl push greetings --text")]
     Push(push::Push),
+    /// Take the next message under a lease.
+    ///
+    /// Until `combctl ack` or the end of the lease, no other worker of the group receives its partition.
+    #[command(after_help = "\
+Exit status: 0 a message, 1 none is ready or --ack was rejected.
+
+Examples:
+  combctl pop orders --ack
+  combctl pop orders --group billing --start all --wait 30s
+  combctl pop orders --json > job.json && ./process job.json && combctl ack < job.json")]
+    Pop(consume::Pop),
+    /// Complete, fail or retry a message that `pop` has taken.
+    #[command(after_help = "\
+Exit status: 0 success, 1 an ack was rejected, as it is after the lease has ended.
+
+Examples:
+  combctl ack RECEIPT
+  combctl ack --status failed --error 'card declined' < job.json")]
+    Ack(consume::Ack),
     /// Print stored messages without consuming them.
     ///
     /// Starts at the oldest retained messages and stops after 10, unless an option says otherwise.
@@ -184,6 +204,8 @@ impl Command {
             Command::Policies(command) => command.run(session),
             Command::Config(command) => command.run(session),
             Command::Push(command) => command.run(session),
+            Command::Pop(command) => command.run(session),
+            Command::Ack(command) => command.run(session),
             Command::Peek { selection, all } => messages::peek(session, selection, *all),
             Command::Tail(selection) => messages::tail(session, selection),
             Command::Find(command) => command.run(session),

@@ -3,6 +3,7 @@
 mod administration;
 mod configuration;
 mod connection;
+mod consume;
 mod controls;
 mod decisions;
 mod dispatch;

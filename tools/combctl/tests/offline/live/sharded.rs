@@ -316,3 +316,14 @@ async fn a_contract_reaches_no_shard_if_one_rejects_it_and_a_pause_all_that_resp
     cli.fails("groups pause g -q orders --create", 5, "reached only shard 1");
     assert_eq!(one.api.get("/api/v1/consumer-groups/g/queues/orders/limits").await.json()["paused"], true);
 }
+
+#[tokio::test]
+async fn a_receipt_finds_the_shard_of_its_message() {
+    let (cli, _lanes) = deploy().await;
+    for partition in 0..PARTITIONS {
+        cli.text(&format!("push orders {partition} --partition {partition}p"));
+    }
+    let popped: String = (0..PARTITIONS).map(|_| cli.text("pop orders --json")).collect();
+    assert_eq!(cli.feed("ack", &popped, 0).out.matches(": completed\n").count(), PARTITIONS);
+    assert_eq!(cli.json("queues show orders")["totals"]["completed"], PARTITIONS);
+}

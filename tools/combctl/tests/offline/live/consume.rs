@@ -1,0 +1,57 @@
+//! `combctl pop` and `ack`.
+
+use serde_json::json;
+
+use super::Cli;
+use crate::setups::small;
+
+#[tokio::test]
+async fn a_receipt_completes_fails_or_is_rejected() {
+    let (_daemon, lane) = small("popped");
+    let cli = Cli::of(&lane);
+    cli.fails("pop Q", 3, "popped");
+    cli.feed("push Q --file -", "{\"total\":19.990}\n2\n3\n4\n", 0);
+    let first = cli.feed("pop Q", "", 0);
+    assert!(first.out.ends_with("  {\"total\":19.990}\n"), "{first:?}");
+    cli.fails("pop Q", 1, "lease");
+    let receipt = first.error.trim().rsplit(' ').next().unwrap();
+    assert!(cli.text(&format!("ack {receipt} --status retry")).contains("delivered again"));
+    let again = cli.text("pop Q --json");
+    cli.fails(&format!("ack {receipt}"), 1, "rejected");
+    assert!(cli.feed("ack", &again, 0).out.ends_with(": completed\n"));
+
+    let second = cli.text("pop Q --json --wait 1m");
+    assert!(cli.feed("ack - --error declined", &second, 2).error.contains("--status"));
+    assert!(cli.feed("ack - --status dlq --error declined", &second, 0).out.contains("dead letter"));
+    assert!(cli.text("dlq list Q").contains("declined"));
+    assert_eq!(cli.text("pop Q --batch 9 --ack --raw"), "3\n4\n");
+    cli.fails("pop Q --wait 10ms", 1, "no message");
+    cli.fails("ack order-1", 2, "not a receipt");
+    cli.fails("ack", 2, "nothing to acknowledge");
+}
+
+#[tokio::test]
+async fn a_pop_creates_a_group_only_on_request() {
+    let (_daemon, lane) = small("grouped");
+    let cli = Cli::of(&lane);
+    cli.text("push Q 1");
+    cli.fails("pop Q --group billing", 3, "--start all");
+    assert_eq!(cli.text("pop Q --group billing --start all --ack --raw"), "1\n");
+    cli.fails("pop Q --group late --start new", 1, "no message");
+    cli.fails("pop Q", 2, "--group");
+    let names: Vec<_> = cli.rows("groups list").iter().map(|row| row["name"].clone()).collect();
+    assert!(!names.contains(&json!("__QUEUE_MODE__")), "{names:?}");
+    cli.text("push Q 2");
+    assert_eq!(cli.text("pop Q --group late --ack --raw"), "2\n");
+}
+
+#[tokio::test]
+async fn the_help_leads_with_the_everyday_commands_and_lists_all_others() {
+    let (_daemon, lane) = small("unused");
+    let cli = Cli::of(&lane);
+    let help = cli.text("--help");
+    let everyday = help.split_once("Everyday commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
+    assert!(everyday.lines().count() == 12 && everyday.contains("\n  pop "), "{help}");
+    assert!(["kv", "salvage", "token", "--url"].iter().all(|name| help.contains(&format!("  {name} "))), "{help}");
+    cli.fails("pek", 2, "peek");
+}
