@@ -22,11 +22,16 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
 ];
 
-const SHORT_FOOTER: &str = "\
-Example:
-  combd --data /var/lib/comb/data --bind 127.0.0.1:7000
+/// The settings that lead the help although a heading matches them, with a text that fits on one line.
+const EVERYDAY: &[(&str, &str)] = &[
+    ("memory.limit", "Memory that the daemon may use"),
+    ("archive.url", "Copy all commits to S3 or a directory"),
+    ("auth.secret_file", "Require tokens signed with this secret"),
+    ("tls.cert_file", "PEM certificate chain; enables HTTPS"),
+    ("tls.key_file", "PEM private key of that certificate"),
+];
 
-Run combd --help for the HTTP, security, queue, storage and other settings.";
+const SHORT_FOOTER: &str = "Run combd --help for the HTTP, security, queue, storage and other settings.";
 
 const LONG_FOOTER: &str = "\
 Each setting can be given in three ways, from highest to lowest precedence:
@@ -70,6 +75,9 @@ pub(super) fn grammar() -> Command {
 
 /// The position and title of a setting's heading.
 fn heading(setting: &Setting) -> Option<(usize, &'static str)> {
+    if everyday_text(setting).is_some() {
+        return None;
+    }
     let matches = HEADINGS.iter().enumerate().flat_map(|(position, (title, prefixes))| {
         let matching = prefixes.iter().filter(|prefix| setting.key.starts_with(**prefix));
         matching.map(move |prefix| (prefix.len(), (position, *title)))
@@ -77,7 +85,18 @@ fn heading(setting: &Setting) -> Option<(usize, &'static str)> {
     matches.max().map(|(_, heading)| heading)
 }
 
+fn everyday_text(setting: &Setting) -> Option<&'static str> {
+    EVERYDAY.iter().find(|(key, _)| *key == setting.key).map(|(_, text)| *text)
+}
+
 fn flag(setting: &Setting) -> Arg {
+    let flag = described_flag(setting);
+    let Some(text) = everyday_text(setting) else { return flag };
+    let long = flag.get_long_help().or(flag.get_help()).cloned().unwrap_or_default();
+    flag.help(text).long_help(long)
+}
+
+fn described_flag(setting: &Setting) -> Arg {
     let title = heading(setting).map(|(_, title)| title);
     let flag = Arg::new(setting.key)
         .long(setting.flag())

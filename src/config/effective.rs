@@ -180,6 +180,13 @@ impl Settings {
         one_line(self.pairs())
     }
 
+    /// The same for the data directory and the settings that differ from their defaults.
+    pub(crate) fn changes_in_one_line(&self) -> String {
+        let defaults = Settings::from(Config::defaults());
+        let pairs = self.pairs().zip(defaults.pairs());
+        one_line(pairs.filter(|(own, default)| own != default || own.0 == "data").map(|(own, _)| own))
+    }
+
     /// Each key with its value in TOML. Secrets are redacted.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
         let keys = SETTINGS.iter().map(|setting| setting.key);

@@ -1,4 +1,4 @@
-//! Tells a misspelled setting from an unrelated `COMB_` variable, such as the `COMB_URL` of a client.
+//! Tells a misspelled setting from an unrelated `COMB_` variable, such as the `COMB_QUEUE` of an application.
 //!
 //! Ignoring `COMB_DATA_DIR` would start the daemon on the wrong directory, so a near miss is an error.
 
@@ -27,6 +27,10 @@ const FILLERS: &[&str] = &[
     "GROUPS",
     "",
 ];
+
+/// The variables of `combctl` and the worker libraries, which are often set in the daemon's shell too.
+pub(super) const OF_CLIENTS: &[&str] =
+    &["COMB_URL", "COMB_TOKEN", "COMB_TOKEN_FILE", "COMB_CA_CERT", "COMB_CLIENT_CERT", "COMB_CLIENT_KEY"];
 
 /// Every `COMB_` variable that the daemon reads.
 pub(super) fn known_variables() -> impl Iterator<Item = String> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::ConfigError;
 use super::command_line::grammar;
-use super::environment::{known_variables, near_miss};
+use super::environment::{OF_CLIENTS, known_variables, near_miss};
 use super::network::bind_address;
 use super::parse::{boolean, duration, expand_home, size};
 use super::security::{self, ALIASES, REDACTED, Secret};
@@ -252,7 +252,8 @@ fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<
         }
         found.without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on(&value)));
         let is_alias = name == "PORT" || ALIASES.iter().any(|(_, alias)| *alias == name);
-        if (!is_alias && !name.starts_with("COMB_")) || is_service_link(&name, &value.to_string_lossy()) {
+        let is_ours = name.starts_with("COMB_") && !OF_CLIENTS.contains(&name.as_str());
+        if !(is_alias || is_ours) || is_service_link(&name, &value.to_string_lossy()) {
             continue;
         }
         if !is_alias && !known_variables().any(|known| known == name) {

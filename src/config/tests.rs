@@ -208,10 +208,17 @@ fn tilde_is_the_home_directory() {
 
 #[test]
 fn an_unrelated_variable_is_a_warning_without_its_value() {
-    for name in ["COMB_URL", "COMB_HOST", "COMB_GROUP", "COMB_QUEUE", "COMB_API_TOKEN", "COMB_VERSION"] {
+    assert_eq!(startup(&[], &[("COMB_URL", "http://127.0.0.1"), ("COMB_TOKEN", "t")]).warnings, [""; 0]);
+    for name in ["COMB_HOST", "COMB_GROUP", "COMB_QUEUE", "COMB_API_TOKEN", "COMB_VERSION"] {
         let warnings = startup(&[], &[(name, "secret")]).warnings.concat();
         assert!(warnings.contains(name) && !warnings.contains("secret"), "{warnings}");
     }
+}
+
+#[test]
+fn the_log_of_a_start_omits_the_defaults() {
+    let line = startup(&["--port=7000", "--metrics-groups=7"], &[]).settings.changes_in_one_line();
+    assert_eq!(line, r#"data="./data" port=7000 metrics.groups=7"#);
 }
 
 #[test]

@@ -198,7 +198,7 @@ fn short_help_fits_one_screen_and_long_help_has_headings() {
     let [short, long] = ["-h", "--help"].map(|flag| output(&mut combd(&[flag])));
     let (short, long) = (text(&short.stdout), text(&long.stdout));
     let rows: usize = short.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
-    assert!(rows <= 24 && short.contains("--data"), "{short}");
+    assert!(rows <= 24 && short.contains("--data") && short.contains("--tls-cert-file"), "{short}");
     assert!(
         long.contains("\nStorage:\n") && long.contains("[default: 64MiB] [range: 1KiB to 1GiB]"),
         "{long}"

@@ -131,6 +131,9 @@ pub(crate) async fn run(options: &Bench, threads: usize) -> Result<bool, LoadErr
         }
         let results = measure(Runner::new(options, &executable, &directory, budget), host, warnings).await?;
         write_new(&out, &html::render(&results)?)?;
+        if results.failures.is_empty() {
+            println!("Verified: {}", html::verified(&results));
+        }
         Ok(results.failures)
     };
     let failures = tokio::select! {

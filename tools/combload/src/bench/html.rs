@@ -43,16 +43,18 @@ far below both, more or faster cores do.</p>
     ))
 }
 
-fn notices(Results { loads, curves, warnings, failures, .. }: &Results<'_>) -> String {
+/// What a run without failures has shown.
+pub(super) fn verified(Results { loads, curves, .. }: &Results<'_>) -> String {
+    let counts = loads.iter().map(|load| load.verified).chain(curves.iter().map(|curve| curve.verified));
+    let total = grouped(counts.sum::<u64>() as f64);
+    format!("all {total} confirmed messages arrived once and in order, with a SIGKILL and a restart after each load")
+}
+
+fn notices(results @ Results { warnings, failures, .. }: &Results<'_>) -> String {
     let notice =
         |class, label, text: &str| format!("<p class=\"{class}\"><b>{label}:</b> {}.</p>\n", escape(text));
     let verdict = if failures.is_empty() {
-        let counts = loads.iter().map(|load| load.verified).chain(curves.iter().map(|curve| curve.verified));
-        let total = grouped(counts.sum::<u64>() as f64);
-        let text = format!(
-            "all {total} confirmed messages arrived once and in order, with a SIGKILL and a restart after each load"
-        );
-        notice("passed", "Verified", &text)
+        notice("passed", "Verified", &verified(results))
     } else {
         notice("failed", "Failed, so the figures are not valid", &failures.join("; "))
     };

@@ -75,6 +75,7 @@ fn a_benchmark_ignores_the_environment_and_leaves_only_its_report() {
     let production = [("COMB_CONFIG", "production.toml"), ("AWS_PROFILE", "production")];
     let output = host.bench("--seconds=0.05").envs(production).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    assert!(output.stdout.starts_with(b"Verified: all "), "{output:?}");
     assert!(host.is_clean() && !host.read("environment").contains("=production"));
 
     let report = host.read("report.html");
