@@ -79,7 +79,7 @@ step_release() {
     du -h "$work/bin/combd"
 }
 
-step install release release "the README's install command; the tools reuse the daemon's build"
+step install release release "the manual's install command; the tools reuse the daemon's build"
 step_install() {
     cargo build --locked --release -p combctl 2>&1 | tee "$scratch/combctl.log"
     if grep 'Compiling comb ' "$scratch/combctl.log"; then
@@ -87,7 +87,8 @@ step_install() {
         return 1
     fi
     # `cargo install --git` reuses this build without comparing the sources, but does not read .cargo/config.toml.
-    RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed"
+    HOST_CFLAGS="$(python3 -c 'import tomllib; print(tomllib.load(open(".cargo/config.toml", "rb"))["env"]["HOST_CFLAGS"])')" \
+        RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed"
     install -D -t "$work/bin" "$scratch/installed/bin/combctl"
 }
 
@@ -145,12 +146,8 @@ step_prompt() { cargo test --workspace --test offline a_prompt_ -- --ignored; }
 step failover main build "failovers in a cluster of real processes"
 step_failover() { "$target/debug/combfault"; }
 
-step python main build "the README's test with the published Python client"
-step_python() {
-    local command
-    command="$(readme python)"
-    bash -ec "$command"
-}
+step python main build "Comb's tests with the published Python client"
+step_python() { tools/python-client/run.sh; }
 
 step examples main build "the examples"
 step_examples() {

@@ -1,4 +1,4 @@
-"""Renders one run of compare/compare.py as the comparison tables, and as the README's chart and figures."""
+"""Renders one run of compare/compare.py as the comparison tables, their chart and the README's figures."""
 
 import json
 import statistics
@@ -39,7 +39,7 @@ TITLES = {
     "partitions-out": "drain one message from each of 100,000 partitions",
     "restart": "restart after SIGKILL, at least 1,000,000 messages",
 }
-# The README shows these first.
+# The README shows these, and the load with the lowest ratio.
 HEADLINES = ("push-100x16", "drain-100x16", "push-shared", "push-1x64", "drain-1x16-combined")
 CHARTED = (*HEADLINES, "push-1x1")
 # The offered rate is fixed, so these have no ratio of rates.
@@ -125,15 +125,17 @@ class Comparison:
         return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
     def headline(self) -> str:
-        """Every compared rate, with the peer against which Comb's ratio is lowest."""
-        rows = []
+        """The main rates and the worst one, each with the peer against which Comb's ratio is lowest."""
+        rows, medians = {}, {}
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
             ratios = {peer: values for peer in QUEUES if (values := self.ratios(peer, shape))}
             if ratios and shape not in PACED:
-                _, best = min((statistics.median(values), peer) for peer, values in ratios.items())
+                medians[shape], best = min((statistics.median(values), peer) for peer, values in ratios.items())
                 theirs = f"{self.rate(best, usual_form(shape))}, {best}"
-                rows.append([TITLES[shape], self.rate(COMB, shape), theirs, median_range(ratios[best])])
-        text = f"{markdown(['load', 'Comb', 'best peer', 'ratio (range)'], rows)}\n\n{caption(self.lines[0]['build'])}"
+                rows[shape] = [TITLES[shape], self.rate(COMB, shape), theirs, median_range(ratios[best])]
+        worst = min(medians, key=medians.__getitem__, default=None)
+        shown = [row for shape, row in rows.items() if shape in HEADLINES or shape == worst]
+        text = f"{markdown(['load', 'Comb', 'best peer', 'ratio (range)'], shown)}\n\n{caption(self.lines[0]['build'])}"
         for label, present in (("Compared with", True), ("Absent from this run", False)):
             if peers := [peer for peer in QUEUES if (peer in self.present) == present]:
                 text += f"\n{label}: {', '.join(peers)}."

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the README's install command on the committed HEAD of this repository.
+# Runs the install command of docs/INSTALL.md on the committed HEAD of this repository.
 # Usage: test-install.sh PREFIX [CARGO-INSTALL FLAG...]. The binaries go to PREFIX/bin.
 #
 # Set CARGO_TARGET_DIR only to a build of the same commit: cargo reuses it without comparing the sources.
@@ -7,7 +7,7 @@
 
 prefix="$(realpath -m "${1:?usage: test-install.sh PREFIX [FLAG...]}")"
 shift
-command="$(grep -m1 '^cargo install .*--git "$REPOSITORY"' "$root/README.md")"
+command="$(grep -m1 '^cargo install .*--git "$REPOSITORY"' "$root/docs/INSTALL.md")"
 [ -z "${CARGO_TARGET_DIR:-}" ] || command="${command/'$(mktemp -d)'/'$CARGO_TARGET_DIR'}"
 cd "$scratch"
 REPOSITORY="file://$root" CARGO_INSTALL_ROOT="$prefix" bash -c "$command"' "$@"' install "$@"

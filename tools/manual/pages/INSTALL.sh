@@ -1,4 +1,4 @@
-omit with-cargo 1 "tools/packaging/test-install.sh runs the same command from the README"
+omit with-cargo 1 "tools/packaging/test-install.sh runs it"
 omit debian-package 1 "it changes the system; tools/packaging/test-deb.sh tests the unpacked package"
 omit container 1 "it needs a container engine"
 omit source-packages 1 "it is a full build; see tools/packaging/test-cargo.sh --verify"
