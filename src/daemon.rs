@@ -44,6 +44,7 @@ use crate::http::app::security::Security;
 use crate::http::routing::audit::log::AuditLog;
 use crate::http::{App, server};
 use crate::io::keep_large_blocks_apart;
+use crate::io::origin::{Renewal, renew};
 
 /// A key or certificate is invalid.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -59,8 +60,6 @@ const TASKS_PER_POLL: u32 = 255;
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
 /// Maximum time that a start waits for the archive to show whether the log has gone back in time.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(5);
-/// A copy that is older than this is recognized even if it overwrites the files of a crashed daemon.
-const ORIGIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between status reports to the service manager.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -183,7 +182,6 @@ fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonEr
     let ended = match runtime {
         Err(error) => Err(DaemonError::Runtime(error)),
         Ok(runtime) => {
-            runtime.spawn(renew_origin(config.data.clone()));
             let ended = runtime.block_on(life);
             // Whatever still runs was given its time.
             runtime.shutdown_background();
@@ -193,7 +191,7 @@ fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonEr
     };
     match ended {
         Ok(Ended::Cleanly) => {
-            origin::renew(&config.data);
+            renew(&config.data, || ());
             info!("stopped");
             ExitCode::SUCCESS
         }
@@ -205,14 +203,6 @@ fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonEr
             error!(%error, "the daemon failed to start");
             ExitCode::FAILURE
         }
-    }
-}
-
-async fn renew_origin(data: std::path::PathBuf) {
-    loop {
-        tokio::time::sleep(ORIGIN_INTERVAL).await;
-        let data = data.clone();
-        let _ = tokio::task::spawn_blocking(move || origin::renew(&data)).await;
     }
 }
 
@@ -262,6 +252,7 @@ where
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
     // This fails only if storage has failed, which ends the daemon below. The next start then reports the copy.
     let _ = origin::settle(&handle, &settings.config.data, copy).await;
+    let _renewal = Renewal::start(&settings.config.data);
     if archiver.is_some() && status.has_contracts() {
         let _ = tokio::time::timeout(ARCHIVE_WAIT, origin::follow_archive(&handle, false)).await;
     }
@@ -359,7 +350,7 @@ async fn reload_encryption_keys(
 fn listen_for_clients(settings: &Settings) -> Result<TcpListener, DaemonError> {
     let address = SocketAddr::new(settings.config.bind, settings.config.port);
     let listener = listen(address).map_err(|error| DaemonError::Listen { address, error })?;
-    info!(configuration = settings.one_line(), "effective configuration");
+    info!(configuration = settings.changes_in_one_line(), "effective configuration, without the defaults");
     settings.erasure_warnings().iter().for_each(|text| tracing::warn!("{text}"));
     if let Ok(address) = listener.local_addr() {
         info!(%address, version = env!("CARGO_PKG_VERSION"), "listening");

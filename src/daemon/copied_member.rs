@@ -5,8 +5,8 @@
 //! are.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::broker::evidence::lost_interval::period::Loss;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::origin;
+use crate::io::origin::Renewal;
 use crate::replication::ClusterStatus;
 
 /// A leader that has been ready for this long has committed its first request, because it steps down sooner without a majority.
@@ -27,12 +28,14 @@ pub(super) struct CopiedMember {
     is_settled: Arc<AtomicBool>,
     /// The term of the leader that this member follows, and since when that leader has been ready.
     following: Option<(u64, Instant)>,
+    renewal: OnceLock<Option<Renewal>>,
 }
 
 impl CopiedMember {
     /// Call it before the directory is opened.
     pub(super) fn inspect(data: PathBuf) -> CopiedMember {
-        CopiedMember { loss: origin::inspect(&data), data, is_settled: Arc::default(), following: None }
+        let loss = origin::inspect(&data);
+        CopiedMember { loss, data, is_settled: Arc::default(), following: None, renewal: OnceLock::new() }
     }
 
     /// Queues the report of the loss before any request of a client.
@@ -57,6 +60,7 @@ impl CopiedMember {
 
     /// Call it periodically while the directory is open.
     pub(super) fn observe(&mut self, status: &ClusterStatus) {
+        self.renewal.get_or_init(|| Renewal::start(&self.data));
         let leader = status.leader.as_ref().map(|(id, _)| *id).filter(|id| Some(*id) != status.node);
         let is_ready = status.members.iter().any(|it| Some(it.id) == leader && it.is_ready == Some(true));
         let same = self.following.filter(|(term, _)| *term == status.term);

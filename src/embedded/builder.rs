@@ -13,6 +13,7 @@ use crate::broker::runtime::start::StartError;
 use crate::broker::runtime::status::Status;
 use crate::config::{ConfigError, Settings, Startup};
 use crate::daemon::{Running, StartFailure};
+use crate::io::origin::Renewal;
 use crate::service::{Error, ErrorKind, Service};
 use crate::sync::Mutex;
 use crate::wiring::{broker_options, follow_memory_limit, start_storage_with};
@@ -67,9 +68,11 @@ impl Builder {
             start_storage_with(&config, options, Arc::clone(&status)).map_err(open_failed)?;
         crate::archive::start_tiering(&settings, None, &status);
         let settled = executor.run(origin::settle(&handle, &config.data, copy));
+        let renewal = Renewal::start(&config.data);
         let service = Service::new(config, status);
         service.attach(handle);
         let shutdown = Box::new(move || {
+            renewal.into_iter().for_each(Renewal::finish);
             stop();
             join()
         });

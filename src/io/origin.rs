@@ -1,18 +1,35 @@
 //! The file `ORIGIN`, which shows whether a data directory is a copy.
 //!
 //! It contains its own inode number and birth time, and the path of its directory. A copy of the file has another birth time, so
-//! it no longer describes itself. A daemon replaces the file regularly, so an older one that is written over it in place is noticed too.
-//! A snapshot of a whole file system keeps both values and cannot be recognized.
+//! it no longer describes itself. A daemon replaces the file whenever it has been opened, so a copy that is later written over
+//! it in place is noticed too. A snapshot of a whole file system keeps both values and cannot be recognized.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, Read as _, Write as _};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::thread::JoinHandle;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify;
+
+use crate::sync::Mutex;
 
 const NAME: &str = "ORIGIN";
+
+/// The file is also replaced at this interval, because inotify may be unavailable and does not see other machines.
+const INTERVAL: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
+
+/// The minimum time between two replacements.
+const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+
+/// Writers share the temporary file.
+static WRITING: Mutex<()> = Mutex::new(());
 
 /// What the file says about its directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -58,6 +75,7 @@ pub(crate) fn read(directory: &Path) -> Origin {
 /// The file cannot be written. The previous one is then unchanged.
 pub fn write(directory: &Path, source: Option<&Path>) -> io::Result<()> {
     let (path, temporary) = (directory.join(NAME), directory.join(NAME).with_extension("tmp"));
+    let _only_writer = WRITING.lock();
     let replace = || {
         // A leftover could itself be a copy, or belong to another user.
         let _ = std::fs::remove_file(&temporary);
@@ -67,11 +85,81 @@ pub fn write(directory: &Path, source: Option<&Path>) -> io::Result<()> {
         file.write_all(
             &[format!("{inode} {born} ").as_bytes(), origin.as_os_str().as_bytes(), b"\n"].concat(),
         )?;
+        // `rsync` skips a file whose size and second of modification are unchanged.
+        if let Ok(previous) = path.metadata().and_then(|previous| previous.modified()) {
+            let _ = file.set_modified(SystemTime::now().max(previous + Duration::from_secs(1)));
+        }
         file.sync_all()?;
         std::fs::rename(&temporary, &path)?;
         File::open(directory)?.sync_all()
     };
     replace().map_err(|error| super::with_path(&error, "writing", &path))
+}
+
+/// Replaces the file of an original. `before_writing` runs after this function has opened the old file.
+pub(crate) fn renew(directory: &Path, before_writing: impl FnOnce()) {
+    let is_original = read(directory) == Origin::Original;
+    before_writing();
+    if is_original && let Err(error) = write(directory, None) {
+        tracing::warn!(%error, "a later start may not recognize whether this directory is a copy");
+    }
+}
+
+/// A thread that replaces the file after someone has opened it. The thread ends when this is dropped.
+pub(crate) struct Renewal {
+    stop: io::PipeWriter,
+    thread: JoinHandle<()>,
+}
+
+impl Renewal {
+    /// Logs a failure, which must not prevent a start.
+    pub(crate) fn start(directory: &Path) -> Option<Renewal> {
+        let watch = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)
+            .and_then(|watch| inotify::add_watch(&watch, directory, inotify::WatchFlags::OPEN).map(|_| watch))
+            .inspect_err(|error| {
+                tracing::warn!(%error, "inotify is unavailable, so a copy from the last minute before a crash may not be recognized");
+            });
+        let directory = directory.to_owned();
+        let spawn = || {
+            let (stopped, stop) = io::pipe()?;
+            let run = move || keep_renewing(&directory, watch.ok().as_ref(), &stopped);
+            let thread = std::thread::Builder::new().name("comb-origin".to_owned()).spawn(run)?;
+            io::Result::Ok(Renewal { stop, thread })
+        };
+        spawn().inspect_err(|error| tracing::warn!(%error, "a later start may not recognize a copy")).ok()
+    }
+
+    /// Waits until the thread no longer uses the directory.
+    pub(crate) fn finish(self) {
+        drop(self.stop);
+        let _ = self.thread.join();
+    }
+}
+
+fn keep_renewing(directory: &Path, watch: Option<&OwnedFd>, stopped: &io::PipeReader) {
+    loop {
+        let mut events = vec![PollFd::new(stopped, PollFlags::IN)];
+        events.extend(watch.map(|watch| PollFd::new(watch, PollFlags::IN)));
+        let is_due = poll(&mut events, Some(&INTERVAL)) == Ok(0);
+        if is_due || watch.is_some_and(was_opened) {
+            // Whoever has opened the file so far, including this thread, has the one that is being replaced.
+            renew(directory, || watch.into_iter().for_each(|watch| _ = was_opened(watch)));
+        }
+        if poll(&mut [PollFd::new(stopped, PollFlags::IN)], Some(&PAUSE)) == Ok(1) {
+            return;
+        }
+    }
+}
+
+/// Takes the waiting events, and returns whether the file may have been opened.
+fn was_opened(watch: &OwnedFd) -> bool {
+    let mut buffer = [MaybeUninit::uninit(); 1024];
+    let (mut events, mut was_opened) = (inotify::Reader::new(watch, &mut buffer), false);
+    while let Ok(event) = events.next() {
+        was_opened |= event.events().contains(inotify::ReadFlags::QUEUE_OVERFLOW)
+            || event.file_name().is_some_and(|name| name.to_bytes() == NAME.as_bytes());
+    }
+    was_opened
 }
 
 #[cfg(test)]
@@ -95,5 +183,21 @@ mod tests {
         assert_eq!(read(&copy), Origin::CopyOf(renamed));
         write(&copy, None).unwrap();
         assert_eq!(read(&copy), Origin::Original);
+    }
+
+    #[test]
+    fn a_copy_that_is_written_over_the_file_is_recognized_and_has_another_second() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, path) = (directory.path(), directory.path().join(NAME));
+        write(directory, None).unwrap();
+        let (renewal, before) = (Renewal::start(directory).unwrap(), path.metadata().unwrap());
+        // The open file keeps its inode number from being used again.
+        let mut copy = File::open(&path).unwrap();
+        testkit::wait::block_until(|| path.metadata().unwrap().ino() != before.ino());
+        renewal.finish();
+        assert!(path.metadata().unwrap().mtime() > before.mtime());
+        assert_eq!(read(directory), Origin::Original);
+        io::copy(&mut copy, &mut File::create(&path).unwrap()).unwrap();
+        assert!(matches!(read(directory), Origin::CopyOf(_)));
     }
 }

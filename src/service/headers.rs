@@ -12,7 +12,6 @@ use super::json::put_text;
 use super::json::schema::inline_schema;
 use super::read::Message;
 use super::{Error, ErrorKind, original_id};
-use crate::broker::evidence::details::PushedAgain;
 
 const HEADERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
@@ -74,14 +73,12 @@ fn fits_without_original_id(headers: &[u8]) -> bool {
         && original_id::split(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
 }
 
-/// What compact headers say about a lost interval.
+/// Whether compact headers mark their message as a possible repeat of one from a lost interval.
 #[inline]
-pub(crate) fn pushed_again(headers: &[u8]) -> Option<PushedAgain> {
-    if headers.is_empty() || !str::from_utf8(headers).ok()?.contains(IN_DOUBT) {
-        return None;
-    }
-    let headers: serde_json::Value = serde_json::from_slice(headers).ok()?;
-    Some(if headers.get(IN_DOUBT)? == "step" { PushedAgain::ByStep } else { PushedAgain::ByImport })
+pub(crate) fn is_pushed_again(headers: &[u8]) -> bool {
+    !headers.is_empty()
+        && str::from_utf8(headers).is_ok_and(|text| text.contains(IN_DOUBT))
+        && serde_json::from_slice::<serde_json::Value>(headers).is_ok_and(|all| all.get(IN_DOUBT).is_some())
 }
 
 /// A string that is borrowed unless it has escapes.

@@ -242,7 +242,7 @@ async fn an_old_timer_is_held_under_a_contract_that_is_created_later() {
 }
 
 #[tokio::test]
-async fn what_a_repeated_step_pushes_is_held_if_it_may_have_been_cancelled() {
+async fn what_a_repeated_step_pushes_is_held_because_it_may_have_been_cancelled() {
     let (daemon, charges) = isolated(json!({"localCommit": "required"})).await;
     charges.push("order-1", json!(1)).await;
     declare(&charges).await;
@@ -254,13 +254,13 @@ async fn what_a_repeated_step_pushes_is_held_if_it_may_have_been_cancelled() {
     charges.take(&new, "unknown", json!({"attemptId": "1"})).await;
     let found = charges.taken(new.id(), "found", &json!({"resultId": "ch_2", "reconciler": "on-call"})).await;
     assert_eq!((text(&found, "state"), &found["stepInDoubt"]), ("effect_confirmed", &Value::Null));
-    let payouts = Desk::on(daemon, "payouts", json!({"failureStep": "required"})).await;
-    for (desk, marked) in [(payouts, "effect_indeterminate"), (charges.partition("next"), "reserved")] {
+    let payouts = Desk::on(daemon, "payouts", json!({})).await;
+    for desk in [payouts, charges.partition("next")] {
         let item = |id: &str, headers: Value| json!({"queue": desk.lane.queue, "partition": desk.lane.partition, "transactionId": id, "payload": 1, "headers": headers});
         let items = [item("new", json!({})), item("again", json!({"comb-in-doubt": "step"}))];
         assert_eq!(desk.lane.api.post("/api/v1/push", &json!({"items": items})).await.status, 201);
         let jobs = desk.reserve_all(2).await;
-        assert_eq!([jobs[0].state(), jobs[1].state()], ["reserved", marked]);
+        assert_eq!([jobs[0].state(), jobs[1].state()], ["reserved", "effect_indeterminate"]);
     }
 }
 

@@ -178,7 +178,7 @@ impl EvidenceKeeper {
                     cx,
                     &mut operation,
                     message,
-                    details.pushed_again.filter(|_| at.is_none()),
+                    details.is_pushed_again && at.is_none(),
                 )?
             {
                 seen.is_owner = None;

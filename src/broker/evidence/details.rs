@@ -20,14 +20,8 @@ pub(crate) struct MessageDetails {
     pub(crate) lacks_fields: bool,
     /// Its fingerprints under earlier versions of the contract that define the fingerprint differently.
     pub(crate) former: Vec<(Arc<Contract>, [u8; 32])>,
-    pub(crate) pushed_again: Option<PushedAgain>,
-}
-
-/// Who has marked a message as a possible repeat of one from a lost interval.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PushedAgain {
-    ByStep,
-    ByImport,
+    /// A header marks it as a possible repeat of a message from a lost interval.
+    pub(crate) is_pushed_again: bool,
 }
 
 /// Whether two contracts give a payload the same fingerprint.
@@ -55,6 +49,6 @@ impl MessageDetails {
     pub(super) fn admits_alike(&self, other: &MessageDetails) -> bool {
         self.schema_version == other.schema_version
             && self.is_unsupported == other.is_unsupported
-            && self.pushed_again == other.pushed_again
+            && self.is_pushed_again == other.is_pushed_again
     }
 }

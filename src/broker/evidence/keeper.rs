@@ -38,6 +38,8 @@ pub(crate) struct EvidenceKeeper {
     pub(in crate::broker) run: Option<Run>,
     /// The log lists its runs, and this one has to be added even if no worker asks for a position.
     pub(super) is_run_unlisted: bool,
+    /// See `holding::has_uncounted_marks`.
+    pub(super) has_uncounted_marks: bool,
 }
 
 /// How far the holding of work after a lost interval has come.

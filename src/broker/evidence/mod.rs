@@ -66,6 +66,7 @@ use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
+use crate::format::attribute::lost_interval::SINCE_FORMAT;
 use crate::types::{LogTime, WallTime};
 
 impl Feature for EvidenceKeeper {
@@ -75,12 +76,14 @@ impl Feature for EvidenceKeeper {
         EvidenceKeeper {
             downtime_us: if cx.state.last_stamp == WallTime(0) { 0 } else { cx.age_us(cx.state.last_stamp) },
             is_run_unlisted: runs::are_listed(cx.state),
+            has_uncounted_marks: holding::has_uncounted_marks(cx.state),
             ..EvidenceKeeper::default()
         }
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
-        if self.is_run_unlisted || holding::is_holding(cx.state) {
+        let can_count = self.has_uncounted_marks && cx.state.allows_format(SINCE_FORMAT);
+        if self.is_run_unlisted || can_count || holding::is_holding(cx.state) {
             Some(cx.now)
         } else {
             self.archive_due(cx)
@@ -91,6 +94,10 @@ impl Feature for EvidenceKeeper {
         if self.is_run_unlisted {
             self.run.map_or(Ok(()), |run| runs::list_run(cx, run)).map_err(|_| NoRoom)?;
             self.is_run_unlisted = false;
+        }
+        if self.has_uncounted_marks && cx.allows_format(SINCE_FORMAT) {
+            holding::count_marked(cx).map_err(|_| NoRoom)?;
+            self.has_uncounted_marks = false;
         }
         if matches!(self.finish_holding(cx), Err(Wait::Room)) {
             return Err(NoRoom);

@@ -17,6 +17,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
+use crate::format::ledger::{Place, Settlement};
 use crate::format::note::{Event, EventKind};
 use crate::types::GroupId;
 
@@ -26,12 +27,19 @@ pub(crate) struct Release {
     by: String,
     reason: String,
     next_row: u32,
-    released: u64,
+    released: Released,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Released {
+    pub(crate) operations: u64,
+    /// Those that only the later commits of a restore's source knew. Nothing delivers them until their push is repeated.
+    pub(crate) without_message: u64,
 }
 
 impl Release {
     pub(crate) fn new(group: GroupId, by: String, reason: String) -> Release {
-        Release { group, by, reason, next_row: 0, released: 0 }
+        Release { group, by, reason, next_row: 0, released: Released::default() }
     }
 
     fn release_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
@@ -48,8 +56,10 @@ impl Release {
                 relay::settle(&mut released, cx.moment());
                 ledger_room(cx, record_bytes(&released) + DELTA_BYTES)?;
                 period::extend(cx);
+                let has_message = released.deliveries.iter().any(|delivery| delivery.place != Place::Passed);
+                self.released.operations += 1;
+                self.released.without_message += u64::from(released.settlement == Settlement::Open && !has_message);
                 stage_operation(cx, Arc::new(released));
-                self.released += 1;
             }
             self.next_row = next_row;
         }
@@ -58,8 +68,7 @@ impl Release {
 }
 
 impl Task for Release {
-    /// The number of operations that were released.
-    type Output = Result<u64, Refusal>;
+    type Output = Result<Released, Refusal>;
     type Uses<'a> = &'a mut EvidenceKeeper;
 
     fn step(

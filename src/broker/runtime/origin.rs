@@ -57,13 +57,6 @@ pub(crate) fn adopt(directory: &Path) {
     }
 }
 
-/// Replaces the record of an original, so that an earlier copy is recognized even if it is written over the same files.
-pub(crate) fn renew(directory: &Path) {
-    if origin::read(directory) == Origin::Original {
-        adopt(directory);
-    }
-}
-
 /// If `source` is a copy, lets a new log that was made from it count as one too.
 ///
 /// # Errors

@@ -5,6 +5,7 @@ use crate::broker::evidence::lost_interval::period::{EndPeriod, Loss, ReportLoss
 use crate::broker::evidence::lost_interval::report::ShowLoss;
 pub(crate) use crate::broker::evidence::lost_interval::{period::LossCause, report::LossReport};
 use crate::broker::evidence::release::Release;
+pub(crate) use crate::broker::evidence::release::Released;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::service::{Error, Service};
 
@@ -37,21 +38,21 @@ impl Service {
         Ok(has_ended)
     }
 
-    /// Lets the held work of a group run, and returns the number of its operations.
+    /// Lets the held work of a group run.
     pub(crate) async fn release_lost_interval(
         &self,
         queue: String,
         group: String,
         by: &str,
         reason: &str,
-    ) -> Result<u64, Error> {
+    ) -> Result<Released, Error> {
         let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
         let view = self.contract(queue, group).await?;
         self.check_reconciler(&view.contract.reconciler)?;
         let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
         let released = self.run(task).await?;
         let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
-        tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released, "the lost interval of a restore was released");
+        tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released = released.operations, "the lost interval of a restore was released");
         Ok(released)
     }
 }

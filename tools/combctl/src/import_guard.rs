@@ -39,6 +39,12 @@ impl ImportGuard {
             Destination::Offline(inside) => inside.held_queues(),
         };
         let was_unavailable = matches!(response, Err(Failure::Unavailable(_)));
+        if matches!(response, Err(Failure::Denied(_))) {
+            warn(
+                "this token cannot read whether the daemon was restored, so these messages are not held; if it was, and they \
+                 have a contract, run `combctl contracts declare-restore` before you start the workers",
+            );
+        }
         let held_queues = response.unwrap_or_default();
         ImportGuard {
             client: destination.client().cloned(),

@@ -76,7 +76,9 @@ impl LostWork {
             "\nWork under a contract may have run after this state. In the new directory it is held,\n\
              unless the source has its evidence:\n\n{}\n\
              The lookups of your workers find what has happened. Terminate what was cancelled meanwhile, then run:\n  \
-             combctl contracts release QUEUE GROUP --reason TEXT\n",
+             combctl contracts release QUEUE GROUP --reason TEXT\n\
+             Bring lost pushes back with `combctl replay` before that, so that they are held too. A push that a producer\n\
+             sends again is looked up, but it runs even if its work was cancelled.\n",
             Table::of(&columns, &self.rows()).text()
         )
     }

@@ -155,6 +155,11 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     }
     if restored.is_some() {
         comb::unstable::pass_on_origin(path, target)?;
+    } else if rest.contracted.messages == 0
+        && rest.saved.messages > 0
+        && let Err(error) = begin_log(target, keys)
+    {
+        warn(&format!("cannot create a log that records the loss: {error}"));
     }
     if !rest.contracted_queues.is_empty() && restored.is_none() {
         warn(CONTRACT_LOST);
@@ -190,6 +195,12 @@ fn import_in_doubt(
     in_doubt.extend(&mut copy)?;
     save_state(&mut copy)?;
     Ok(fs::remove_file(file)?)
+}
+
+/// Creates an empty log whose first start begins the lookup period, because the damage may have hidden a contract.
+fn begin_log(target: &Path, keys: &KeySource) -> Result<(), Failure> {
+    drop(crate::inside::Inside::open(target, keys)?);
+    Ok(comb::unstable::write_origin(target, Some(target))?)
 }
 
 pub(crate) fn has_contract(directory: &Directory, queue: &str) -> bool {
@@ -631,7 +642,11 @@ impl<'a> Rest<'a> {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
             text += "it is unknown whether any of them was acknowledged\n";
             if restored.is_none() {
-                text += "if any had a contract, run `combctl contracts declare-restore` after the import, before you start the workers\n";
+                text += &format!(
+                    "import them into a daemon on {}; if any had a contract, then run `combctl contracts declare-restore` before \
+                     you start the workers\n",
+                    target.display()
+                );
             }
         }
         if self.contracted.messages > 0 {

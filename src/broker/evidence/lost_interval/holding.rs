@@ -17,7 +17,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase};
+use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval, PeriodPhase, Undelivered};
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::types::GroupId;
@@ -30,6 +30,30 @@ pub(in crate::broker) fn is_holding(state: &State) -> bool {
     period::latest(state).is_some_and(|period| period.phase.is_unfinished())
 }
 
+/// Whether an older release has marked groups. It did not count their undelivered messages.
+pub(in crate::broker::evidence) fn has_uncounted_marks(state: &State) -> bool {
+    state.attributes.count::<LostInterval>() > 0 && period::latest(state).is_none()
+}
+
+/// Counts those messages. The expired period records that this is done.
+pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
+    if !has_uncounted_marks(cx.state) {
+        return Ok(());
+    }
+    let mut groups: Vec<u64> = cx.state.ledger.contracts.keys().map(|id| id.0).collect();
+    groups.sort_unstable();
+    for id in groups.into_iter().map(GroupId) {
+        let is_counted = cx.state.attributes.get::<Undelivered>(Owner::Group(id)).is_some();
+        if let Some(since) = waiting::lost_since(cx.state, id).filter(|_| !is_counted) {
+            ledger_room(cx, waiting::MARK_BYTES)?;
+            waiting::mark_group(cx, id, since);
+        }
+    }
+    ledger_room(cx, DELTA_BYTES)?;
+    cx.set_attribute(Owner::Log, period::of_older_release(cx));
+    Ok(())
+}
+
 /// Whether the earlier work of a group is held.
 ///
 /// A copy that may only have been moved must not stop every group. Lookups prevent a second effect, so it holds only the groups
@@ -39,7 +63,7 @@ pub(super) fn holds_group(state: &State, period: &LookupPeriod, group: GroupId) 
     (period.is_certain && has_contract) || has_failure_step(state, group)
 }
 
-pub(super) fn has_failure_step(state: &State, group: GroupId) -> bool {
+fn has_failure_step(state: &State, group: GroupId) -> bool {
     let contract = state.ledger.contract(group).and_then(|bound| bound.current());
     contract.is_some_and(|def| state.contract_options(def).failure_step)
 }

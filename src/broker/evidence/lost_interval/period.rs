@@ -87,8 +87,13 @@ pub(super) fn begin(
     // Without a contract there is nothing to hold, and the period matters only to later contracts.
     let held = match (cx.state.ledger.contracts.is_empty(), period.is_certain) {
         (true, _) => "",
-        (false, true) => "; earlier work under a contract is held",
-        (false, false) => "; earlier work under a contract with a failure step is held",
+        (false, true) => {
+            "; earlier work under a contract is held, but a push that a producer sends again runs even if it was cancelled"
+        }
+        (false, false) => {
+            "; it counts as a move, so only work with a failure step is held. If its original has run since, run \
+             `combctl contracts declare-restore` before you start the workers"
+        }
     };
     tracing::warn!(
         cause = period.cause.name(),
@@ -99,19 +104,22 @@ pub(super) fn begin(
     Ok(period)
 }
 
+/// An expired period for the work that an older release has held without one.
+pub(super) fn of_older_release(cx: &Staging<'_, impl Journal>) -> LookupPeriod {
+    LookupPeriod {
+        phase: PeriodPhase::Ended,
+        began: cx.now,
+        began_at: cx.moment(),
+        ..recorded(cx.state, Loss { cause: LossCause::Restore, is_certain: false })
+    }
+}
+
 /// Makes the period last for at least about a week from now, even if an operator has ended it. Takes `DELTA_BYTES`.
 ///
 /// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
 /// that was.
 pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
-    // An older release held work without a period.
-    let none = || LookupPeriod {
-        phase: PeriodPhase::Ended,
-        began: cx.now,
-        began_at: cx.moment(),
-        ..recorded(cx.state, Loss { cause: LossCause::Restore, is_certain: false })
-    };
-    let period = latest(cx.state).unwrap_or_else(none);
+    let period = latest(cx.state).unwrap_or_else(|| of_older_release(cx));
     if period.phase.is_unfinished() || !cx.allows_format(SINCE_FORMAT) {
         return;
     }

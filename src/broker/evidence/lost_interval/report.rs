@@ -17,6 +17,7 @@ use crate::types::{GroupId, OperationId, WallTime};
 /// A lookup period that has not ended.
 pub(crate) struct PeriodView {
     pub(crate) cause: LossCause,
+    pub(crate) may_be_move: bool,
     pub(crate) since: WallTime,
     pub(crate) began: WallTime,
     pub(crate) ends: WallTime,
@@ -106,6 +107,7 @@ impl Task for ShowLoss {
         let current = period::current(cx.view()).filter(|period| period.phase != PeriodPhase::Recorded);
         *period = current.map(|period| PeriodView {
             cause: period.cause,
+            may_be_move: period.cause == LossCause::Copy && !period.is_certain,
             since: period.since,
             began: period.began_at,
             ends: cx.wall_of(period.ends),

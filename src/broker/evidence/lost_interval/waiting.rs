@@ -7,9 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::holding::{has_failure_step, holds_group};
+use super::holding::holds_group;
 use super::period;
-use crate::broker::evidence::details::PushedAgain;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
@@ -33,7 +32,9 @@ pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 pub(super) fn mark_group(cx: &mut Staging<'_, impl Journal>, id: GroupId, since: WallTime) {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return };
     let messages = without_operation(cx.state, &group, since);
-    cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
+    if lost_since(cx.state, id) != Some(since) {
+        cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
+    }
     set_undelivered(cx, id, Undelivered { messages, counted_at: cx.state.last_stamp });
 }
 
@@ -47,6 +48,7 @@ fn without_operation(state: &mut State, group: &Group, since: WallTime) -> u64 {
 
 fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Undelivered) {
     match count.messages {
+        0 if cx.state.attributes.get::<Undelivered>(Owner::Group(group)).is_none() => {}
         0 => cx.remove_attribute::<Undelivered>(Owner::Group(group)),
         _ => cx.set_attribute(Owner::Group(group), count),
     }
@@ -72,7 +74,7 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, i
     }
     if (queue.created <= period.since && !starts_later) || has_timers() {
         mark_group(cx, id, period.since);
-    } else if has_failure_step(cx.state, id) {
+    } else {
         // It has no earlier messages, but a step that is repeated may push some again.
         let key = LostInterval::key(group.queue, &group.name);
         cx.set_attribute(key, LostInterval(period.since));
@@ -188,16 +190,13 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
     cx: &Staging<'_, impl Journal>,
     operation: &mut Arc<Operation>,
     message: &Admission,
-    pushed_again: Option<PushedAgain>,
+    is_pushed_again: bool,
 ) -> Result<bool, Wait> {
     let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
     let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
         unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;
-    // Lookups suffice for the push of a step, unless its work may have been cancelled.
-    let is_repeat = pushed_again
-        .is_some_and(|by| by == PushedAgain::ByImport || has_failure_step(cx.state, operation.group));
-    let is_in_doubt = is_open && (is_repeat || was_waiting(cx.state, message, since)?);
+    let is_in_doubt = is_open && (is_pushed_again || was_waiting(cx.state, message, since)?);
     if is_in_doubt {
         held::hold(Arc::make_mut(operation), cx.moment());
     }

@@ -7,7 +7,7 @@ use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::evidence::contracts::ContractQuery;
-use crate::service::evidence::lost_interval::{LossCause, LossReport};
+use crate::service::evidence::lost_interval::{LossCause, LossReport, Released};
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, given, parse};
 
@@ -62,6 +62,8 @@ struct LookupPeriod {
     /// What showed the loss.
     #[schemars(extend("enum" = LossCause::ALL.map(LossCause::name)))]
     cause: &'static str,
+    /// The directory is a copy that may only have been moved, so only work with a failure step is held.
+    may_be_move: bool,
     /// Work up to this time is in doubt.
     lost_since: Timestamp,
     began_at: Timestamp,
@@ -93,6 +95,8 @@ struct LookupPeriodEnded {
 struct IntervalReleased {
     success: bool,
     released_operations: u64,
+    /// The released operations whose push was lost. They wait until it is sent again.
+    without_message: u64,
 }
 
 envelope!(
@@ -123,6 +127,7 @@ async fn report(app: &App) -> Reply {
     });
     let lookup_period = period.map(|period| LookupPeriod {
         cause: period.cause.name(),
+        may_be_move: period.may_be_move,
         lost_since: Timestamp(period.since),
         began_at: Timestamp(period.began),
         ends_at: Timestamp(period.ends),
@@ -153,6 +158,6 @@ async fn release(request: &mut Request) -> Reply {
     let (queue, group) = (request.param("queue")?, request.param("group")?);
     let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
     let (by, reason) = body.decision()?;
-    let released = app.release_lost_interval(queue, group, by, reason).await?;
-    Ok(json_value(&IntervalReleased { success: true, released_operations: released }))
+    let Released { operations, without_message } = app.release_lost_interval(queue, group, by, reason).await?;
+    Ok(json_value(&IntervalReleased { success: true, released_operations: operations, without_message }))
 }

@@ -38,8 +38,12 @@ pub(super) fn describe(period: &Value) -> String {
     if period.is_null() {
         return String::new();
     }
+    let doubt = match period["mayBeMove"] == true {
+        true => "\nthe copy counts as a move; if its original has run since, run `combctl contracts declare-restore`",
+        false => "",
+    };
     format!(
-        "lookup period: workers look up each effect before they run it, until {} (cause: {}, at {})",
+        "lookup period: workers look up each effect before they run it, until {} (cause: {}, at {}){doubt}",
         plain(&period["endsAt"]),
         plain(&period["cause"]),
         plain(&period["beganAt"])
@@ -126,12 +130,19 @@ pub(super) fn release(
     };
     let details = format!(
         "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first.\n\
-         That includes delayed messages and timers, which are not listed before they are due; cancel those again."
+         That includes delayed messages and timers, which are not listed before they are due; cancel those again.\n\
+         Replay the lost pushes first: after the release, they are no longer held."
     );
     confirm.run(session, Plan { action, details, affected }, || {
         let response =
             client.change(Method::POST, &Route::api(&["contracts", queue, group, "release"]), body)?;
         let released = count(number(&response["releasedOperations"]), "operation");
+        if let operations @ 1.. = number(&response["withoutMessage"]) {
+            warn(&format!(
+                "the push of {} was lost; that work waits until you resend or replay it. `combctl operations list` shows it",
+                count(operations, "released operation")
+            ));
+        }
         print::result(*output, &response, &[format!("Released {released} and all undelivered messages.")])
     })
 }

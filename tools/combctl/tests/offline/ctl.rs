@@ -66,6 +66,8 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         let path = entry.unwrap().path();
         match path.is_dir() {
             true => all.extend(contents(&path)),
+            // A running daemon replaces `ORIGIN` when it is read.
+            false if path.ends_with("ORIGIN.tmp") => {}
             false => drop(all.insert(path.clone(), fs::read(&path).unwrap())),
         }
     }

@@ -82,6 +82,7 @@ async fn a_copy_holds_every_group_if_its_source_has_continued_and_otherwise_thos
     for data in [moved.path(), &moved_backup] {
         let desk = start_on(data, &desk);
         assert_eq!(loss(&desk).await, (json!("copy"), 1));
+        assert!(format!("{:?}", Cli::of(&desk.lane).feed("status", "", 1)).contains("declare-restore"));
         let job = desk.reserve().await;
         assert!(job.is_owned() && job.operation["lookupFirst"].is_object(), "{job:?}");
         // It is reported once.
@@ -240,10 +241,12 @@ async fn a_worker_or_the_archive_reveals_that_another_log_has_taken_over() {
 async fn a_copy_is_recognized_after_a_salvage_and_when_it_overwrites_its_source() {
     let daemon = Arc::new(Daemon::start(SMALL_FILES));
     let desk = shop(Arc::clone(&daemon)).await;
+    let modified = || fs::metadata(daemon.data().join("ORIGIN")).unwrap().modified().unwrap();
     daemon.signal(Signal::STOP);
-    let hot = copy(&daemon.data());
+    let (hot, copied) = (copy(&daemon.data()), modified());
     daemon.signal(Signal::CONT);
-    daemon.terminate(PATIENCE);
+    wait::until(async || modified() != copied).await;
+    daemon.kill();
     let (_guard, salvaged) = target();
     assert_eq!(ctl(hot.path(), &["salvage", salvaged.to_str().unwrap()]).status, 0);
     let started = Daemon::start_through(&[], Some(&salvaged), SMALL_FILES);

@@ -297,7 +297,9 @@ async fn without_any_checkpoint_the_messages_are_saved_with_the_names_that_are_l
     }
     let (_home, target, said) = salvage(stateless.path());
     assert_eq!(said.status, 1, "{said:?}");
-    assert!(said.json()["restoredTo"].is_null() && !target.exists());
+    assert!(said.json()["restoredTo"].is_null());
+    let empty = lane_on(Daemon::start_through(&[], Some(&target), SHARED), &lane);
+    assert!(empty.api.get("/api/v1/lost-interval").await.json()["lookupPeriod"].is_object());
     assert_eq!(said.json()["messages"], wanted.len());
     let other = target.with_file_name("other");
     let told = ctl_still(stateless.path(), &["salvage", other.to_str().unwrap()]).out;

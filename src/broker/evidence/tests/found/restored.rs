@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::{GROUP, world};
 use crate::broker::evidence::lost_interval::period::seconds_since_restore;
-use crate::broker::evidence::release::Release;
+use crate::broker::evidence::lost_interval::waiting::undelivered;
+use crate::broker::evidence::release::{Release, Released};
 use crate::broker::evidence::restore::mark_lost_interval;
 use crate::broker::evidence::tests::operators::RECONCILER;
 use crate::broker::evidence::tests::world::{QUEUE, World};
@@ -13,7 +14,7 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::AckStatus;
 use crate::broker::tests::bench::{named, pop};
 use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::LookupPeriod;
+use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval};
 use crate::format::ledger::{Delivery, Operation};
 use crate::format::note;
 use crate::types::{PartitionId, WallTime};
@@ -32,6 +33,10 @@ fn restore(world: &mut World, later: Vec<Arc<Operation>>) -> (u64, u64, u64) {
 }
 
 fn release(world: &mut World) -> u64 {
+    released(world).operations
+}
+
+fn released(world: &mut World) -> Released {
     let group = world.bench.registered(QUEUE, GROUP).unwrap();
     world
         .bench
@@ -170,4 +175,34 @@ fn a_local_commit_in_the_lost_interval_is_repeated_because_its_pushes_are_lost()
     let mut world = backup();
     restore(&mut world, vec![Arc::new(later)]);
     assert!(local_commit::is_awaited(world.bench.core.state.ledger.operations.get(&held.operation).unwrap()));
+}
+
+#[test]
+fn a_release_counts_the_operations_whose_push_is_lost() {
+    let mut source = backup();
+    source.push_one("a", "lost");
+    source.take_messages(4);
+    let mut world = backup();
+    world.take_messages(3);
+    restore(&mut world, source.bench.core.state.ledger.operations.values().cloned().collect());
+    assert_eq!(released(&mut world), Released { operations: 4, without_message: 1 });
+}
+
+#[test]
+fn the_messages_that_an_older_release_has_put_in_doubt_are_counted_once() {
+    let mut world = backup();
+    let group = world.bench.registered(QUEUE, GROUP).unwrap();
+    world.bench.core.with(|cx, _| {
+        let queue = cx.state.queue_named(QUEUE).unwrap().id;
+        cx.set_attribute(LostInterval::key(queue, GROUP), LostInterval(cx.state.last_stamp));
+    });
+    for later in ["new-1", "new-2"] {
+        world.bench = world.bench.recover();
+        world.bench.sweep();
+        world.push_one("b", later);
+        assert_eq!(undelivered(&mut world.bench.core.state, group), 3);
+        assert_eq!(seconds_since_restore(world.bench.core.view()), None);
+    }
+    release(&mut world);
+    assert_eq!(seconds_since_restore(world.bench.core.view()), Some(0));
 }

@@ -73,7 +73,7 @@ fn minted_tokens_grant_what_their_flags_say() {
         r#"{"queue":"mail","partition":"p","transactionId":"t","payload":1}"#,
     )
     .unwrap();
-    cli.run(&writer, &format!("import export --to {}", cli.url()), 0);
+    assert!(cli.run(&writer, &format!("import export --to {}", cli.url()), 0).error.contains("not held"));
     cli.run(&cli.token("--role read-only"), "queues delete orders --yes", 4);
     assert!(
         cli.run(&cli.token("--role admin --expires never --claim exp=1"), "queues list", 4)
