@@ -72,6 +72,10 @@ step_toolchain() { tools/packaging/check-aarch64.sh --fetch; }
 step build main "" "compile the tests and their programs"
 step_build() { cargo test --locked --workspace --no-run; }
 
+# It comes first in its lane, because it replaces the build of the library.
+step size release "" "crates and lines of IR, against the recorded counts"
+step_size() { benches/run.py size --check; }
+
 step release release "" "compile combd with the release profile"
 step_release() {
     cargo build --locked --release --bin combd

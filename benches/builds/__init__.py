@@ -1,1 +1,1 @@
-"""One build against another."""
+"""One build against another, or against a record."""
