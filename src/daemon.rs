@@ -45,6 +45,7 @@ use crate::http::routing::audit::log::AuditLog;
 use crate::http::{App, server};
 use crate::io::keep_large_blocks_apart;
 use crate::io::origin::{Renewal, renew};
+use crate::tasks;
 
 /// A key or certificate is invalid.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -219,11 +220,11 @@ where
     let status = Arc::new(Status::default());
     let notifier = start_notifier(&status);
     let reloads = key_files.watch(&security).map_err(DaemonError::Signals)?;
-    tokio::spawn(reload_security(reloads.clone(), security.clone(), Arc::clone(&notifier)));
+    tasks::spawn(reload_security(reloads.clone(), security.clone(), Arc::clone(&notifier)));
     let listener = listen_for_clients(&settings)?;
     let app = App::with_security(security.clone(), settings.clone(), Arc::clone(&status));
     let (stop_http, http_stops) = oneshot::channel::<()>();
-    let mut serving = tokio::spawn(server::serve(listener, Arc::clone(&app), async move {
+    let mut serving = tasks::spawn(server::serve(listener, Arc::clone(&app), async move {
         let _ = http_stops.await;
     }));
 
@@ -231,7 +232,7 @@ where
     let copy = origin::inspect(&config.data);
     let starting = {
         let status = Arc::clone(&status);
-        tokio::task::spawn_blocking(move || start(&config, status))
+        tasks::spawn_blocking(move || start(&config, status))
     };
     let running = tokio::select! {
         started = starting => started.map_err(|_| DaemonError::Lost)??,
@@ -258,14 +259,14 @@ where
     }
     app.ready(handle);
     if settings.encryption_key_file().is_some() {
-        tokio::spawn(reload_encryption_keys(
+        tasks::spawn(reload_encryption_keys(
             reloads,
             settings.clone(),
             security,
             Arc::clone(&status.encryption),
         ));
     }
-    let mut ended = tokio::task::spawn_blocking(join);
+    let mut ended = tasks::spawn_blocking(join);
     info!(backend = status.backend(), "ready");
     notifier.ready();
 
@@ -322,7 +323,7 @@ fn start_notifier(status: &Arc<Status>) -> Arc<Notifier> {
     if notifier.is_enabled() {
         notifier.report();
         let notifier = Arc::clone(&notifier);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             loop {
                 tokio::time::sleep(NOTIFY_INTERVAL).await;
                 notifier.report();
@@ -340,7 +341,7 @@ async fn reload_encryption_keys(
 ) {
     while reloads.changed().await.is_ok() {
         let settings = settings.clone();
-        if let Ok(keys) = tokio::task::spawn_blocking(move || Keyring::from_settings(&settings)).await {
+        if let Ok(keys) = tasks::spawn_blocking(move || Keyring::from_settings(&settings)).await {
             security.report_reload("encryption keys", keys.and_then(|keys| encryption.add_keys(&keys)));
         }
     }

@@ -91,7 +91,9 @@ pub mod replication;
 mod scrub;
 mod service;
 mod shards;
+mod sorted;
 mod sync;
+mod tasks;
 #[doc(hidden)]
 pub mod telemetry;
 #[doc(hidden)]

@@ -2,11 +2,9 @@
 //!
 //! Stored data and the worker libraries depend on these functions, so their results never change.
 
-use std::collections::BTreeSet;
-
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::sorted::SortedSet;
 use crate::types::{DEFAULT_PARTITION, LeaseId, LogId, PartitionId};
 
 /// Maximum number of shards in a deployment.
@@ -70,7 +68,8 @@ pub(crate) fn shard_in_key(key: &str) -> Option<u8> {
 }
 
 /// The shards of a deployment and its rules.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ShardMap {
     /// The id of the deployment.
@@ -84,9 +83,10 @@ pub struct ShardMap {
 }
 
 /// A daemon or a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "ShardEntry")]
+#[cfg_attr(test, schemars(rename = "ShardEntry"))]
 pub struct Shard {
     /// Identifies its log. A restore changes it.
     pub id: String,
@@ -95,9 +95,10 @@ pub struct Shard {
 }
 
 /// Assigns the queues, key namespaces and locks whose names have a prefix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "ShardRule")]
+#[cfg_attr(test, schemars(rename = "ShardRule"))]
 pub struct Rule {
     /// The start of the names.
     pub prefix: String,
@@ -213,7 +214,7 @@ impl ShardMap {
         if !(1..=SHARDS_MAX).contains(&self.shards.len()) || self.rules.len() > RULES_MAX {
             return Err(format!("a deployment has 1 to {SHARDS_MAX} shards and up to {RULES_MAX} rules"));
         }
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         for (number, Shard { id, urls }) in self.shards.iter().enumerate() {
             if !(1..=URLS_MAX).contains(&urls.len()) {
                 return Err(format!("shard {number} needs 1 to {URLS_MAX} URLs"));
@@ -243,7 +244,7 @@ impl ShardMap {
                 ));
             }
             let known = shards.iter().filter(|shard| usize::from(**shard) < self.shards.len());
-            if shards.is_empty() || known.collect::<BTreeSet<_>>().len() < shards.len() {
+            if shards.is_empty() || known.collect::<SortedSet<_>>().len() < shards.len() {
                 let last = self.shards.len() - 1;
                 return Err(format!("the rule for {prefix:?} must name different shards from 0 to {last}"));
             }
@@ -283,7 +284,7 @@ mod tests {
     #[test]
     fn a_few_numbered_partitions_use_every_shard() {
         for (prefix, count) in [("", 2), ("p", 2), ("p", 4), ("partition-", 3), ("partition-", 4)] {
-            let used: BTreeSet<u8> =
+            let used: SortedSet<u8> =
                 (0..16).map(|number| spread(count).shard(Some(&format!("{prefix}{number}")))).collect();
             assert_eq!(used.len(), usize::from(count), "{prefix}");
         }

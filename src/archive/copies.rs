@@ -1,6 +1,5 @@
 //! The copies of segments that tiering makes, as snapshots, restores and retention use them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,17 +14,18 @@ use crate::io::{
     AlignedBuf, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, Unavailable, remove_if_there,
 };
 use crate::problems::{Code, Problem};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::FileNumber;
 
 impl Store {
     /// The names of the complete copies.
-    pub(super) fn receipts(&self) -> Result<BTreeSet<String>> {
+    pub(super) fn receipts(&self) -> Result<SortedSet<String>> {
         let is_receipt = |name: &String| segment_in(name).is_some() && !name.contains('.');
         self.names(FOLDER, None).filter(|name| name.as_ref().map_or(true, is_receipt)).collect()
     }
 
     /// The size of each object of the copies, by name.
-    pub(super) fn copy_sizes(&self) -> Result<BTreeMap<String, u64>> {
+    pub(super) fn copy_sizes(&self) -> Result<SortedMap<String, u64>> {
         self.list(FOLDER, None).map(|object| object.map(|it| (it.name, it.bytes))).collect()
     }
 
@@ -69,7 +69,7 @@ impl Store {
         let is_unused = |name: &String| segment_in(name).is_some_and(|segment| !is_needed(segment));
         let unused = self.names(FOLDER, None).filter(|name| name.as_ref().map_or(true, is_unused));
         // In this order a receipt goes before its objects.
-        let mut unused = unused.collect::<Result<BTreeSet<String>>>()?;
+        let mut unused = unused.collect::<Result<SortedSet<String>>>()?;
         if unused.is_empty() {
             return Ok(Vec::new());
         }

@@ -1,6 +1,5 @@
 //! Lists, checks and downloads an archive.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
 use std::path::Path;
 
@@ -18,6 +17,7 @@ use crate::engine::tier::offload::write_stub;
 use crate::format::stub::{FOLDER, Half, segment_in};
 use crate::io::background::link_new;
 use crate::io::{Fs as _, OsFs, create_data_dir};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 /// A commit is assumed to be durable this long after its time.
@@ -36,7 +36,7 @@ impl Store {
     ) -> Result<Vec<T>> {
         let parsed = self.names(folder, after).filter_map(|name| name.map(|name| parse(&name)).transpose());
         let mut parsed = parsed.collect::<Result<Vec<T>>>()?;
-        parsed.sort_unstable();
+        parsed.shared_sort();
         Ok(parsed)
     }
 
@@ -230,7 +230,7 @@ impl Archive {
         let manifest = readable(self.store.manifest(id))?.map(|(manifest, _)| manifest);
         let files = manifest.iter().flat_map(|manifest| &manifest.files);
         let parts = |file: &StoredFile| file.parts().map(|(name, _)| name).collect::<Vec<_>>();
-        let mut missing: BTreeSet<_> =
+        let mut missing: SortedSet<_> =
             files.clone().flat_map(parts).chain((id.entry..end).map(Entry::name)).collect();
         missing.extend(manifest.is_none().then(|| id.name()));
         let before = Entry::name(id.entry.saturating_sub(1));
@@ -272,8 +272,8 @@ impl Archive {
     /// There is no archive, or the store cannot be read.
     pub fn audit(&self, progress: Progress<'_>) -> Result<Audit> {
         let (snapshots, _, end) = self.survey()?;
-        let (mut audit, mut parts) = (Audit::default(), BTreeSet::new());
-        let (mut segments, mut newest) = (BTreeSet::new(), BTreeSet::new());
+        let (mut audit, mut parts) = (Audit::default(), SortedSet::new());
+        let (mut segments, mut newest) = (SortedSet::new(), SortedSet::new());
         for (name, data) in self.store.get_all(snapshots.iter().map(SnapshotId::name)) {
             let manifest = audit.check(&name, data, "this snapshot", |manifest: Manifest, _| Ok(manifest))?;
             let files = manifest.iter().flat_map(|manifest| &manifest.files);
@@ -402,7 +402,7 @@ impl Archive {
         let copied =
             manifest.files.iter().filter(|file| file.is_finished_in(&manifest) && !kept(file).is_file());
         let copied: Vec<_> = copied.filter_map(|file| Some((file, file.copy.as_ref()?))).collect();
-        let mut stubs = BTreeMap::new();
+        let mut stubs = SortedMap::new();
         for ((file, name), done) in copied.iter().zip(1..) {
             let half = if file.is_index() { Half::Index } else { Half::Messages };
             match self.store.download_copy(name, half, &fs, &kept(file)) {

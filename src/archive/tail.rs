@@ -59,9 +59,7 @@ impl Commit {
     /// Whether it records nothing but the time, as every read in a cluster does, or a lost interval, which a restore records
     /// anyway. A copy records one at its start, and must not take the archive from its original by that alone.
     fn is_empty(&self) -> bool {
-        let is_needless = |record| {
-            matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some() || records_loss(&it))
-        };
+        let is_needless = |record| matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some() || records_loss(&it));
         self.messages.is_none() && Deltas::new(&self.records).records().all(is_needless)
     }
 

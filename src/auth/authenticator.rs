@@ -1,6 +1,5 @@
 //! Turns a bearer token into an identity, and keeps the keys current.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -21,6 +20,8 @@ use crate::cache::Cache;
 use crate::config::security::{AuthSettings, KeySource};
 use crate::io::Clock;
 use crate::problems::{Code, Problem};
+use crate::sorted::SortedSet;
+use crate::tasks;
 use crate::types::WallTime;
 
 /// Minimum time between JWKS fetches that requests or failures cause.
@@ -100,7 +101,7 @@ impl Authenticator {
     pub(crate) fn key_digests(&self, of_secret: bool) -> Vec<u8> {
         let ring = self.ring.load();
         let keys = ring.configured.iter().filter(|key| key.supports(Algorithm::HS256) == of_secret);
-        let digests: BTreeSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
+        let digests: SortedSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
         digests.into_iter().flatten().collect()
     }
 
@@ -143,7 +144,7 @@ impl Authenticator {
             result => return result,
         }
         // A separate task, so that a client cannot cancel the fetch by disconnecting.
-        let _ = tokio::spawn(Arc::clone(self).refetch()).await;
+        let _ = tasks::spawn(Arc::clone(self).refetch()).await;
         self.identify(token)
     }
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use wildmatch::WildMatchPattern;
 
+use crate::sorted::SharedSort as _;
+
 /// Queue name patterns in which `*` matches any text. Cheap to clone; scopes with the same patterns are equal.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueScope(Arc<Patterns>);
@@ -19,7 +21,7 @@ struct Patterns {
 impl QueueScope {
     pub(crate) fn new(patterns: &[&str]) -> QueueScope {
         let mut sorted: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        sorted.sort_unstable();
+        sorted.shared_sort();
         sorted.dedup();
         let wildcards = sorted.iter().filter(|pattern| pattern.contains('*') && !pattern.contains('\0'));
         let wildcards = wildcards.map(|pattern| WildMatchPattern::new(pattern)).collect();

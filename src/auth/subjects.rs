@@ -7,6 +7,7 @@ use wildmatch::WildMatchPattern;
 
 use super::claims::{self, Claims};
 use super::{KeyError, Rejection, Role};
+use crate::sorted::SharedSort as _;
 
 /// The fields of an entry that stand in for the claims of the same name.
 const CLAIMS: [&str; 3] = ["queues", "reconcile", "owners"];
@@ -24,7 +25,7 @@ pub(super) struct Subjects(Vec<Entry>);
 impl Subjects {
     pub(super) fn new(table: &Value) -> Result<Subjects, KeyError> {
         let mut entries: Vec<_> = table.as_object().into_iter().flatten().collect();
-        entries.sort_by_key(|(pattern, _)| (pattern.contains('*'), Reverse(pattern.len()), *pattern));
+        entries.shared_sort_by_key(|(pattern, _)| (pattern.contains('*'), Reverse(pattern.len()), *pattern));
         let parsed = entries.into_iter().map(|(pattern, value)| {
             entry(pattern, value)
                 .map_err(|cause| KeyError::new(format!("auth.subjects, {pattern:?}: {cause}")))

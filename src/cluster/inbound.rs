@@ -20,6 +20,7 @@ use super::socket::{HANDSHAKE_TIMEOUT, RECORD_BYTES, configure, timed_out};
 use super::tls::{PeerTls, Protocol, tls_failure};
 use crate::replication::PACKET_BYTES_MAX;
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// Connections that are not authenticated yet. Further ones wait in the kernel's backlog.
 const HANDSHAKES: usize = 256;
@@ -67,7 +68,7 @@ pub(super) fn start(
 ) -> io::Result<mpsc::Receiver<ForwardConnection>> {
     let listener = TcpListener::from_std(listener)?;
     let (handovers, connections) = mpsc::channel(HANDOVERS);
-    tokio::spawn(
+    tasks::spawn(
         Arc::new(Inbound { tls, meters, receive, handovers, warned: Mutex::default() }).run(listener),
     );
     Ok(connections)
@@ -80,7 +81,7 @@ impl Inbound {
             match listener.accept().await {
                 Ok((socket, peer)) => {
                     let this = Arc::clone(&self);
-                    tokio::spawn(async move {
+                    tasks::spawn(async move {
                         if let Err(error) = this.serve(socket, peer, permit).await {
                             this.report(peer, &error);
                         }

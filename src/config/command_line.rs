@@ -3,6 +3,7 @@
 use clap::{Arg, ArgAction, Command};
 
 use super::settings::{Kind, SETTINGS, Setting, Unit};
+use crate::sorted::SharedSort as _;
 
 /// The headings of `--help`, in order, with their key prefixes. The longest matching prefix decides.
 const HEADINGS: &[(&str, &[&str])] = &[
@@ -45,7 +46,7 @@ that the setting's name states. PORT is used if COMB_PORT is not set.";
 /// The command line. `-h` lists only the settings without a heading.
 pub(super) fn grammar() -> Command {
     let mut settings: Vec<&Setting> = SETTINGS.iter().collect();
-    settings.sort_by_key(|setting| heading(setting));
+    settings.shared_sort_by_key(|setting| heading(setting));
     Command::new("combd")
         .about("Comb: a durable queue daemon")
         .version(env!("CARGO_PKG_VERSION"))

@@ -9,8 +9,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{error, info, warn};
 
@@ -35,6 +36,7 @@ use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
 use crate::replication::{
     ArchivedSegments, Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role,
 };
+use crate::tasks;
 use crate::wiring::broker_settings;
 
 /// How often the node's status is read between events.
@@ -78,7 +80,7 @@ pub(super) async fn live(
         Box::new(move |event| drop(event_sender.send(event))),
     )
     .map_err(|error| StartFailure(with_remedy(error.to_string()).into()))?;
-    let mut exited = spawn_blocking(join);
+    let mut exited = tasks::spawn_blocking(join);
     let receiver = node.clone();
     let forwarded = network
         .listen(peer_listener, move |packet| receiver.receive(packet))
@@ -89,7 +91,7 @@ pub(super) async fn live(
     let gateway = Gateway::new(Arc::clone(&cluster), Arc::clone(&tls), app);
     let peers = Peers::start(Arc::clone(&gateway), forwarded);
     let (stop_http, http_stops) = oneshot::channel::<()>();
-    let mut serving = tokio::spawn(serve_clients(listener, Arc::clone(&gateway), async move {
+    let mut serving = tasks::spawn(serve_clients(listener, Arc::clone(&gateway), async move {
         let _ = http_stops.await;
     }));
     let mut stop_http = Some(stop_http);
@@ -131,7 +133,7 @@ pub(super) async fn live(
                 Ok(()) = due_reloads.changed() => {
                     notifier.set_reloading(true);
                     roles.reload_encryption_keys(&security).await;
-                    reloads.spawn(reload_certificates(security.clone(), Arc::clone(&notifier)));
+                    reloads.spawn(reload_certificates(security.clone(), Arc::clone(&notifier)).boxed());
                 }
                 Some(_) = reloads.join_next() => {
                     cluster.node.set_profile(profile::of(&roles.settings, &security, &roles.keys));
@@ -273,7 +275,7 @@ impl Roles {
                 self.end_leadership();
                 self.unscrubbed = Some(Arc::clone(&status));
                 self.open(status);
-                self.opening_tasks.spawn(memory::release_periodically(None));
+                self.opening_tasks.spawn(memory::release_periodically(None).boxed());
             }
             Event::Leading(leadership) => self.lead(leadership),
             Event::Resigning => self.resign(),
@@ -287,7 +289,7 @@ impl Roles {
     fn open(&mut self, status: Arc<Status>) -> Arc<App> {
         let app = self.gateway.app().reopened(self.settings.clone(), status);
         self.opening_tasks = JoinSet::new();
-        self.opening_tasks.spawn(crate::http::server::sample(Arc::clone(&app)));
+        self.opening_tasks.spawn(crate::http::server::sample(Arc::clone(&app)).boxed());
         self.gateway.set_app(Arc::clone(&app));
         app
     }
@@ -373,7 +375,9 @@ impl Roles {
         if settings.encryption_key_file().is_none() {
             return;
         }
-        if let Ok(result) = spawn_blocking(move || keys.prepend(&Keyring::from_settings(&settings)?)).await {
+        if let Ok(result) =
+            tasks::spawn_blocking(move || keys.prepend(&Keyring::from_settings(&settings)?)).await
+        {
             self.leading
                 .iter()
                 .filter(|_| result.is_ok())

@@ -17,6 +17,7 @@ use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::origin;
 use crate::io::origin::Renewal;
 use crate::replication::ClusterStatus;
+use crate::tasks;
 
 /// A leader that has been ready for this long has committed its first request, because it steps down sooner without a majority.
 const REPORT_TIME: Duration = Duration::from_secs(5);
@@ -54,7 +55,7 @@ impl CopiedMember {
             }
         });
         if settling.as_mut().now_or_never().is_none() {
-            tokio::spawn(settling);
+            tasks::spawn(settling);
         }
     }
 

@@ -1,5 +1,6 @@
 //! The background work that accompanies a serving broker: for the life of a single node, or for one term in a cluster.
 
+use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -7,6 +8,7 @@ use super::memory;
 use crate::broker::runtime::handle::{Answers, Handle, relay};
 use crate::broker::runtime::origin;
 use crate::config::Settings;
+use crate::tasks;
 
 /// Dropping this ends the tasks. The relay ends with the broker.
 pub(super) struct Duties {
@@ -19,12 +21,12 @@ impl Duties {
         handle: &Handle,
         answers: mpsc::UnboundedReceiver<Answers>,
     ) -> Duties {
-        tokio::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
+        tasks::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
         let mut tasks = JoinSet::new();
-        tasks.spawn(memory::release_periodically(Some(handle.clone())));
+        tasks.spawn(memory::release_periodically(Some(handle.clone())).boxed());
         if settings.archive().is_some() {
             let handle = handle.clone();
-            tasks.spawn(async move { origin::follow_archive(&handle, true).await });
+            tasks.spawn(async move { origin::follow_archive(&handle, true).await }.boxed());
         }
         Duties { _tasks: tasks }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::broker::runtime::handle::Handle;
 use crate::io::background::sleep;
 use crate::io::{release_thread_memory, trim_heap};
+use crate::tasks;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -21,12 +22,12 @@ pub(super) async fn release_periodically(handle: Option<Handle>) {
         handle.iter().for_each(Handle::release_memory);
         release_thread_memory();
         for _ in 0..2 * (workers - 1) {
-            tokio::spawn(async {
+            tasks::spawn(async {
                 release_thread_memory();
                 sleep(HOLD);
             });
         }
         // It fails only while the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(trim_heap).await;
+        let _ = tasks::spawn_blocking(trim_heap).await;
     }
 }

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use crate::auth::files::{FileVersion, version};
 use crate::config::Settings;
 use crate::http::app::security::Security;
+use crate::tasks;
 
 /// A failed reload is repeated after this many polls, because its cause may lie outside the files.
 const POLLS_PER_RETRY: u64 = 30;
@@ -39,11 +40,11 @@ impl KeyFiles {
         // A daemon that has no keys and runs in a terminal ends with that terminal.
         if security.is_configured() || !self.paths.is_empty() || !io::stdin().is_terminal() {
             let (mut hangups, due) = (signal(SignalKind::hangup())?, due.clone());
-            tokio::spawn(async move { while hangups.recv().await.is_some() && due.send(()).is_ok() {} });
+            tasks::spawn(async move { while hangups.recv().await.is_some() && due.send(()).is_ok() {} });
         }
         // A pipe cannot be read twice.
         if !self.paths.is_empty() && !self.interval.is_zero() && self.loaded.iter().all(Option::is_some) {
-            tokio::spawn(self.poll(security.clone(), due));
+            tasks::spawn(self.poll(security.clone(), due));
         }
         Ok(reloads)
     }
@@ -53,7 +54,7 @@ impl KeyFiles {
         for poll in 1_u64.. {
             tokio::time::sleep(self.interval).await;
             let paths = self.paths.clone();
-            let Ok(current) = tokio::task::spawn_blocking(move || versions(&paths)).await else { return };
+            let Ok(current) = tasks::spawn_blocking(move || versions(&paths)).await else { return };
             let is_retry = poll.is_multiple_of(POLLS_PER_RETRY) && !security.failures.current().is_empty();
             // Waiting for one quiet interval avoids a half-written file, or a new certificate with the old key.
             if current == previous && (current != self.loaded || is_retry) {

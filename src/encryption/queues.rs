@@ -1,6 +1,5 @@
 //! Tells the threads that encode messages which queues are encrypted.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
@@ -10,6 +9,7 @@ use super::cipher::Session;
 use super::{EncryptionError, KeyId, Keyring};
 use crate::auth::{KeyError, QueueScope};
 use crate::format::entry::Entry;
+use crate::sorted::SortedMap;
 
 /// How a queue stores new messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ struct Modes {
     /// The names for which a policy makes the mode `Required`.
     forced: Vec<QueueScope>,
     /// The keys that were missing at startup, with the queues whose messages need them.
-    needed: BTreeMap<KeyId, HashSet<String>>,
+    needed: SortedMap<KeyId, HashSet<String>>,
 }
 
 /// The keys and queue modes of one broker. Only the storage thread changes modes.

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::format::record::Record;
 use crate::format::table::manifest::{EncodedManifest, TableFile};
+use crate::sorted::SharedSort as _;
 
 pub use super::pins::{Pin, Pins};
 use super::superblock;
@@ -286,7 +287,7 @@ impl<F: Fs> Source<'_, F> {
         self.seq = self.seq.max(start.info.until);
         self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
         // Pins are released in the order of the numbers.
-        start.tables.sort_unstable_by_key(|table| table.number);
+        start.tables.shared_sort_by_key(|table| table.number);
         for table in &start.tables {
             self.add(&self.layout.table(table.number)[0], table.bytes, table.bytes);
         }

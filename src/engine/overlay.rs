@@ -10,7 +10,7 @@
 //!
 //! Must not: know what the bytes mean, headers excepted that are made up for files without one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -22,6 +22,7 @@ use crate::format::file_header::FileHeader;
 use crate::io::remote::Scratch;
 use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
 use crate::log::content::Content;
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -108,7 +109,7 @@ struct Node {
 struct Changes {
     bytes: u64,
     /// By number of the block.
-    blocks: BTreeMap<u64, Block>,
+    blocks: SortedMap<u64, Block>,
 }
 
 impl View {
@@ -122,7 +123,7 @@ impl View {
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
-            let blocks = BTreeMap::from([(0, Block::InMemory(Bytes::from(header.encode())))]);
+            let blocks = SortedMap::from([(0, Block::InMemory(Bytes::from(header.encode())))]);
             let changes = Mutex::new(Changes { bytes: header.file_bytes, blocks });
             let on_disk = path.is_file().then(|| path.clone());
             (path.clone(), Some(Arc::new(Node { on_disk, changes })))
@@ -186,7 +187,7 @@ impl View {
             Some(None) => Err(not_there("opening", path)),
             None => {
                 let bytes = self.on_disk(path, OpenMode::Cached)?.bytes()?;
-                let changes = Mutex::new(Changes { bytes, blocks: BTreeMap::new() });
+                let changes = Mutex::new(Changes { bytes, blocks: SortedMap::new() });
                 let node = Arc::new(Node { on_disk: Some(path.to_owned()), changes });
                 self.shared.nodes.lock().insert(path.to_owned(), Some(Arc::clone(&node)));
                 Ok(node)
@@ -355,7 +356,7 @@ impl Fs for View {
                 entries.push(Entry { name, bytes: node.changes.lock().bytes, directory: false });
             }
         }
-        entries.sort_by(|one, other| one.name.cmp(&other.name));
+        entries.shared_sort_by(|one, other| one.name.cmp(&other.name));
         Ok(entries)
     }
 

@@ -1,9 +1,10 @@
 //! One partition: a ring of messages, and a cursor for each consumer group that reads it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Name;
+use crate::sorted::SortedMap;
 
 pub(super) struct Message {
     pub(super) seq: u64,
@@ -59,9 +60,9 @@ pub(super) struct Lease {
 #[derive(Default)]
 pub(super) struct Cursor {
     pub(super) next: u64,
-    pub(super) leased: BTreeMap<u64, Lease>,
+    pub(super) leased: SortedMap<u64, Lease>,
     /// Messages that await redelivery, with their attempts so far.
-    pub(super) returned: BTreeMap<u64, u64>,
+    pub(super) returned: SortedMap<u64, u64>,
 }
 
 impl Cursor {
@@ -84,7 +85,7 @@ impl Cursor {
 #[derive(Default)]
 pub(super) struct Partition {
     pub(super) ring: Ring,
-    pub(super) cursors: BTreeMap<Name, Cursor>,
+    pub(super) cursors: SortedMap<Name, Cursor>,
 }
 
 impl Partition {

@@ -1,10 +1,10 @@
 //! All ephemeral queues, their shared memory limit, and the schedule of their expiry.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::{Ack, Contents, Counters, Limits, Name, Options, Outcome, Pop, Popped, Queue, Rejection};
+use crate::sorted::{SortedMap, SortedSet};
 
 /// Consumers may always exceed the allowance of producers by this much.
 const CONSUMER_BYTES_MIN: u64 = 1 << 20;
@@ -18,8 +18,8 @@ struct Entry {
 
 pub(crate) struct Store {
     limits: Limits,
-    queues: BTreeMap<Name, Box<Entry>>,
-    schedule: BTreeSet<(u64, Name)>,
+    queues: SortedMap<Name, Box<Entry>>,
+    schedule: SortedSet<(u64, Name)>,
     next_seq: u64,
     memory: u64,
     /// What `memory` may grow to, as far as the memory budget of the process is concerned.
@@ -31,8 +31,8 @@ impl Store {
     pub(crate) fn new(limits: Limits) -> Store {
         Store {
             limits,
-            queues: BTreeMap::new(),
-            schedule: BTreeSet::new(),
+            queues: SortedMap::new(),
+            schedule: SortedSet::new(),
             next_seq: 0,
             memory: 0,
             allowed: u64::MAX,

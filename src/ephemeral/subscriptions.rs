@@ -1,11 +1,11 @@
 //! Which consumer groups read which partitions of a queue, and the signals that wake their long polls.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
 use super::{Name, Pop};
+use crate::sorted::SortedMap;
 
 /// Wakes one long poll, which passes the notification on when it ends.
 pub(crate) type Signal = Arc<Notify>;
@@ -37,7 +37,7 @@ impl Subscription {
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    entries: BTreeMap<Key, Subscription>,
+    entries: SortedMap<Key, Subscription>,
     memory: u64,
 }
 

@@ -2,13 +2,13 @@
 //!
 //! A stub is a header, then the compressed excerpts of the file that a start needs, then zeros up to a whole block.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::wire::{Reader, put_varint, put_varint_text};
 use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId, Seq};
 
 pub(crate) const MAGIC: [u8; 4] = *b"CbRm";
@@ -148,7 +148,7 @@ impl RemoteCopy {
     }
 
     /// The objects of both files that a listing of sizes lacks, or has with another size.
-    pub(crate) fn absent_from(&self, listing: &BTreeMap<String, u64>) -> Vec<String> {
+    pub(crate) fn absent_from(&self, listing: &SortedMap<String, u64>) -> Vec<String> {
         let absent = self.objects().filter_map(|(half, chunks)| {
             let (name, range) = (self.object_name(half, chunks.start), self.file(half).range(&chunks));
             (listing.get(&name) != Some(&(range.end - range.start))).then_some(name)

@@ -11,6 +11,7 @@ use super::tiers::{Candidates, mix};
 use super::{Found, IdHit, Lookup};
 use crate::format::id_map::key_of;
 use crate::format::index::place_of;
+use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
 
 /// `Lookup` and `Found` are released types and cannot gain a variant. So a search in a map is a `Lookup::Find` in the
@@ -61,7 +62,7 @@ pub(crate) struct IdMap {
 
 impl IdMap {
     pub(crate) fn new(number: u64, mut members: Vec<Member>) -> IdMap {
-        members.sort_by_key(|member| member.segment);
+        members.shared_sort_by_key(|member| member.segment);
         let ids = members.iter().map(|member| member.ids).sum();
         let last_logged = members.iter().map(|member| member.last_logged).max().unwrap_or_default();
         IdMap { number, members: members.into(), ids, last_logged, stored_ids: ids, ..IdMap::default() }

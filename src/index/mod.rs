@@ -28,13 +28,13 @@ pub mod spans;
 mod stored;
 pub mod tiers;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use crate::format::index::IndexInfo;
 use crate::format::run::{BARE_BYTES, RUN_HEADER_BYTES, RunForm, RunHeader};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 use cold::{ColdReader, ColdRows};
 use rows::SegmentRows;
@@ -280,13 +280,13 @@ impl Segment {
 /// The index over all segments.
 #[derive(Debug, Default)]
 pub struct Index {
-    segments: BTreeMap<FileNumber, Segment>,
+    segments: SortedMap<FileNumber, Segment>,
     /// Segments whose rows are in memory.
-    with_rows: BTreeSet<FileNumber>,
+    with_rows: SortedSet<FileNumber>,
     /// Filters of segments that have an index file.
     tiers: Arc<Tiers>,
     /// Segments whose rows are not in memory and that have no filter, as after a start: they may hold anything.
-    unknown: BTreeSet<FileNumber>,
+    unknown: SortedSet<FileNumber>,
     /// None of them was written to after this.
     unknown_logged: LogTime,
     /// Rows that were looked up lately.

@@ -99,7 +99,7 @@ impl Index {
         &self,
         query: &IdQuery,
         spans: Option<&Spans>,
-        mut read: impl FnMut(Lookup) -> Option<&'a Ids>,
+        read: &mut dyn FnMut(Lookup) -> Option<&'a Ids>,
     ) -> Candidates {
         let IdQuery { partition, hash, since, .. } = *query;
         self.demand.count(1, since);

@@ -13,7 +13,6 @@ mod tests;
 
 pub use build::{Builder, Due};
 
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 
@@ -21,6 +20,7 @@ use smallvec::SmallVec;
 
 use super::id_map::{IdMap, Probe};
 use crate::format::index::{Filter, id_key};
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogTime, PartitionId};
 
 /// Segments that may hold an id; almost always none or one.
@@ -95,7 +95,7 @@ impl Leaf {
 /// The filters of all segments that have one.
 #[derive(Clone, Debug, Default)]
 pub struct Tiers {
-    pub(crate) leaves: BTreeMap<FileNumber, Arc<Leaf>>,
+    pub(crate) leaves: SortedMap<FileNumber, Arc<Leaf>>,
     /// The same by their last append, newest first. Only published copies have this.
     by_age: Vec<(FileNumber, Arc<Leaf>)>,
     /// Oldest first. No segment is in two of them.

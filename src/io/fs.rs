@@ -31,6 +31,7 @@ use super::reclaim::Reclaimer;
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
 };
+use crate::sorted::SharedSort as _;
 
 /// Permissions of a new file: nothing for others.
 const FILE_MODE: u32 = 0o640;
@@ -372,7 +373,7 @@ impl Fs for OsFs {
                 directory: meta.is_dir(),
             });
         }
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.shared_sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 

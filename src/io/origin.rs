@@ -123,7 +123,7 @@ impl Renewal {
         let spawn = || {
             let (stopped, stop) = io::pipe()?;
             let run = move || keep_renewing(&directory, watch.ok().as_ref(), &stopped);
-            let thread = std::thread::Builder::new().name("comb-origin".to_owned()).spawn(run)?;
+            let thread = super::spawn("origin", run)?;
             io::Result::Ok(Renewal { stop, thread })
         };
         spawn().inspect_err(|error| tracing::warn!(%error, "a later start may not recognize a copy")).ok()

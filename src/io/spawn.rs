@@ -15,7 +15,8 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(work)
+    // With a trait object, all threads share the code that starts them.
+    std::thread::Builder::new().name(name.to_owned()).spawn(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
 }
 
 /// Raises the soft limit of open files to the hard one: every connection is one, and the usual soft limit is

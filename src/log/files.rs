@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
+use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, Seq};
 
 /// Bytes written at a time while a file is filled with zeros.
@@ -133,7 +134,7 @@ impl Layout {
                 _ => strangers.push(entry.name),
             }
         }
-        numbers.sort_unstable();
+        numbers.shared_sort();
         Ok((numbers, strangers))
     }
 

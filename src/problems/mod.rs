@@ -7,7 +7,6 @@ mod board;
 mod codes;
 mod list;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 pub(crate) use self::board::Board;
@@ -15,7 +14,8 @@ pub(crate) use self::codes::Code;
 pub(crate) use self::list::List;
 
 /// `critical`: requests fail or data is at risk. `warning`: act soon. `info`: this may be intended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Severity {
     Critical,
@@ -34,7 +34,8 @@ impl Severity {
 }
 
 /// What a problem affects.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Affected {
     /// The peer address of a cluster member.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,10 +52,11 @@ pub(crate) struct Affected {
 }
 
 /// A condition that needs attention.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Problem {
     /// Its kind, such as `disk_full`. Later releases add codes.
-    #[schemars(with = "String")]
+    #[cfg_attr(test, schemars(with = "String"))]
     pub(crate) code: Code,
     severity: Severity,
     pub(crate) cause: String,

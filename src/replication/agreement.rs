@@ -9,6 +9,8 @@ use std::cmp::Reverse;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use sha2::{Digest as _, Sha256};
 
+use crate::sorted::SharedSort as _;
+
 /// Maximum fingerprints per setting.
 const VALUES_MAX: usize = u8::MAX as usize;
 
@@ -55,7 +57,7 @@ impl Profile {
     pub(crate) fn add(&mut self, name: &str, rule: Rule, values: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let mut fingerprints: Vec<u32> =
             values.into_iter().map(|value| fingerprint(value.as_ref())).collect();
-        fingerprints.sort_unstable();
+        fingerprints.shared_sort();
         fingerprints.dedup();
         fingerprints.truncate(VALUES_MAX);
         self.settings.push(Setting { name: name.to_owned(), rule, fingerprints });
@@ -109,7 +111,7 @@ impl Profile {
             };
             let rank = |member: &Profile| {
                 let mut shares: Vec<usize> = member.values(name).into_iter().flatten().map(holders).collect();
-                shares.sort_unstable_by_key(|share| Reverse(*share));
+                shares.shared_sort_by_key(|share| Reverse(*share));
                 Some((Reverse(if *rule == Rule::Exempt { shares.len() } else { 0 }), shares))
             };
             let best = candidates.iter().filter_map(|member| rank(member)).max();

@@ -29,6 +29,7 @@ use crate::engine::integrity::Suspect;
 use crate::io::Clock;
 use crate::io::background::sleep;
 use crate::meters::scrub::{Finding, ScrubMeters};
+use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, LogId, Seq};
 
 /// The delay after startup, and between checks for work.
@@ -301,7 +302,7 @@ impl Scrub {
             self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
         }
         self.progress.corrupt.push(CorruptFile { file, position, finding });
-        self.progress.corrupt.sort_by_key(|known| known.finding.found_us);
+        self.progress.corrupt.shared_sort_by_key(|known| known.finding.found_us);
         self.progress.corrupt.truncate(MAX_FINDINGS);
         self.save();
         self.publish();

@@ -3,7 +3,6 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Number;
 
@@ -43,7 +42,8 @@ pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<Chan
 }
 
 /// Limits across all workers of a consumer group in one queue. Null means unlimited.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupLimits {
     /// Messages delivered per second.
@@ -53,7 +53,8 @@ pub(crate) struct GroupLimits {
 }
 
 /// The controls and workers of a consumer group in one queue.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupStatus {
     /// False until the group first pops this queue.
@@ -119,7 +120,8 @@ impl From<status::GroupStatus> for GroupStatus {
 }
 
 /// A consumer group with a pause, a limit or a stuck partition.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ControlledGroup {
     pub(crate) queue: String,
@@ -132,7 +134,8 @@ pub(crate) struct ControlledGroup {
 }
 
 /// The worker that holds a lease. After a restart or a change of leader, only the id is known.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LeaseHolder {
     lease_id: String,
@@ -143,7 +146,8 @@ pub(crate) struct LeaseHolder {
 }
 
 /// The state of delivery to a consumer group in one partition.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Diagnosis {
     reason: Reason,

@@ -12,6 +12,7 @@ use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
 use crate::broker::state::expiry::is_limited;
 use crate::config::Settings;
 use crate::problems::{Code, Problem};
+use crate::sorted::SharedSort as _;
 
 /// Maximum queues in a list of warnings.
 const WARNINGS_MAX: usize = 10;
@@ -69,7 +70,7 @@ impl ConsumedWarning {
     pub(crate) fn largest(self, survey: &FullSurvey) -> Vec<String> {
         let mut queues: Vec<_> =
             survey.queues.iter().filter_map(|queue| Some((self.bytes(survey, queue)?, queue))).collect();
-        queues.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        queues.shared_sort_by_key(|(bytes, _)| Reverse(*bytes));
         queues.iter().take(WARNINGS_MAX).filter_map(|(_, queue)| self.text(survey, queue)).collect()
     }
 

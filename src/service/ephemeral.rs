@@ -18,6 +18,7 @@ use crate::ephemeral::{
     Ack, Delivery, Limits, Options, Outcome, Pop, Queue, Rejection, Signal, Slowest, Store,
 };
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// Interval of background expiry. A request expires its own queue first, so this only delays long polls.
 const TICK: Duration = Duration::from_millis(100);
@@ -139,7 +140,7 @@ impl Ephemeral {
         queue: &str,
         request: impl FnOnce(&mut Store, u64) -> T,
     ) -> T {
-        self.expiry.call_once(|| drop(tokio::spawn(expire_in_background(Arc::downgrade(self)))));
+        self.expiry.call_once(|| drop(tasks::spawn(expire_in_background(Arc::downgrade(self)))));
         loop {
             {
                 let mut store = self.lock();
@@ -288,7 +289,7 @@ impl Ephemeral {
         apply: impl FnOnce(&mut Store, &str, u64) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let this = Arc::clone(self);
-        let committing = tokio::spawn(async move {
+        let committing = tasks::spawn(async move {
             let (_turn, queue) = (turn, task.queue.clone());
             this.handle.run(task).await?;
             Ok(apply(&mut this.lock(), &queue, this.now()))
@@ -303,7 +304,7 @@ impl Ephemeral {
 
 fn free(messages: u64, contents: impl Send + 'static) {
     if messages > FREE_INLINE {
-        tokio::task::spawn_blocking(move || drop(contents));
+        tasks::spawn_blocking(move || drop(contents));
     }
 }
 

@@ -1,6 +1,5 @@
 //! Changes consumer groups and their subscriptions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Error, Service};
@@ -16,6 +15,7 @@ pub(crate) use crate::broker::delivery::unreadable::SeekOffset;
 use crate::broker::protocol::GroupReply;
 pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
 pub(crate) use crate::format::attribute::former_name::FormerName;
+use crate::sorted::SortedMap;
 use crate::types::WallTime;
 
 impl Service {
@@ -57,7 +57,7 @@ impl Service {
     pub(crate) async fn count_subscriptions(
         &self,
         selection: Selection,
-    ) -> Result<BTreeMap<Arc<str>, (Usage, WallTime)>, Error> {
+    ) -> Result<SortedMap<Arc<str>, (Usage, WallTime)>, Error> {
         self.run(CountSubscriptions::new(selection)).await
     }
 

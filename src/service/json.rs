@@ -8,6 +8,8 @@
 
 pub(crate) mod bounded;
 mod object;
+#[cfg(test)]
+pub(crate) mod properties;
 pub(crate) mod scan;
 pub(crate) mod schema;
 
@@ -199,6 +201,7 @@ macro_rules! envelope {
         #[derive(Debug, Default)]
         pub(crate) struct $name<'a> { $($(#[doc = $field_doc])* pub(crate) $field: Option<$kind>,)* }
 
+        #[cfg(test)]
         impl<'a> schemars::JsonSchema for $name<'a> {
             fn schema_name() -> std::borrow::Cow<'static, str> {
                 stringify!($name).into()
@@ -207,7 +210,7 @@ macro_rules! envelope {
                 std::any::type_name::<Self>().into()
             }
             fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-                use $crate::service::json::schema::{Property, field_schema, object};
+                use $crate::service::json::properties::{Property, field_schema, object};
                 object(concat!($($doc),*), $strict, vec![$(
                     Property::new($key, concat!($($field_doc),*), field_schema!(generator, $kind $(as $documented)?))
                         $(.$required())?
@@ -302,6 +305,16 @@ fn parse_within<'a, T: Deserialize<'a>>(
     what: &str,
     max_items: usize,
 ) -> Result<T, Error> {
+    let (text, scratch) = prepare(bytes, depth, what)?;
+    let parsed = from_text(text, max_items).map_err(|error| bad_syntax(text, what, &error));
+    if scratch > 0 {
+        refund(scratch);
+    }
+    parsed
+}
+
+/// Checks a body, and charges the parser's buffer. Returns the text and that charge.
+fn prepare<'a>(bytes: &'a [u8], depth: u32, what: &str) -> Result<(&'a str, usize), Error> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         Error::bad_body(format!("bad {what} body: not UTF-8 after byte {}", error.valid_up_to()))
     })?;
@@ -312,14 +325,12 @@ fn parse_within<'a, T: Deserialize<'a>>(
     // The parser unescapes strings in one buffer, which grows by doubling.
     let scratch = 3 * longest_escaped_string(bytes);
     charge(scratch)?;
-    let parsed = from_text(text, max_items).map_err(|error| {
-        let hint = syntax_hint(text).unwrap_or_default();
-        Error::bad_body(format!("bad {what} body: {error}{hint}"))
-    });
-    if scratch > 0 {
-        refund(scratch);
-    }
-    parsed
+    Ok((text, scratch))
+}
+
+#[cold]
+fn bad_syntax(text: &str, what: &str, error: &serde_json::Error) -> Error {
+    Error::bad_body(format!("bad {what} body: {error}{}", syntax_hint(text).unwrap_or_default()))
 }
 
 /// Parses a part of a body that an envelope left as a `RawValue`.

@@ -72,6 +72,7 @@ use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::format::id_hash;
 use crate::meters::{Histogram, Meters};
+use crate::tasks;
 use crate::types::{IdHash, MessageId};
 
 /// The broker's handle, and the limits that apply to every caller.
@@ -191,7 +192,7 @@ impl Service {
     /// storage responds to a later read. On a stalled disk, resent requests therefore fill the pool and not the process.
     pub(crate) fn hold_until_storage_responds(&self, account: Account) {
         let Some(handle) = self.handle.get().filter(|_| account.bytes() > 64 << 10).cloned() else { return };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let _ = handle.run(ContractQuery { queue: Some(String::new()), group: None }).await;
             drop(account);
         });

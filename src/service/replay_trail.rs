@@ -4,7 +4,6 @@
 //! same payload, and its transaction id contains the time of the failure. Each replay that is found is examined in the same
 //! way. A replay is always newer than the message that failed, so the trail has no cycles.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -14,6 +13,7 @@ use super::evidence::lookup::REPLAY_PREFIX;
 use super::messages::{BrowseQuery, Message, Position, SearchStage, Status};
 use super::{Error, Service, read};
 use crate::broker::query::browse::removed_letters::{RemovedLetter, RemovedLetters};
+use crate::sorted::{SharedSort as _, SortedSet};
 use crate::types::{DeadLetterId, PartitionId, WallTime};
 
 /// Maximum replays in a trail, and candidates of one scan.
@@ -46,7 +46,7 @@ pub(crate) struct Trail {
     /// False if a replay may have been missed, because of a limit or an unreadable message.
     pub(crate) is_complete: bool,
     /// What the stored data cannot establish about the outcome.
-    pub(crate) caveats: BTreeSet<&'static str>,
+    pub(crate) caveats: SortedSet<&'static str>,
 }
 
 /// What all replays of a message have in common.
@@ -133,12 +133,12 @@ pub(crate) struct Tracker<'a> {
     deadline: Instant,
     is_complete: bool,
     is_thorough: bool,
-    caveats: BTreeSet<&'static str>,
+    caveats: SortedSet<&'static str>,
 }
 
 impl Tracker<'_> {
     pub(crate) fn new(service: &Service, deadline: Instant) -> Tracker<'_> {
-        Tracker { service, deadline, is_complete: true, is_thorough: false, caveats: BTreeSet::new() }
+        Tracker { service, deadline, is_complete: true, is_thorough: false, caveats: SortedSet::new() }
     }
 
     /// Whether to scan all queues even for a message that may never have failed. That is too slow for many results.
@@ -149,7 +149,7 @@ impl Tracker<'_> {
     /// The replays of the message that was pushed with this transaction id, oldest first, and whether those are all.
     pub(crate) async fn replays_of(mut self, id: &str, query: &BrowseQuery) -> (Vec<Position>, bool) {
         let mut found = self.scan(query, |it| it.identity.original.as_deref() == Some(id)).await;
-        found.sort_by_key(|it| it.failed);
+        found.shared_sort_by_key(|it| it.failed);
         (found.into_iter().map(|it| it.at).collect(), self.is_complete)
     }
 
@@ -225,7 +225,7 @@ impl Tracker<'_> {
             let mut candidates = self.scan(&query, matches).await;
             candidates
                 .retain(|it| !is_guess || (it.identity.original.is_some() && identity.original.is_some()));
-            candidates.sort_by_key(|it| it.failed.0.abs_diff(since.0));
+            candidates.shared_sort_by_key(|it| it.failed.0.abs_diff(since.0));
             for Candidate { at, .. } in candidates {
                 let Some(replay) = self.service.message_at(at.partition, at.offset).await? else { continue };
                 let hop = Hop::new(at.partition, replay);

@@ -1,12 +1,13 @@
 //! Validates schedules, and describes stored ones.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::batch::{Item, PushBatch};
 use super::error::clip;
-use super::headers::{self, Headers};
+#[cfg(test)]
+use super::headers::Headers;
+use super::headers::{self};
 use super::inflight::account::charge;
 use super::json::schema::Timestamp;
 use super::json::{Count, Text, document, envelope, given, payload_depth};
@@ -53,7 +54,8 @@ envelope!(
 );
 
 /// A schedule and its progress.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Schedule {
     pub(crate) queue: String,
@@ -64,7 +66,7 @@ pub(crate) struct Schedule {
     /// Absent if its encryption key is missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<Box<RawValue>>,
-    #[schemars(with = "Option<Headers>")]
+    #[cfg_attr(test, schemars(with = "Option<Headers>"))]
     headers: Option<Box<RawValue>>,
     partition: Option<String>,
     catch_up: &'static str,
@@ -81,7 +83,8 @@ pub(crate) struct Schedule {
 }
 
 /// A message that a schedule has stored.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ScheduleRun {
     at: Timestamp,

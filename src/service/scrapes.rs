@@ -1,6 +1,5 @@
 //! Gets the numbers that a scrape needs from the storage thread, at a bounded cost.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::broker::delivery::group_health::ListGroupHealth;
 use crate::broker::query::survey::Survey;
 use crate::broker::query::survey_slice::{FullSurvey, TakeSurvey};
 use crate::config::Settings;
+use crate::sorted::SortedMap;
 use crate::types::LogTime;
 
 /// Numbers that storage does not supply in this time are omitted.
@@ -40,7 +40,7 @@ impl Scrapes {
 pub(crate) struct Counted {
     pub(crate) survey: Option<Arc<FullSurvey>>,
     pub(crate) groups: Option<(Vec<GroupHealth>, LogTime)>,
-    pub(crate) holdups: BTreeMap<GroupName, Holdups>,
+    pub(crate) holdups: SortedMap<GroupName, Holdups>,
     _turn: OwnedMutexGuard<bool>,
 }
 

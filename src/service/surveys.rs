@@ -16,6 +16,7 @@ use crate::broker::query::survey::SurveyQuery;
 use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
 use crate::broker::runtime::handle::Handle;
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// A survey that needs more storage steps is cached. A step covers about 1,000 partitions and cursors.
 const LIVE_STEPS: usize = 16;
@@ -120,7 +121,7 @@ impl Surveys {
         }
         let entry = cache.entry(subject).or_insert_with_key(|subject| {
             let (results, latest) = watch::channel(None);
-            tokio::spawn(Arc::clone(self).repeat(handle.clone(), subject.query(), rest, results));
+            tasks::spawn(Arc::clone(self).repeat(handle.clone(), subject.query(), rest, results));
             Entry { latest, created: Instant::now(), expires: subject.expiry() }
         });
         entry.clone()

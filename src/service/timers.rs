@@ -14,7 +14,9 @@ use serde_json::value::RawValue;
 use super::batch::{Item, PushBatch};
 use super::error::clip;
 use super::evidence::differing::{Repeated, differing};
-use super::headers::{self, Headers};
+#[cfg(test)]
+use super::headers::Headers;
+use super::headers::{self};
 use super::json::{Text, document, envelope, given, payload_depth};
 use super::names::check_names;
 use super::time::{bad_time, instant};

@@ -32,6 +32,7 @@ const TOKIO: &[&str] = &[
     "src/daemon",
     "src/cluster",
     "src/main.rs",
+    "src/tasks.rs",
     "src/wiring.rs",
 ];
 
@@ -50,7 +51,7 @@ fn the_operating_system_is_reached_through_io_only() {
             if line.contains("std::time") && line.contains("Instant") && !source.is_below(&["src/io"]) {
                 faults.push(format!("{}:{number}: std::time::Instant", source.path));
             }
-            if line.contains("tokio::") && !source.is_below(TOKIO) {
+            if (line.contains("tokio::") || line.contains("crate::tasks")) && !source.is_below(TOKIO) {
                 faults.push(format!("{}:{number}: tokio", source.path));
             }
         }

@@ -1,6 +1,5 @@
 //! Holds: objects with which a copy of a data directory keeps an archive's retention from deleting its segments.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -10,17 +9,18 @@ use crate::archive::Result;
 use crate::archive::object::{self, HOLDS, fingerprint};
 use crate::archive::store::Store;
 use crate::engine::tier::copies::Objects;
+use crate::sorted::SortedSet;
 use crate::types::LogId;
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::archive) struct Hold {
     /// The host and the path of the copy when it was made.
     pub(in crate::archive) holder: String,
-    pub(in crate::archive) segments: BTreeSet<u64>,
+    pub(in crate::archive) segments: SortedSet<u64>,
 }
 
 impl Hold {
-    pub(super) fn new(directory: &Path, segments: BTreeSet<u64>) -> Hold {
+    pub(super) fn new(directory: &Path, segments: SortedSet<u64>) -> Hold {
         let path = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         Hold { holder: format!("{}:{}", crate::io::host_name(), path.display()), segments }
     }

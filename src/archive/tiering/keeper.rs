@@ -4,7 +4,6 @@
 //! archive get a hold, because another daemon runs the retention there. The file `TIERING` remembers the holds and the
 //! suspect chunks, so that a restart neither leaves a hold behind nor makes a known corruption look healthy.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -19,6 +18,7 @@ use crate::engine::tier::offload::{Node, Offloader, Policy, Trust, Uploader};
 use crate::io::Fs;
 use crate::meters::Meters;
 use crate::problems::{Code, Problem};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 
 const FILE: &str = "TIERING";
@@ -41,8 +41,8 @@ struct Memory {
     /// The inode number of the data directory. A copy of the directory must not release the holds of the original.
     directory: u64,
     /// The name of this node's hold in each archive.
-    holds: BTreeMap<String, String>,
-    suspects: BTreeSet<Spot>,
+    holds: SortedMap<String, String>,
+    suspects: SortedSet<Spot>,
 }
 
 pub(super) struct Keeper<F> {
@@ -56,7 +56,7 @@ pub(super) struct Keeper<F> {
     sampled_us: u64,
     memory: Memory,
     /// The archives in which the hold was seen or placed since the last check.
-    held: BTreeSet<String>,
+    held: SortedSet<String>,
     /// The last failure of a hold, and when to try again.
     hold_failure: Option<(String, u64)>,
 }
@@ -85,7 +85,7 @@ impl<F: Fs> Keeper<F> {
             interval_us,
             checked: None,
             memory,
-            held: BTreeSet::new(),
+            held: SortedSet::new(),
             hold_failure: None,
         }
     }
@@ -210,7 +210,7 @@ impl<F: Fs> Keeper<F> {
         if self.is_replaced() {
             return Ok(());
         }
-        let mut needed = BTreeMap::<String, BTreeSet<u64>>::new();
+        let mut needed = SortedMap::<String, SortedSet<u64>>::new();
         for copy in self.node.tier.fetcher.copies() {
             let is_foreign = match standing {
                 _ if objects.own() != Some(&copy.archive) => true,

@@ -3,7 +3,6 @@
 //! An object is lost if an archive that has other objects lacks it or returns other bytes, twice in a row. Every other
 //! failure is an outage, including an absent or empty archive, which is what an unmounted volume looks like.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -15,6 +14,7 @@ use crate::archive::object::{LOG, SNAPSHOTS};
 use crate::archive::snapshots::readable;
 use crate::engine::tier::copies::Objects as _;
 use crate::format::stub::{CHUNK_BYTES, FOLDER, Half, RemoteCopy};
+use crate::sorted::SortedMap;
 
 /// What the archive has lost of one file.
 #[derive(Clone, Debug, Default)]
@@ -44,12 +44,12 @@ pub(super) struct Examiner {
     pub(super) stores: Stores,
     /// The operator has said that an absent or empty archive will not come back.
     accepts_empty: bool,
-    listings: BTreeMap<String, BTreeMap<String, u64>>,
+    listings: SortedMap<String, SortedMap<String, u64>>,
 }
 
 impl Examiner {
     pub(super) fn new(stores: Stores, accepts_empty: bool) -> Examiner {
-        Examiner { stores, accepts_empty, listings: BTreeMap::new() }
+        Examiner { stores, accepts_empty, listings: SortedMap::new() }
     }
 
     /// A directory without the folders of an archive cannot be opened, but counts as empty.
@@ -75,7 +75,7 @@ impl Examiner {
         )))
     }
 
-    fn listing(&mut self, url: &str) -> io::Result<&BTreeMap<String, u64>> {
+    fn listing(&mut self, url: &str) -> io::Result<&SortedMap<String, u64>> {
         if !self.listings.contains_key(url) && !Self::is_absent(url) {
             self.listings.insert(url.to_owned(), self.stores.list(url)?);
         }

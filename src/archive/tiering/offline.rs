@@ -268,7 +268,11 @@ impl RemoteSegments {
         }
         let name =
             log.map_or_else(|| format!("{HOLDS}/backup-{:016x}", entropy::random_u64()), Hold::name_of);
-        Hold::new(copy, needed.segments.clone()).place(&self.examiner.lock().stores, url, &name)?;
+        Hold::new(copy, needed.segments.iter().copied().collect()).place(
+            &self.examiner.lock().stores,
+            url,
+            &name,
+        )?;
         Ok(Some(name))
     }
 }

@@ -1,7 +1,7 @@
 //! The archives that one thread reads offloaded segments from, by URL.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 
@@ -11,6 +11,7 @@ use crate::archive::object::PROBE;
 use crate::archive::store::{Store, check_present};
 use crate::archive::{Access, ArchiveError, Location, Result};
 use crate::engine::tier::copies::Objects;
+use crate::sorted::SortedMap;
 
 /// How to reach archives. All buckets share one endpoint and one set of credentials.
 #[derive(Clone, Default)]
@@ -72,7 +73,7 @@ impl Objects for Stores {
         self.with(archive, false, |store| store.get_range(name, range))
     }
 
-    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>> {
+    fn list(&self, archive: &str) -> io::Result<SortedMap<String, u64>> {
         self.with(archive, false, Store::copy_sizes)
     }
 

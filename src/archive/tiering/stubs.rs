@@ -4,7 +4,6 @@
 //! be found by the segment's number. A clone, or the source of a restore, stores other messages under the same numbers,
 //! so such a receipt is used only with evidence that it belongs to this directory's history.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
 
@@ -25,6 +24,7 @@ use crate::io::{Fs as _, FsFile, OpenMode, OsFs, ReadAt as _};
 use crate::log::offloaded::{copy_of, read_stub};
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, LogId, Seq};
 
 pub(super) fn open(layout: &Layout, segment: FileNumber, half: Half) -> io::Result<impl FsFile + use<>> {
@@ -56,10 +56,10 @@ pub(super) fn check(
 }
 
 /// The sealed segments that a start from this checkpoint needs.
-fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<BTreeSet<FileNumber>, Box<dyn Error>> {
+fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<SortedSet<FileNumber>, Box<dyn Error>> {
     let file = OsFs::buffered().open(&layout.checkpoint(seq), OpenMode::Read)?;
     let read = |position, bytes| file.read_at(position, bytes).map_err(Box::<dyn Error>::from);
-    let (mut decoder, mut dropped) = (Decoder::new(read, file.bytes()?, log, seq)?, BTreeMap::new());
+    let (mut decoder, mut dropped) = (Decoder::new(read, file.bytes()?, log, seq)?, SortedMap::new());
     decoder.for_each(|delta| {
         if let Delta::SegmentsDropped { first, last } = delta {
             dropped.insert(*first, *last);
@@ -74,11 +74,11 @@ fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<BTreeSet<FileNumber>,
 /// An archive that may have the receipts of a directory.
 struct Source {
     url: String,
-    receipts: BTreeMap<FileNumber, Vec<String>>,
+    receipts: SortedMap<FileNumber, Vec<String>>,
     /// Its log is this directory's history.
     is_same_history: bool,
     /// The segments that were held when this directory was restored from it.
-    held: BTreeSet<u64>,
+    held: SortedSet<u64>,
     /// The newest segment whose stub refers to it. The histories agree at least up to there.
     shared: FileNumber,
 }
@@ -86,7 +86,7 @@ struct Source {
 impl Source {
     fn all(stores: &Stores, layout: &Layout, log: LogId) -> io::Result<Vec<io::Result<Source>>> {
         let files = LogFiles { fs: OsFs::buffered(), layout: layout.clone(), log, pins: Default::default() };
-        let mut urls: BTreeMap<_, _> =
+        let mut urls: SortedMap<_, _> =
             stores.own().map(|url| (url.to_owned(), FileNumber(0))).into_iter().collect();
         for copy in stubs_in(&files.fs, layout)? {
             let shared = urls.entry(copy.archive).or_default();
@@ -110,7 +110,7 @@ impl Source {
             };
             let mut holds = store.holds().unwrap_or_default().into_iter();
             let held = holds.find(|it| it.0 == Hold::name_of(files.log)).map(|it| it.1.segments);
-            let mut receipts = BTreeMap::<_, Vec<_>>::new();
+            let mut receipts = SortedMap::<_, Vec<_>>::new();
             for name in store.receipts()? {
                 receipts.entry(segment_in(&name).unwrap_or_default()).or_default().push(name);
             }

@@ -24,6 +24,7 @@ use crate::broker::timers::removal::PartitionTimers;
 use crate::format::attribute::Owner;
 use crate::format::attribute::erasure::{DeletedAt, SINCE_FORMAT};
 use crate::format::delta::Delta;
+use crate::sorted::SortedSet;
 use crate::types::{Offset, PartitionId};
 
 const TRACES_PER_STEP: usize = 1024;
@@ -103,7 +104,7 @@ fn count(state: &State, partitions: &[PartitionId], cursors: &mut Vec<CursorKey>
             contents.has_stream_state = state.has_stream_state(partition.id, &mut 0);
         }
     }
-    let mut open = std::collections::BTreeSet::new();
+    let mut open = SortedSet::new();
     for (id, group) in std::mem::take(cursors) {
         let Some((partition, reader)) = state.loaded(id).zip(state.groups.get(&group)) else { continue };
         let next = state.cursor_or_seed(partition, reader).map_err(|it| Wait::Index(vec![it]))?.next;

@@ -4,8 +4,6 @@
 //!
 //! Must not: know who asks.
 
-use std::collections::BTreeSet;
-
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
@@ -13,6 +11,7 @@ use crate::auth::QueueScope;
 use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::state::Queue;
 use crate::broker::state::slack::Slack;
+use crate::sorted::SortedSet;
 use crate::types::QueueId;
 
 /// A pop that has to consider more queues than this uses a view (`ready::views`) instead of visiting each.
@@ -65,8 +64,8 @@ impl Labels {
 /// Queues by namespace and by task.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Matching {
-    namespaces: HashMap<String, BTreeSet<QueueId>>,
-    tasks: HashMap<String, BTreeSet<QueueId>>,
+    namespaces: HashMap<String, SortedSet<QueueId>>,
+    tasks: HashMap<String, SortedSet<QueueId>>,
     /// Namespace and task under which a queue is filed.
     filed: HashMap<QueueId, (String, String)>,
 }
@@ -100,10 +99,10 @@ impl Matching {
     }
 
     /// The smallest indexed set that contains every queue matching the filter.
-    fn candidates(&self, filter: &Labels) -> Option<&BTreeSet<QueueId>> {
+    fn candidates(&self, filter: &Labels) -> Option<&SortedSet<QueueId>> {
         let by_namespace = filter.namespace.as_deref().map(|name| self.namespaces.get(name));
         let by_task = filter.task.as_deref().map(|name| self.tasks.get(name));
-        by_namespace.into_iter().chain(by_task).min_by_key(|queues| queues.map(BTreeSet::len))?
+        by_namespace.into_iter().chain(by_task).min_by_key(|queues| queues.map(SortedSet::len))?
     }
 
     /// Whether the filter has too many candidates to visit on every pop.
@@ -122,7 +121,10 @@ impl Matching {
         let by_task = task.map(|name| self.tasks.get(name));
         match (by_namespace, by_task) {
             (Some(Some(queues)), None) | (None, Some(Some(queues))) => queues.iter().copied().collect(),
-            (Some(Some(some)), Some(Some(others))) => some.intersection(others).copied().collect(),
+            (Some(Some(some)), Some(Some(others))) => {
+                let (few, many) = if some.len() < others.len() { (some, others) } else { (others, some) };
+                few.iter().copied().filter(|queue| many.contains(queue)).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -134,7 +136,7 @@ impl Matching {
     }
 }
 
-fn remove(map: &mut HashMap<String, BTreeSet<QueueId>>, name: &str, id: QueueId) {
+fn remove(map: &mut HashMap<String, SortedSet<QueueId>>, name: &str, id: QueueId) {
     if let Some(queues) = map.get_mut(name) {
         queues.remove(&id);
         if queues.is_empty() {

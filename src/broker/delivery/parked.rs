@@ -12,7 +12,7 @@
 //!
 //! Must not: claim.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use hashbrown::{Equivalent, HashMap};
@@ -28,6 +28,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue};
 use crate::meters::QueueMeter;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::LogTime;
 
 /// Order of arrival of a parked poll.
@@ -101,10 +102,10 @@ fn filters_of(queue: &Queue) -> [FilterRef<'_>; 3] {
     [FilterRef { namespace, task: None }, FilterRef { namespace: None, task }, FilterRef { namespace, task }]
 }
 
-type Turn = BTreeSet<Arrival>;
+type Turn = SortedSet<Arrival>;
 
 /// Discovery polls by the scope of their token, then by consumer group.
-type ByScope = BTreeMap<Option<QueueScope>, HashMap<Arc<str>, Turn>>;
+type ByScope = SortedMap<Option<QueueScope>, HashMap<Arc<str>, Turn>>;
 
 /// Waiters of one queue name and group name.
 #[derive(Debug, Default)]
@@ -115,7 +116,7 @@ struct Waiters {
 
 impl Waiters {
     fn first(&self) -> Option<Arrival> {
-        self.any.first().into_iter().chain(self.pinned.values().filter_map(BTreeSet::first)).min().copied()
+        self.any.first().into_iter().chain(self.pinned.values().filter_map(SortedSet::first)).min().copied()
     }
 }
 
@@ -231,7 +232,7 @@ impl Interests {
 pub(super) struct Parked {
     polls: HashMap<Arrival, Poll>,
     tickets: HashMap<PopTicket, Arrival>,
-    deadlines: BTreeSet<(LogTime, Arrival)>,
+    deadlines: SortedSet<(LogTime, Arrival)>,
     /// Those that something can be claimed for.
     open: Interests,
     /// Those about to end. They still register their groups.

@@ -12,8 +12,6 @@
 //!
 //! Must not: decide what is claimed; `claim` does.
 
-use std::collections::BTreeSet;
-
 use smallvec::{SmallVec, smallvec};
 
 use super::autopilot::partitions_wanted;
@@ -34,6 +32,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
+use crate::sorted::SortedSet;
 use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
 
 /// Units of deferred work that a pop does on arrival. Many pops can arrive in one step, so this is less than a slice.
@@ -454,7 +453,7 @@ impl Dispatcher {
             }
         }
         // Another attempt for one of these groups would request the same rows again.
-        let mut awaiting_rows = BTreeSet::new();
+        let mut awaiting_rows = SortedSet::new();
         while let Some((partition, group)) = self.ready.fresh.front().copied() {
             let is_awaiting = awaiting_rows.contains(&group);
             match if is_awaiting {

@@ -6,8 +6,6 @@
 //! - A claim ends with a window of segments that fits in the cache. All partitions pass one window before the next, so a
 //!   group fetches each segment about once. The exception is a claim whose remainder `windowBuffer` would hold back.
 
-use std::collections::BTreeMap;
-
 use crate::broker::protocol::pop::{Claim, Piece, Source};
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
@@ -17,6 +15,7 @@ use crate::broker::state::journal::Journal;
 use crate::engine::tier::{Held, Need, Tier};
 use crate::index::Lookup;
 use crate::index::runs::Run;
+use crate::sorted::SortedMap;
 use crate::types::{Offset, PartitionId};
 
 /// How often a pop waits for the rest of a batch before it takes the cached part.
@@ -73,7 +72,7 @@ pub(super) fn within_window(
 /// The partitions that have more messages in their window after a claim. They keep their positions in the ready list,
 /// because the window would leave the cache before their next turn. Each has the number of turns that it has had.
 #[derive(Debug, Default)]
-pub(super) struct KeptPlaces(BTreeMap<CursorKey, (Option<u64>, u32)>);
+pub(super) struct KeptPlaces(SortedMap<CursorKey, (Option<u64>, u32)>);
 
 impl KeptPlaces {
     /// After this many turns in a row, a partition goes to the end of the list.

@@ -4,8 +4,6 @@
 //! it by name moves in the same commit, one queue at a time. After a crash, the same request renames the remaining queues.
 //! The old name is reserved in the commit that gives it up, so no consumer can register it in between.
 
-use std::collections::BTreeMap;
-
 use super::controls::change::{rename_bytes, rename_controls};
 use super::former_names::reserve;
 use super::groups::def;
@@ -25,6 +23,7 @@ use crate::format::attribute::policy::Audience;
 use crate::format::attribute::{Key, Owner};
 use crate::format::delta::Delta;
 use crate::format::subscription::{Subscription, group_hash};
+use crate::sorted::SortedMap;
 use crate::types::{Offset, QueueId, WallTime, name_bytes};
 
 /// Queues that one step searches for the group.
@@ -67,7 +66,7 @@ pub(crate) enum RenameRejection {
 }
 
 /// The key and end of each range of messages that was replayed to one group, by queue.
-type Replays = BTreeMap<QueueId, Vec<(Key, Offset)>>;
+type Replays = SortedMap<QueueId, Vec<(Key, Offset)>>;
 
 fn replays_to(state: &State, group: &str) -> Replays {
     let mut replays = Replays::new();

@@ -3,7 +3,6 @@
 //! An audit advances through memory only when it has read every archive to its end. An archive entry that sorts before its
 //! position in memory was therefore listed before it was archived.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::archive::{archive_partitions, newest_entry};
@@ -22,6 +21,7 @@ use crate::broker::state::ledger::rests_from;
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::index::Lookup;
+use crate::sorted::SortedMap;
 use crate::types::{Offset, OperationId, PartitionId, WallTime, enum_table};
 
 const ARCHIVED_PER_STEP: usize = 256;
@@ -110,7 +110,7 @@ pub(crate) struct AuditCursor {
     /// The last settled operation that was examined in memory.
     pub(crate) memory: (WallTime, OperationId),
     /// The next offset in each archive.
-    pub(crate) archives: BTreeMap<PartitionId, Offset>,
+    pub(crate) archives: SortedMap<PartitionId, Offset>,
 }
 
 #[derive(Debug, Default)]

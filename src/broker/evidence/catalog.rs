@@ -1,6 +1,5 @@
 //! Keeps contract versions after they are replaced or ended, so that their operations can still be found and explained.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::details::same_fingerprint;
@@ -17,6 +16,7 @@ use crate::format::attribute::catalog::{ContractVersion, HistorySince};
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
 use crate::format::contract::Contract;
 use crate::format::ledger::ContractDef;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, QueueId, WallTime};
 
 /// Versions that are kept in addition to the current ones.
@@ -197,7 +197,7 @@ impl Task for Versions {
         let all = cx.state.attributes.of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
         let is_wanted =
             |queue: &str| self.0.queue.as_deref().is_none_or(|name| name == queue) && cx.sees(queue);
-        let (mut names, mut found) = (BTreeMap::new(), Vec::new());
+        let (mut names, mut found) = (SortedMap::new(), Vec::new());
         for version in all.rev().filter(|version| is_wanted(&version.queue)) {
             let group = *names.entry(version.def.group).or_insert(&version.group);
             if self.0.matches(&version.queue, group) {

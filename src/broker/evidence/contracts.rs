@@ -24,6 +24,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::Bound;
 use crate::format::delta::Delta;
 use crate::format::ledger::{ContractDef, LedgerDelta, Operation};
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, Offset, PartitionId, QueueOptions};
 
 /// Operations that are given up in one step.
@@ -44,7 +45,7 @@ pub(in crate::broker) fn contracts(state: &State, query: &ContractQuery) -> Vec<
         .filter_map(|(group, bound)| Some(contract_view(state, *group, bound.current()?)))
         .filter(|view| query.matches(&view.queue, &view.group))
         .collect();
-    views.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    views.shared_sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     views
 }
 

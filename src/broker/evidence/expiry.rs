@@ -20,6 +20,7 @@ use crate::broker::state::{Group, Partition, Queue, State};
 use crate::format::contract::Contract;
 use crate::format::ledger::Operation;
 use crate::meters::evidence::EvidenceEvent;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, Offset, OperationId, PartitionId};
 
 impl EvidenceKeeper {
@@ -60,7 +61,7 @@ fn contracted_groups<'a>(state: &'a State, queue: &Queue) -> Vec<(&'a Group, &'a
     let contracted =
         |id: &GroupId| Some((state.groups.get(id)?, &*state.ledger.contract(*id)?.current()?.contract));
     let mut groups: Vec<_> = queue.groups.values().filter_map(contracted).collect();
-    groups.sort_unstable_by_key(|(group, _)| group.id); // the log must not depend on hash order
+    groups.shared_sort_by_key(|(group, _)| group.id); // the log must not depend on hash order
     groups
 }
 

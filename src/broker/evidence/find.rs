@@ -1,6 +1,5 @@
 //! Finds operations, in memory or archived, by the hash of a key or by a message.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::archive::{UNREADABLE, archive_partitions, conflict_alias};
@@ -15,6 +14,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::places;
 use crate::format::ledger::Operation;
 use crate::index::id_query::IdQuery;
+use crate::sorted::SortedSet;
 use crate::types::{GroupId, IdHash, OperationId};
 
 /// Maximum number of conflicting operations of one key that are taken from memory, and from each archive.
@@ -76,7 +76,7 @@ impl EvidenceKeeper {
     fn of_key(&self, cx: &Staging<'_, impl Journal>, id: OperationId) -> Result<Vec<Arc<Operation>>, Wait> {
         let archived = self.listed_under(cx, conflict_alias(id), CONFLICTS_MAX)?;
         let conflicts = cx.state.ledger.conflicts(id).take(CONFLICTS_MAX);
-        let ids: BTreeSet<OperationId> =
+        let ids: SortedSet<OperationId> =
             conflicts.chain(archived.iter().map(|known| known.id)).chain([id]).collect();
         ids.into_iter().filter_map(|id| self.recall(cx, id).transpose()).collect()
     }

@@ -17,6 +17,7 @@ use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Order;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::{Operation, Place, Settlement};
+use crate::sorted::SharedSort as _;
 use crate::types::Offset;
 
 /// Bytes that a step may stage for one partition: a cursor that passes a message, and one that hands the rest back.
@@ -43,7 +44,7 @@ pub(super) fn held_up_by<'a>(
         return Vec::new();
     }
     let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
-    all.sort_unstable();
+    all.shared_sort();
     all.dedup();
     all.retain(|(partition, group)| ledger.last_intended(*group, *partition).is_some());
     all
@@ -132,7 +133,7 @@ pub(super) fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     let waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
     let mut keys: SmallVec<[CursorKey; 2]> =
         waiting.map(|delivery| (delivery.partition, operation.group)).collect();
-    keys.sort_unstable();
+    keys.shared_sort();
     keys.dedup();
     keys
 }

@@ -4,8 +4,6 @@
 //! group has yet to pass is older. A sliced scan refreshes these times. They are not stored, and no evidence expires after a
 //! start until the first scan has finished.
 
-use std::collections::BTreeMap;
-
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::journal::Journal;
@@ -13,6 +11,7 @@ use crate::broker::state::store::counts::{Detail, Position};
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::index::Lookup;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// Partitions examined in one step.
@@ -26,9 +25,9 @@ const PAUSE_PER_PARTITION_US: u64 = 20;
 struct Oldest {
     /// When the scan began: the bound for queues without a backlog.
     scanned: WallTime,
-    by_queue: BTreeMap<QueueId, WallTime>,
+    by_queue: SortedMap<QueueId, WallTime>,
     /// By the horizon in seconds, which identifies an archive.
-    by_horizon: BTreeMap<u32, WallTime>,
+    by_horizon: SortedMap<u32, WallTime>,
 }
 
 /// A scan in progress.
@@ -51,7 +50,7 @@ pub(super) struct Backlogs {
     next_scan: LogTime,
 }
 
-fn lower<K: Ord>(bounds: &mut BTreeMap<K, WallTime>, key: K, time: WallTime) {
+fn lower<K: Ord>(bounds: &mut SortedMap<K, WallTime>, key: K, time: WallTime) {
     bounds.entry(key).and_modify(|bound| *bound = time.min(*bound)).or_insert(time);
 }
 

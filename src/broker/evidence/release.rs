@@ -58,7 +58,8 @@ impl Release {
                 period::extend(cx);
                 let has_message = released.deliveries.iter().any(|delivery| delivery.place != Place::Passed);
                 self.released.operations += 1;
-                self.released.without_message += u64::from(released.settlement == Settlement::Open && !has_message);
+                self.released.without_message +=
+                    u64::from(released.settlement == Settlement::Open && !has_message);
                 stage_operation(cx, Arc::new(released));
             }
             self.next_row = next_row;

@@ -23,6 +23,7 @@ use crate::broker::state::ledger::places;
 use crate::format::alike::Stored;
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::note::{Event, EventKind};
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, IdHash, LeaseId, Offset, OperationId, QueueId, WallTime};
 
 /// Maximum number of groups that are read from the trail of a message, in each archive.
@@ -174,7 +175,7 @@ impl Task for GroupsOfLetter {
                 groups.extend(state.queue_named(&view.queue).and_then(|queue| queue.groups.get(&view.group)));
             }
         }
-        groups.sort_unstable();
+        groups.shared_sort();
         groups.dedup();
         let current =
             |group| state.current_version(group).map(|found| (group, (found.queue_id, found.def.changed)));

@@ -1,11 +1,10 @@
 //! Reads that see the earlier writes of their own call.
 
-use std::collections::BTreeMap;
-
 use super::{Key, Outcome, Page, live};
 use crate::broker::state::State;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::WallTime;
 
 /// What the list operations of one call may still read. Each returns or skips at least one row, so that paging advances.
@@ -53,7 +52,7 @@ impl<'a> Reader<'a> {
                 Some(_) => truncated = true,
             }
         }
-        rows.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+        rows.shared_sort_by(|one, other| one.key().cmp(other.key()));
         Outcome::Many { rows, missing, truncated }
     }
 
@@ -67,7 +66,7 @@ impl<'a> Reader<'a> {
     ) -> Page {
         let (prefix, after) = (prefix.as_bytes(), after.map(Key::as_bytes));
         let effects = self.earlier.iter().filter_map(Outcome::effect);
-        let changed: BTreeMap<_, _> =
+        let changed: SortedMap<_, _> =
             effects.filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after).collect();
         let mut written = changed.values().copied().flatten().peekable();
         let stored = self.state.rows(Space::KeyValue).scan(prefix, after);

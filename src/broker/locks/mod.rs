@@ -10,6 +10,7 @@ use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
+use crate::sorted::SharedSort as _;
 use crate::types::WallTime;
 
 pub(crate) const NAMESPACE: &str = kv::LOCK_NAMESPACE;
@@ -133,7 +134,7 @@ impl LockCall {
                 if more.is_some() {
                     holders = (0..SLOTS_MAX).filter_map(holder).collect(); // other keys share the prefix
                 }
-                holders.sort_unstable_by_key(|permit| permit.slot);
+                holders.shared_sort_by_key(|permit| permit.slot);
                 Outcome::Holders(holders)
             }
         }

@@ -10,6 +10,7 @@ use smol_str::format_smolstr;
 
 use crate::format::ledger::{Effect, Operation, Settlement};
 use crate::format::note::{self, Event, EventKind, Events};
+use crate::sorted::SharedSort as _;
 use crate::types::WallTime;
 
 /// Maximum number of stored events, and the maximum total length of their texts.
@@ -143,7 +144,7 @@ fn derive(operation: &Operation) -> Events {
     } else if operation.effect == Effect::Unknown {
         list.push(Event::new(EventKind::Indeterminate, times.effect).decided("", reason));
     }
-    list.sort_by_key(|event| event.at);
+    list.shared_sort_by_key(|event| event.at);
     Events { omitted: 0, list }
 }
 

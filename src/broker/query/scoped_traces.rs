@@ -1,7 +1,6 @@
 //! Traces for a caller that sees only some queues. The index by name spans all queues, so these queries scan instead.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::Journal;
 use crate::broker::traces::store::NameRow;
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceRow};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{PartitionId, WallTime};
 
 const SCANNED_BYTES_PER_STEP: u64 = 128 << 10;
@@ -79,7 +79,7 @@ impl Task for ScanTraces {
 
 /// Groups traces by name, most recently used first. Too slow for the storage thread.
 pub(in crate::broker) fn count_names(traces: &TracePage, page: &NamesWork) -> NamesPage {
-    let mut names = BTreeMap::<&str, (u64, BTreeSet<_>, WallTime)>::new();
+    let mut names = SortedMap::<&str, (u64, SortedSet<_>, WallTime)>::new();
     for def in traces.rows.iter().map(|row| row.trace.def()) {
         for name in def.names {
             let (traces, messages, last) = names.entry(name).or_default();
@@ -88,15 +88,15 @@ pub(in crate::broker) fn count_names(traces: &TracePage, page: &NamesWork) -> Na
         }
     }
     let mut rows: Vec<NameRow> = names
-        .into_iter()
+        .iter()
         .rev()
         .map(|(name, (traces, messages, last))| NameRow {
-            name: name.into(),
-            traces,
+            name: (*name).into(),
+            traces: *traces,
             messages: messages.len() as u64,
-            last,
+            last: *last,
         })
         .collect();
-    rows.sort_by_key(|row| Reverse(row.last));
+    rows.shared_sort_by_key(|row| Reverse(row.last));
     NamesPage { total: rows.len(), rows: rows.into_iter().skip(page.offset).take(page.limit).collect() }
 }

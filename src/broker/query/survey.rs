@@ -16,7 +16,6 @@
 
 mod stored;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smol_str::SmolStr;
@@ -35,6 +34,7 @@ use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
 
 /// Pairs of partition and group looked at in one step: about 100 ns each.
@@ -229,9 +229,9 @@ pub struct SurveyWork {
     /// Rows of partitions and pairs whose times are known.
     timed: (usize, usize),
     /// Rows of unregistered groups without unread messages, which are left out at the end.
-    idle_subscribers: BTreeSet<usize>,
+    idle_subscribers: SortedSet<usize>,
     /// For the queues that have consumed messages or dead letters.
-    pub(super) disk_use: BTreeMap<QueueId, DiskUse>,
+    pub(super) disk_use: SortedMap<QueueId, DiskUse>,
 }
 
 /// The first unread message of a group in a partition.
@@ -251,7 +251,7 @@ struct Open {
     row: QueueRow,
     /// Partitions that are not counted yet.
     partitions: PartitionWalk,
-    groups: BTreeMap<Consumer, GroupRow>,
+    groups: SortedMap<Consumer, GroupRow>,
     weighing: Weighing,
 }
 
@@ -266,8 +266,8 @@ impl SurveyWork {
             open: None,
             unsure: Vec::new(),
             timed: (0, 0),
-            idle_subscribers: BTreeSet::new(),
-            disk_use: BTreeMap::new(),
+            idle_subscribers: SortedSet::new(),
+            disk_use: SortedMap::new(),
         }
     }
 }
@@ -368,13 +368,13 @@ pub(super) fn queues_with(
                 && cx.sees(&queue.name)
         })
     });
-    queues.sort_unstable();
+    queues.shared_sort();
     queues
 }
 
 fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
     let asked = |name: &str| query.group.as_deref().is_none_or(|group| group == name);
-    let groups: BTreeMap<Consumer, GroupRow> = state
+    let groups: SortedMap<Consumer, GroupRow> = state
         .consumers(queue)
         .filter_map(|consumer| {
             let (name, start) = state.describe(consumer).filter(|(name, _)| asked(name))?;
@@ -461,7 +461,7 @@ fn count_partition(
     let mut unread = partition.next.0.saturating_sub(slowest.0);
     let delay_us = queue.map_or(0, |queue| intended_delay_us(cx.state, queue));
     let mut leased: Vec<(u64, u64)> = Vec::new();
-    let mut parked_offsets = BTreeSet::new();
+    let mut parked_offsets = SortedSet::new();
     for (at, consumer, cursor) in &cursors {
         let lease = live_lease(cursor, cx.now);
         let end = lease.map_or(cursor.next, |lease| lease.end.next().min(partition.next));
@@ -574,7 +574,7 @@ fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Resul
         pushed_at(cx.state, partition, offset)
     };
     // The oldest first: it may settle the others.
-    work.unsure.sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
+    work.unsure.shared_sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
     while let Some(Unsure { row, partition, offset, not_before }) = work.unsure.last() {
         cx.state.need_next(work.unsure.iter().rev().map(|unsure| unsure.partition))?;
         if let Some(row) = work.survey.groups.get_mut(*row)
@@ -637,7 +637,7 @@ fn intended_delay_us(state: &State, queue: &Queue) -> u64 {
 
 /// Offsets covered by any of the spans.
 fn union(mut spans: Vec<(u64, u64)>) -> u64 {
-    spans.sort_unstable();
+    spans.shared_sort();
     let (mut covered, mut upto) = (0, 0);
     for (from, to) in spans {
         let from = from.max(upto);
@@ -652,7 +652,7 @@ fn union(mut spans: Vec<(u64, u64)>) -> u64 {
 /// Sorts rows and leaves out what is beyond the limits, once there are `slack` times as many.
 fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
     if slack == 1 || survey.partitions.len() >= query.partitions.saturating_mul(slack).max(1) {
-        survey.partitions.sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
+        survey.partitions.shared_sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
         survey.truncated |= survey.partitions.len() > query.partitions;
         survey.partitions.truncate(query.partitions);
     }
@@ -668,7 +668,7 @@ fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
         });
         survey.truncated |= survey.pairs.len() > query.pairs;
         survey.pairs.truncate(query.pairs);
-        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
+        survey.pairs.shared_sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
     }
 }
 

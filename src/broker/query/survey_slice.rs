@@ -1,6 +1,5 @@
 //! A survey that returns to its caller between slices, so that the caller sets its pace.
 
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Deref};
 
 use super::disk_use::DiskUse;
@@ -11,6 +10,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::journal::Journal;
+use crate::sorted::SortedMap;
 use crate::types::{QueueId, WallTime};
 
 /// This many index lookups count as one step.
@@ -20,7 +20,7 @@ const LOOKUPS_PER_STEP: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct FullSurvey {
     pub(crate) survey: Survey,
-    disk_use: BTreeMap<QueueId, DiskUse>,
+    disk_use: SortedMap<QueueId, DiskUse>,
 }
 
 impl FullSurvey {
@@ -31,7 +31,7 @@ impl FullSurvey {
 
 impl From<Survey> for FullSurvey {
     fn from(survey: Survey) -> FullSurvey {
-        FullSurvey { survey, disk_use: BTreeMap::new() }
+        FullSurvey { survey, disk_use: SortedMap::new() }
     }
 }
 

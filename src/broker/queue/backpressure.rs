@@ -1,6 +1,5 @@
 //! Rejects pushes that would exceed the backlog limit of a queue, and weighs pushes for pacing.
 
-use std::collections::BTreeMap;
 use std::ops::Add;
 
 use super::push::plan_push;
@@ -17,6 +16,7 @@ use crate::broker::state::expiry::Cutoffs;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::BacklogLimit;
 use crate::problems::Code;
+use crate::sorted::SortedMap;
 use crate::types::{Offset, QueueId};
 
 /// Cursors and runs that one step examines.
@@ -104,10 +104,10 @@ fn admit(
     if !cx.backlogs.has_limits {
         return Ok(None);
     }
-    let mut by_queue: BTreeMap<&str, Vec<&PushGroup>> = BTreeMap::new();
+    let mut by_queue: SortedMap<&str, Vec<&PushGroup>> = SortedMap::new();
     pushes.iter().for_each(|push| by_queue.entry(&push.queue).or_default().push(push));
-    let (moved, mut budget): (BTreeMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
-    let mut admitted = BTreeMap::new();
+    let (moved, mut budget): (SortedMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
+    let mut admitted = SortedMap::new();
     for (name, pushes) in by_queue {
         let queue = cx.state.queue_named(name).map(|queue| queue.id);
         let limit = limit_of(cx, name);

@@ -28,6 +28,7 @@ use crate::format::attribute::team::{AllOptions, Field, Forced, OwnOptions, Quot
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::shards::DEFAULT_AUTO_PARTITIONS;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, QueueOptions, name_bytes};
 
 /// The record of a queue with ordinary texts is smaller than this.
@@ -270,7 +271,7 @@ pub(in crate::broker) fn delete_queue<J: Journal>(
         Some(queue) if !cx.state.ledger.contracts.is_empty() => queue.groups.values().copied().collect(),
         _ => Vec::new(),
     };
-    groups.sort_unstable(); // a log does not depend on chance
+    groups.shared_sort(); // a log does not depend on chance
     groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
     prepare(cx)?;

@@ -12,7 +12,6 @@
 
 pub(crate) mod rider;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -48,6 +47,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::cursors;
 use crate::broker::state::journal::{Fit, Journal};
 use crate::format::ledger::{Effect, Operation};
+use crate::sorted::SortedSet;
 use crate::types::{LeaseId, PartitionId};
 
 /// A transaction being carried out.
@@ -302,7 +302,7 @@ fn excuse_deliveries(
         named => Some(named),
     });
     let leases = held.flatten().chain(transaction.required.iter().copied());
-    let leases: BTreeSet<LeaseId> =
+    let leases: SortedSet<LeaseId> =
         leases.filter_map(|lease| if let Reference::Id(id) = lease { Some(id) } else { None }).collect();
     Ok(leases.into_iter().try_for_each(|lease| dispatcher.excuse_rejected(cx, lease, is_temporary))?)
 }

@@ -3,8 +3,7 @@
 //! Survivors are appended to the active segment. If they are few, they end up among short-lived messages again, and are
 //! moved again. Sparse segments therefore wait until their survivors fill most of a segment.
 
-use std::collections::BTreeMap;
-
+use crate::sorted::SortedMap;
 use crate::types::FileNumber;
 
 /// Maximum segments of one class that wait, and of one batch.
@@ -45,7 +44,7 @@ pub(super) struct Batches {
     segment_bytes: u64,
     waiting_max: u64,
     /// By whether they are remote, and by class.
-    classes: BTreeMap<(bool, Class), Batch>,
+    classes: SortedMap<(bool, Class), Batch>,
     candidates: u64,
 }
 
@@ -60,7 +59,7 @@ struct Batch {
 impl Batches {
     pub(super) fn new(segment_bytes: u64, free_bytes: u64) -> Batches {
         let waiting_max = (free_bytes / FREE_DIVISOR / segment_bytes).min(WAITING_MAX);
-        Batches { segment_bytes, waiting_max, classes: BTreeMap::new(), candidates: 0 }
+        Batches { segment_bytes, waiting_max, classes: SortedMap::new(), candidates: 0 }
     }
 
     pub(super) fn add(&mut self, candidate: Candidate) {

@@ -5,8 +5,6 @@
 //! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
 //! the segments that are still left.
 
-use std::collections::BTreeSet;
-
 use super::garbage::{BATCH_MAX, Garbage};
 use super::retention::Retention;
 use crate::broker::protocol::step::{Interrupt, NoRoom};
@@ -20,6 +18,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::erasure::{Erasure, SINCE_FORMAT};
 use crate::format::row::Space;
 use crate::io::Ring;
+use crate::sorted::SortedSet;
 use crate::types::{FileNumber, LogTime, Seq, WallTime};
 
 /// How often a pass checks what it waits for, in microseconds.
@@ -41,7 +40,7 @@ enum Stage {
     StreamsDue,
     Streams,
     Swept,
-    Compacting(BTreeSet<FileNumber>),
+    Compacting(SortedSet<FileNumber>),
     /// The dropped files wait for checkpoints after this commit.
     Releasing(Seq),
 }
@@ -218,7 +217,7 @@ impl Rounds {
                     }
                 }
             });
-            let targets: BTreeSet<_> = targets.map(|(number, _)| number).collect();
+            let targets: SortedSet<_> = targets.map(|(number, _)| number).collect();
             cx.journal.meters.erasure.requests.lock().segments = targets.len() as u64;
             pass.stage = Stage::Compacting(targets);
         }
@@ -268,7 +267,7 @@ impl Rounds {
 /// weighed after that time, and then kept if it has little garbage.
 fn next_work(
     cx: &mut Staging<'_, Engine<impl Ring>>,
-    targets: &mut BTreeSet<FileNumber>,
+    targets: &mut SortedSet<FileNumber>,
     thrift: Option<(&Garbage, LogTime)>,
     is_usable: impl Fn(FileNumber) -> bool,
 ) -> Option<Work> {

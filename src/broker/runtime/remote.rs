@@ -4,8 +4,6 @@
 //! of a fetch wakes the storage thread, which then retries all of them. It compares counts of finished fetches, so a
 //! fetch that ends between a miss and the start of the wait is not overlooked.
 
-use std::collections::BTreeSet;
-
 use crate::broker::evidence::archive::archive_partitions;
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
@@ -14,6 +12,7 @@ use crate::engine::tier::Tier;
 use crate::engine::tier::offload::{Seen, Survey};
 use crate::index::Found;
 use crate::io::{Ring, Unavailable};
+use crate::sorted::SortedSet;
 use crate::types::{LogTime, PartitionId};
 
 /// Waiting work is tried again after each fetch, and at this interval.
@@ -23,7 +22,7 @@ const RETRY_US: u64 = 100_000;
 #[derive(Default)]
 pub(super) struct AwaitingFetch {
     /// The partitions whose background lookups are to be repeated.
-    pub(super) partitions: BTreeSet<PartitionId>,
+    pub(super) partitions: SortedSet<PartitionId>,
     /// The number of finished fetches at the last retry.
     fetches: u64,
     due: LogTime,

@@ -10,6 +10,7 @@ use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note;
 use crate::meters::evidence::EvidenceEvent;
+use crate::sorted::SharedSort as _;
 
 /// The event that a change of an operation amounts to.
 fn event(before: Option<&Operation>, after: &Operation) -> Option<EvidenceEvent> {
@@ -75,7 +76,7 @@ impl<J: Journal> Staging<'_, J> {
         for (event, after) in contrary {
             self.alert(event, after, 1);
         }
-        events.sort_by_key(|(event, after)| (*event, after.group));
+        events.shared_sort_by_key(|(event, after)| (*event, after.group));
         for alike in events.chunk_by(|one, other| (one.0, one.1.group) == (other.0, other.1.group)) {
             if let Some((event, first)) = alike.first() {
                 self.alert(*event, first, alike.len() as u64);

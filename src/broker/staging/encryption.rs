@@ -3,7 +3,6 @@
 //!
 //! The records staged here are small enough for the `DELTA_BYTES` of the queue or run that implies them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Staging;
@@ -16,6 +15,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::encryption::{DeletedEncrypted, KeyChange, KeyRequired};
 use crate::format::entry::Entry;
 use crate::format::run::RunHeader;
+use crate::sorted::SortedMap;
 use crate::types::{Offset, PartitionId, QueueId, QueueOptions};
 
 /// Maximum number of deleted queues whose encryption is remembered. The oldest deletion is forgotten first.
@@ -40,7 +40,7 @@ impl<J: Journal> Staging<'_, J> {
             return;
         }
         self.encryption.activate();
-        let mut totals: BTreeMap<KeyId, u64> = BTreeMap::new();
+        let mut totals: SortedMap<KeyId, u64> = SortedMap::new();
         for ((key, queue), messages) in self.state.encrypted_messages() {
             if !self.encryption.keys().contains(key) {
                 self.encryption.note_missing(key, queue);

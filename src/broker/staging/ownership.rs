@@ -4,7 +4,6 @@
 //! store something, so a rule that is committed while a request waits also applies to that request. Without a map, the
 //! list is never made.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Staging;
@@ -19,6 +18,7 @@ use crate::format::id_hash;
 use crate::format::row::Space;
 use crate::format::timer::{Timer, row_key, split_delayed_key};
 use crate::shards::{Assignment, Rule, is_keyless, routing_key, shard_in_key, shard_of_id, tag};
+use crate::sorted::SortedSet;
 use crate::types::{DEFAULT_PARTITION, IdHash, PartitionId, QueueId};
 
 /// How an application makes its transaction ids determine the shard.
@@ -48,9 +48,9 @@ pub(crate) struct Parts<'a> {
 /// The places of a transaction's parts.
 #[derive(Default)]
 struct Together {
-    acked: BTreeSet<Place<String>>,
+    acked: SortedSet<Place<String>>,
     /// The ids of acked messages without a partition, which are their routing keys.
-    acked_ids: BTreeSet<IdHash>,
+    acked_ids: SortedSet<IdHash>,
     others: Vec<Place<String>>,
 }
 

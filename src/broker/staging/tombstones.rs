@@ -12,6 +12,7 @@ use crate::format::attribute::{Key, Owner};
 use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
 use crate::index::id_query::IdQuery;
 use crate::index::{IdHit, Lookup};
+use crate::sorted::SharedSort as _;
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 
 /// Maximum predecessors of a partition within the deduplication window. A push searches each of them, so a name that
@@ -77,7 +78,7 @@ impl<J: Journal> Staging<'_, J> {
             return;
         }
         self.extend_horizon(tombstones.horizon_seconds);
-        tombstones.entries.sort_unstable_by_key(|tombstone| tombstone.key.0); // independent of hash order
+        tombstones.entries.shared_sort_by_key(|tombstone| tombstone.key.0); // independent of hash order
         for entries in tombstones.entries.chunks(TOMBSTONES_PER_RUN) {
             let ids: Vec<_> = entries.iter().map(|tombstone| tombstone.entry()).collect();
             let mut body = Vec::with_capacity(ids.len() * BARE_BYTES);

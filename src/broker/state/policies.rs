@@ -9,6 +9,7 @@ use crate::format::attribute::excuse::{Excused, Gate, StreamGate};
 use crate::format::attribute::partitions::PartitionIdle;
 use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries, RetryScope};
 use crate::format::delta::CursorState;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 
 /// Time between attempts to dead-letter a message, for example while the disk is full.
@@ -191,7 +192,7 @@ impl Retries {
         self.failures.retain(|(failed, _)| *failed != offset);
         self.failures.truncate(COUNTED_MESSAGES - 1);
         self.failures.push((offset, count));
-        self.failures.sort_unstable();
+        self.failures.shared_sort();
         count
     }
 }

@@ -1,7 +1,5 @@
 //! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
 
-use std::collections::BTreeMap;
-
 use super::gate::GateChange;
 use super::queries::Stream;
 use super::races::Races;
@@ -30,6 +28,7 @@ use crate::format::attribute::excuse::Gate;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::row::Space;
 use crate::format::stream::StateId;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
 
 /// What is left of a lease after a conflict. A runner that sends no versions does not repeat its cycle, so the batch
@@ -64,7 +63,7 @@ pub(crate) struct Change {
     pub(crate) needs_row: bool,
 }
 
-pub(crate) type Changes = BTreeMap<String, Change>;
+pub(crate) type Changes = SortedMap<String, Change>;
 
 pub(crate) struct Committed {
     pub(crate) queue: String,

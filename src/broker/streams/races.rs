@@ -9,13 +9,12 @@
 //! Reads are anonymous, so a new read is taken to be that of the next cycle. A runner that reads before each cycle is
 //! therefore never rejected. The records are hints: they are bounded, and a restart forgets them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cycle::Changes;
 use crate::broker::staging::View;
 use crate::broker::staging::feature::Feature;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{LeaseId, PartitionId};
 
 /// Maximum size of all records in units of about 16 bytes, which is 2 MiB. A key takes one unit.
@@ -29,7 +28,7 @@ pub(super) type Scope = (u128, PartitionId);
 
 /// Hashes of state keys.
 #[derive(Default)]
-struct Keys(BTreeSet<u64>);
+struct Keys(SortedSet<u64>);
 
 impl Keys {
     fn add<'a>(&mut self, keys: impl Iterator<Item = &'a String>) {
@@ -74,7 +73,7 @@ impl Record {
 
 #[derive(Default)]
 pub(crate) struct Races {
-    records: BTreeMap<Scope, Record>,
+    records: SortedMap<Scope, Record>,
     units: usize,
 }
 

@@ -1,7 +1,5 @@
 //! Reads the state of a query in slices. An unknown query or partition has no state.
 
-use std::collections::BTreeSet;
-
 use super::gate::note_whole_read;
 use super::queries::Stream;
 use super::races::Races;
@@ -13,6 +11,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::stream::StateId;
+use crate::sorted::SortedSet;
 use crate::types::{PartitionId, WallTime};
 
 /// Selects rows of one partition.
@@ -20,7 +19,7 @@ pub(crate) struct Selection {
     pub(crate) query: u128,
     pub(crate) partition: PartitionId,
     /// `None` selects all keys.
-    pub(crate) keys: Option<BTreeSet<String>>,
+    pub(crate) keys: Option<SortedSet<String>>,
     pub(crate) prefix: String,
     pub(crate) after: Option<String>,
     pub(crate) limit: usize,

@@ -3,7 +3,6 @@
 //! The other queues follow in slices, and a start finishes those that a crash left. Every queue goes from its old
 //! options to its final ones in one record, so no mixture of the two configurations can expire its messages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::upkeep::TeamUpkeep;
@@ -22,6 +21,7 @@ use crate::broker::state::expiry::is_limited;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::team::{AllOptions, OwnOptions, TeamPolicy};
+use crate::sorted::SortedMap;
 use crate::types::{QueueId, QueueOptions};
 
 pub(crate) const POLICIES_MAX: usize = 256;
@@ -31,7 +31,7 @@ const EXAMPLES_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub(crate) struct PolicyEffect {
     /// The policies of the request that existed, by name.
-    pub(crate) before: BTreeMap<String, TeamPolicy>,
+    pub(crate) before: SortedMap<String, TeamPolicy>,
     /// The queues of the request, by name.
     pub(crate) queues: Vec<(String, QueueChange)>,
     /// Existing queues whose options change.
@@ -43,7 +43,7 @@ pub(crate) struct PolicyEffect {
     /// The new options of the queues that may lose messages.
     pub(crate) limited: Vec<(QueueId, QueueOptions)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
-    pub(crate) kept: BTreeMap<&'static str, (u64, Arc<str>, AllOptions)>,
+    pub(crate) kept: SortedMap<&'static str, (u64, Arc<str>, AllOptions)>,
 }
 
 impl PolicyEffect {
@@ -84,9 +84,9 @@ impl PolicyEffect {
 #[derive(Default)]
 pub(crate) struct ChangePolicies {
     /// `None` deletes a policy.
-    policies: BTreeMap<String, Option<Rule>>,
+    policies: SortedMap<String, Option<Rule>>,
     /// Queues that do not exist are only planned.
-    queues: BTreeMap<String, (Configure, PolicyPatch)>,
+    queues: SortedMap<String, (Configure, PolicyPatch)>,
     is_dry_run: bool,
     /// Listed in the first step.
     unexamined: Option<Vec<QueueId>>,
@@ -96,8 +96,8 @@ pub(crate) struct ChangePolicies {
 
 impl ChangePolicies {
     pub(crate) fn new(
-        policies: BTreeMap<String, Option<TeamPolicy>>,
-        queues: BTreeMap<String, (Configure, PolicyPatch)>,
+        policies: SortedMap<String, Option<TeamPolicy>>,
+        queues: SortedMap<String, (Configure, PolicyPatch)>,
         is_dry_run: bool,
     ) -> ChangePolicies {
         let policies = policies.into_iter().map(|(name, policy)| (name, policy.map(Rule::new))).collect();

@@ -1,6 +1,5 @@
 //! Warns when `autoPartitions` needs more partitions than a quota allows, whichever of the two is set last.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::QUEUES_PER_STEP;
@@ -12,6 +11,7 @@ use crate::broker::staging::teams::{Forcing, Rule};
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::team::{AllOptions, Quota, TeamPolicy};
+use crate::sorted::SortedMap;
 use crate::types::QueueOptions;
 
 /// What the queues under one policy need.
@@ -28,9 +28,9 @@ struct Demand {
 #[derive(Default)]
 pub(crate) struct CheckPartitionQuotas {
     /// `None` deletes a policy.
-    policies: BTreeMap<String, Option<TeamPolicy>>,
+    policies: SortedMap<String, Option<TeamPolicy>>,
     /// The effective `autoPartitions` of the changed queues.
-    queues: BTreeMap<String, u32>,
+    queues: SortedMap<String, u32>,
     /// All policies after the change, listed in the first step.
     rules: Vec<(Rule, Demand)>,
     /// Each name, and whether it is a pattern, which stands for the queues that are created later.
@@ -39,8 +39,8 @@ pub(crate) struct CheckPartitionQuotas {
 
 impl CheckPartitionQuotas {
     pub(crate) fn new(
-        policies: BTreeMap<String, Option<TeamPolicy>>,
-        queues: BTreeMap<String, u32>,
+        policies: SortedMap<String, Option<TeamPolicy>>,
+        queues: SortedMap<String, u32>,
     ) -> CheckPartitionQuotas {
         CheckPartitionQuotas { policies, queues, ..CheckPartitionQuotas::default() }
     }

@@ -1,6 +1,5 @@
 //! Turns due timers into messages, a bounded number per step.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
@@ -22,6 +21,7 @@ use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
 use crate::format::entry;
 use crate::format::row::Space;
+use crate::sorted::SortedSet;
 use crate::types::WallTime;
 
 /// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
@@ -113,7 +113,7 @@ pub(super) struct Batch {
     /// The size of the records that change the rows.
     pub(super) record_bytes: u64,
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
-    restored: BTreeSet<usize>,
+    restored: SortedSet<usize>,
     /// The results of `append`.
     pub(super) duplicates: u64,
     is_backlog_full: bool,

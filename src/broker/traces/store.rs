@@ -7,7 +7,7 @@
 //!
 //! Must not: decide when a trace goes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::engine::machine::{Impossible, SnapshotCursor};
 use crate::format::delta::Delta;
 use crate::format::id_hash;
 use crate::format::trace::TraceDef;
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{IdHash, LogId, LogTime, PartitionId, WallTime};
 
 /// Memory of a trace in addition to its record: 75 bytes in the half-filled tree, 16 in its message's list, 16 of
@@ -90,11 +91,11 @@ pub struct NameRow {
 /// All traces.
 #[derive(Debug, Default)]
 pub struct Traces {
-    kept: BTreeMap<WallTime, Kept>,
-    messages: BTreeMap<Message, VecDeque<WallTime>>,
+    kept: SortedMap<WallTime, Kept>,
+    messages: SortedMap<Message, VecDeque<WallTime>>,
     names: HashMap<Arc<str>, Name>,
     /// Names by their newest trace.
-    recent: BTreeSet<(WallTime, Arc<str>)>,
+    recent: SortedSet<(WallTime, Arc<str>)>,
     /// Traces of a name about one message, so that its messages can be counted.
     pairs: HashMap<(Arc<str>, Message), u64>,
     bytes: u64,
@@ -242,7 +243,7 @@ impl Traces {
     pub(in crate::broker) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
         let messages = self.messages.range((partition, IdHash(0))..=(partition, IdHash(u128::MAX)));
         let mut times: Vec<_> = messages.flat_map(|(_, times)| times).copied().collect();
-        times.sort_unstable();
+        times.shared_sort();
         times
     }
 

@@ -3,7 +3,7 @@
 //! It does the I/O and takes the locks at normal priority. Only pure computation runs at idle priority, so a busy
 //! machine delays neither the other threads nor a shutdown.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -22,6 +22,7 @@ use crate::log::content::{Runner, Staged};
 use crate::log::files::numbered;
 use crate::meters::Meters;
 use crate::problems::Code;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId};
 
 const SECOND_US: u64 = 1_000_000;
@@ -71,7 +72,7 @@ pub struct Compressor<F: Fs> {
     clock: Clock,
     mode: Mode,
     /// The sealed segments and their index files, with their sizes on disk.
-    files: BTreeMap<FileId, (u64, Form)>,
+    files: SortedMap<FileId, (u64, Form)>,
     next_listing_us: u64,
     asked: Vec<FileId>,
     /// With the live messages of their segments.
@@ -101,7 +102,7 @@ impl<F: Fs> Compressor<F> {
             meters: Arc::clone(meters),
             clock,
             mode,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             next_listing_us: 0,
             asked: Vec::new(),
             approved: VecDeque::new(),
@@ -201,7 +202,7 @@ impl<F: Fs> Compressor<F> {
 
     /// Follows the directory, in which other threads add, remove, rebuild and repair files.
     fn list(&mut self) -> io::Result<()> {
-        let mut sizes = BTreeMap::new();
+        let mut sizes = SortedMap::new();
         for entry in self.fs.list(&self.layout.dir(FileKind::Segment))? {
             for (extension, is_index) in [("seg", false), ("idx", true)] {
                 sizes.extend(
@@ -269,7 +270,7 @@ impl<F: Fs> Compressor<F> {
     }
 
     fn publish(&self) {
-        let (mut totals, mut stored) = (Totals::default(), BTreeMap::new());
+        let (mut totals, mut stored) = (Totals::default(), SortedMap::new());
         let mut last_pending = None;
         for (id, (bytes, form)) in &self.files {
             match form {

@@ -1,12 +1,12 @@
 //! What the compression thread shares with the storage thread and with monitoring.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use crate::engine::commit::Engine;
 use crate::engine::pins::{Closer, Pins};
 use crate::io::Ring;
+use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
 
@@ -47,7 +47,7 @@ struct Inner {
     /// It holds once this commit is durable.
     answer: Option<(Seq, Outlooks)>,
     totals: Totals,
-    stored_bytes: BTreeMap<FileNumber, u64>,
+    stored_bytes: SortedMap<FileNumber, u64>,
 }
 
 impl Shared {
@@ -55,7 +55,7 @@ impl Shared {
         self.inner.lock().totals
     }
 
-    pub(super) fn publish(&self, totals: Totals, mut stored_bytes: BTreeMap<FileNumber, u64>) {
+    pub(super) fn publish(&self, totals: Totals, mut stored_bytes: SortedMap<FileNumber, u64>) {
         let mut inner = self.inner.lock();
         inner.totals = totals;
         std::mem::swap(&mut inner.stored_bytes, &mut stored_bytes);

@@ -12,7 +12,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,6 +28,7 @@ use crate::io::{Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::files::{Layout, numbered};
 use crate::log::sealed::{IndexError, Sealed};
 use crate::memory::Gauge;
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId, LogTime};
 
@@ -83,7 +83,7 @@ enum Source {
     Failed,
 }
 
-type Catalog = BTreeMap<FileNumber, (Member, Source)>;
+type Catalog = SortedMap<FileNumber, (Member, Source)>;
 
 /// The data directory.
 pub(crate) struct Disk<'a, F> {
@@ -136,12 +136,12 @@ impl<File: FsFile> Keeper<File> {
         segments: impl Iterator<Item = (Member, u64)>,
         filters: &mut Builder,
     ) -> Keeper<File> {
-        let mut unclaimed: BTreeMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
+        let mut unclaimed: SortedMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
         let catalog = unclaimed.values().map(|member| (member.segment, (*member, Source::Local))).collect();
         let entries = disk.fs.list(&disk.layout.id_maps_dir()).unwrap_or_default();
         let mut numbers: Vec<_> =
             entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
-        numbers.sort_unstable();
+        numbers.shared_sort();
         // A crash can leave the inputs of a merge. Its result is newer, and takes their members.
         for number in numbers.iter().rev() {
             let file = disk
@@ -242,7 +242,7 @@ impl<File: FsFile> Keeper<File> {
     /// Plans, deletes the maps that are broken or have no member left, and reports why searches are slow.
     fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> Plan {
         let tiers = &mut filters.tiers;
-        tiers.maps.sort_by_key(|map| map.members.first().map(|member| member.segment));
+        tiers.maps.shared_sort_by_key(|map| map.members.first().map(|member| member.segment));
         let plan = loop {
             for map in tiers.maps.extract_if(.., |map| map.ids == 0 || map.is_broken.load(Relaxed)) {
                 if map.ids > 0 {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::*;
@@ -103,14 +104,14 @@ impl Node {
     fn search(&self, hash: u128, since: u64) -> (Candidates, usize) {
         let query = IdQuery { since: LogTime(since), ..IdQuery::newest(PARTITION, IdHash(hash)) };
         let mut results = hashbrown::HashMap::new();
-        self.index.segments_for(&query, None, |lookup| {
+        self.index.segments_for(&query, None, &mut |lookup| {
             let file = MapFile::open(&self.fs, (&self.layout, LOG), lookup.map()?, OpenMode::Read);
             let found = Found::in_map(file.and_then(|file| file.find(id_key(PARTITION, query.hash))).ok());
             let Found::Ids(hits) = found else { unreachable!() };
             results.insert(lookup, hits);
             None
         });
-        (self.index.segments_for(&query, None, |lookup| results.get(&lookup)), results.len())
+        (self.index.segments_for(&query, None, &mut |lookup| results.get(&lookup)), results.len())
     }
 
     fn assert_finds(&self, every: usize) {

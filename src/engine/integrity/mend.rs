@@ -7,7 +7,6 @@
 //! - A valid body is never overwritten, and a replacement is verified before it is written.
 //! - A repair that was interrupted can be repeated.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
@@ -26,6 +25,7 @@ use crate::log::content::{Content, expand};
 use crate::log::files::{prepare, scrub};
 use crate::log::sealed::Sealed;
 use crate::log::walk::Window;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId, Offset, PartitionId, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -98,7 +98,7 @@ pub(crate) struct Mend<F> {
     pub(crate) segment: FileNumber,
     end: End,
     /// From the index: the first run of each frame, by the frame's position.
-    first_runs: Option<BTreeMap<u64, (PartitionId, Offset)>>,
+    first_runs: Option<SortedMap<u64, (PartitionId, Offset)>>,
     /// The next frame's position and chain value, and the runs and the watermark before it.
     position: u64,
     chain: u64,
@@ -115,7 +115,7 @@ impl<F: Fs> Mend<F> {
         let first_runs = || {
             let index =
                 Sealed::open(fs.open(&layout.index(segment), OpenMode::Read).ok()?, log, segment).ok()?;
-            let mut runs = BTreeMap::new();
+            let mut runs = SortedMap::new();
             let listed = index.each_run(&mut |run| {
                 let frame = u64::from(run.position).saturating_sub(FRAME_HEADER_BYTES as u64);
                 runs.extend(frame.is_multiple_of(BLOCK).then_some((frame, (run.partition, run.base))));

@@ -4,14 +4,12 @@
 //! tables supplies the spans itself, and only records how many messages each segment has. An outdated copy of a segment
 //! can have as many, from writes that were later discarded. Its rebuilt index is therefore checked span by span.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-
 use super::{Recovery, RecoveryError};
 use crate::engine::machine::{Impossible, Machine};
 use crate::format::table::row::StoredSpan;
 use crate::io::{Fs, OpenMode};
 use crate::log::sealed::{IndexError, Sealed};
+use crate::sorted::SortedMap;
 use crate::types::{Offset, PartitionId};
 
 /// The maximum number of index files that the check keeps open.
@@ -22,7 +20,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         if !self.has_spans || self.rebuilt.is_empty() {
             return Ok(());
         }
-        let mut open = BTreeMap::new();
+        let mut open = SortedMap::new();
         let mut first_missing = |partition: PartitionId,
                                  span: &StoredSpan|
          -> Result<Option<Offset>, IndexError> {
@@ -32,11 +30,15 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             if open.len() == OPEN_MAX {
                 open.pop_first();
             }
-            let index = match open.entry(span.segment) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => {
+            let index = match open.get_mut(&span.segment) {
+                Some(known) => known,
+                None => {
                     let file = self.fs.open(&self.layout.index(span.segment), OpenMode::Cached)?;
-                    new.insert(Sealed::open(file, self.superblock.0.log, span.segment)?)
+                    open.entry(span.segment).or_insert(Sealed::open(
+                        file,
+                        self.superblock.0.log,
+                        span.segment,
+                    )?)
                 }
             };
             let mut next = span.base;

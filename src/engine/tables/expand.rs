@@ -1,6 +1,5 @@
 //! Presents a checkpoint that refers to partition tables as one that holds all partitions itself.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use crate::format::table::letters::{END, FIRST_LETTER, LetterRow, is_letter};
 use crate::format::table::manifest::{EncodedManifest, SpanList, TableFile};
 use crate::format::table::row::PartitionRow;
 use crate::format::table::summary::Summary;
+use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// For salvage: what the log tells about a partition whose row is lost.
@@ -25,7 +25,7 @@ pub(crate) struct Remnant {
     pub(crate) last_logged: LogTime,
 }
 
-pub(crate) type Remnants = Arc<BTreeMap<PartitionId, Remnant>>;
+pub(crate) type Remnants = Arc<SortedMap<PartitionId, Remnant>>;
 
 impl Remnant {
     pub(crate) fn name(id: PartitionId) -> String {
@@ -87,7 +87,7 @@ impl Expander {
     ) -> Result<(), E> {
         self.partitions(each)?;
         let letters = std::mem::take(&mut self.letters);
-        self.rows(letters, &BTreeMap::new(), each)
+        self.rows(letters, &SortedMap::new(), each)
     }
 
     /// Passes on the stored partitions, unless that has happened.
@@ -111,7 +111,7 @@ impl Expander {
     fn rows<E: From<io::Error>>(
         &self,
         tables: Vec<(TableFile, IdSet)>,
-        summaries: &BTreeMap<QueueId, Summary>,
+        summaries: &SortedMap<QueueId, Summary>,
         each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         for (file, mut live) in tables.into_iter().filter(|(_, live)| !live.is_empty()) {

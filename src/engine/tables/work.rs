@@ -4,7 +4,6 @@
 //! Invariant: a table is removed only when the state has released it, and neither a checkpoint in the superblock nor the
 //! one in progress lists it.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use crate::engine::removal::Obsolete;
 use crate::format::index::Filter;
 use crate::format::table::manifest::TableFile;
 use crate::io::{Fs, Ring};
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 use crate::types::Seq;
 
@@ -48,7 +48,7 @@ pub(in crate::engine) struct TableWork {
     queues: TableQueues,
     writers: Vec<Writer>,
     released: Vec<u64>,
-    listed: BTreeMap<Seq, Vec<TableFile>>,
+    listed: SortedMap<Seq, Vec<TableFile>>,
     pub(super) lost: Vec<u64>,
 }
 
@@ -91,7 +91,7 @@ impl<F: Fs> Maintenance<F> {
             }
         }
         // Requests can be waiting for the memory of new rows, so those go first.
-        work.writers.sort_by_key(|writer| !writer.is_merge());
+        work.writers.shared_sort_by_key(|writer| !writer.is_merge());
         if has_released {
             self.retire_tables();
         }

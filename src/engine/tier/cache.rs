@@ -6,7 +6,6 @@
 //! A chunk stays while anyone else holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so that a
 //! backlog on a full disk can still be consumed.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use bytes::Bytes;
 
 use crate::format::stub::{CHUNK_BYTES, Half};
 use crate::io::remote::Scratch;
+use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -85,8 +85,8 @@ struct Entry {
 
 #[derive(Default)]
 pub(super) struct Cache {
-    entries: BTreeMap<Key, Entry>,
-    by_use: BTreeMap<u64, Key>,
+    entries: SortedMap<Key, Entry>,
+    by_use: SortedMap<u64, Key>,
     uses: u64,
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,

@@ -7,7 +7,6 @@
 //! The name of an object depends on its contents, and the stub has its checksums. Any node can therefore replace a lost
 //! object with matching bytes from its files or its cache, without coordination.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use super::copies::{Objects, Receipt, download, is_damage, read_chunks};
 use super::offload::Node;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::io::{Fs, ReadAt as _};
+use crate::sorted::{SortedMap, SortedSet};
 
 /// The maximum size that the pass reads in one check.
 const SAMPLE_BYTES: u64 = 8 << 20;
@@ -32,7 +32,7 @@ pub(crate) type Spot = (u64, Half, usize);
 #[derive(Default)]
 pub(crate) struct Faults {
     /// The segments with a missing or corrupt object, each with the name of one such object.
-    pub(crate) lost: BTreeMap<u64, String>,
+    pub(crate) lost: SortedMap<u64, String>,
     /// Why it could not be listed or read.
     pub(crate) failure: Option<String>,
     /// The number of this node's segments in it.
@@ -42,9 +42,9 @@ pub(crate) struct Faults {
 pub(crate) struct Check {
     /// The last chunk that the pass has read.
     cursor: Option<Spot>,
-    pub(crate) suspects: BTreeSet<Spot>,
+    pub(crate) suspects: SortedSet<Spot>,
     /// The result of the last check, by the URL of the archive.
-    pub(crate) archives: BTreeMap<String, Faults>,
+    pub(crate) archives: SortedMap<String, Faults>,
     /// The number of objects that it listed.
     pub(crate) listed: usize,
     /// The number of segments that it repaired.
@@ -57,19 +57,19 @@ fn spots(copy: &RemoteCopy) -> impl Iterator<Item = Spot> {
 }
 
 impl Check {
-    pub(crate) fn new(suspects: BTreeSet<Spot>) -> Check {
-        Check { cursor: None, suspects, archives: BTreeMap::new(), listed: 0, repaired: 0 }
+    pub(crate) fn new(suspects: SortedSet<Spot>) -> Check {
+        Check { cursor: None, suspects, archives: SortedMap::new(), listed: 0, repaired: 0 }
     }
 
     /// Checks all copies. `samples` continues the pass, and `is_owner` allows repairs in the configured archive.
     pub(crate) fn run(&mut self, node: &Node<impl Fs>, objects: &dyn Objects, samples: bool, is_owner: bool) {
         // These copies were complete before the listings begin.
         let copies = node.tier.fetcher.copies();
-        let urls: BTreeSet<&str> =
+        let urls: SortedSet<&str> =
             copies.iter().flat_map(|it| objects.own().into_iter().chain([&*it.archive])).collect();
-        let listings: BTreeMap<_, _> = urls.into_iter().map(|url| (url, objects.list(url))).collect();
+        let listings: SortedMap<_, _> = urls.into_iter().map(|url| (url, objects.list(url))).collect();
         let own = objects.own().and_then(|url| listings.get(url)?.as_ref().ok());
-        (self.listed, self.repaired) = (listings.values().flatten().map(BTreeMap::len).sum(), 0);
+        (self.listed, self.repaired) = (listings.values().flatten().map(SortedMap::len).sum(), 0);
         self.archives.clear();
         self.suspects.extend(node.tier.fetcher.take_suspects());
         if samples {

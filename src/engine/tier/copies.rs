@@ -2,7 +2,6 @@
 //!
 //! A copy is complete when its receipt exists: one object with both stubs, created after all others were read back.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -24,6 +23,7 @@ use crate::log::content::Content;
 use crate::log::offloaded::read_stub;
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
+use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId, Seq};
 
@@ -41,7 +41,7 @@ pub(crate) trait Objects {
     fn read(&self, archive: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
 
     /// The size of each object under `segments/`, by name.
-    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>>;
+    fn list(&self, archive: &str) -> io::Result<SortedMap<String, u64>>;
 
     /// Fails if the archive was emptied or replaced, and its writer has not noticed that yet.
     fn check_in_place(&self, archive: &str) -> io::Result<()>;

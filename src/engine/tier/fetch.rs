@@ -1,6 +1,5 @@
 //! Decides which chunks are fetched, reads ahead of sequential readers, and fills the cache.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Condvar, MutexGuard, OnceLock, PoisonError};
@@ -17,6 +16,7 @@ use crate::io::remote::Scratch;
 use crate::io::{Clock, Unavailable, Waker};
 use crate::meters::Meters;
 use crate::problems::Code;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -86,21 +86,21 @@ struct State {
     slots: Option<Arc<Slots>>,
     /// What the cache may take on the disk now.
     disk_limit: u64,
-    copies: BTreeMap<FileNumber, Arc<RemoteCopy>>,
+    copies: SortedMap<FileNumber, Arc<RemoteCopy>>,
     stored_bytes: u64,
     cache: Cache,
-    wanted: BTreeMap<Key, Wanted>,
+    wanted: SortedMap<Key, Wanted>,
     requests: u64,
     /// The segments that were read recently, each with the time until which that counts.
-    reading: BTreeMap<FileNumber, u64>,
+    reading: SortedMap<FileNumber, u64>,
     /// Recent failures, each with the time until which it stands.
-    failed: BTreeMap<Key, (u64, Unavailable)>,
+    failed: SortedMap<Key, (u64, Unavailable)>,
     /// The last fetch could not reach the store.
     is_down: bool,
     /// Segments with a missing or corrupt object.
-    damaged: BTreeSet<FileNumber>,
+    damaged: SortedSet<FileNumber>,
     /// Chunks whose fetch failed since the last check.
-    suspects: BTreeSet<Spot>,
+    suspects: SortedSet<Spot>,
     /// When a fetch last succeeded, or the first one after a pause was requested.
     progress_us: u64,
     finished: u64,
@@ -354,7 +354,7 @@ impl Fetcher {
         !self.state.lock().suspects.is_empty()
     }
 
-    pub(super) fn take_suspects(&self) -> BTreeSet<Spot> {
+    pub(super) fn take_suspects(&self) -> SortedSet<Spot> {
         std::mem::take(&mut self.state.lock().suspects)
     }
 

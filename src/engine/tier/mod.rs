@@ -14,7 +14,6 @@ mod fetch;
 pub(crate) mod offload;
 mod reader;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,6 +33,7 @@ use crate::index::runs::Run;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -68,7 +68,7 @@ struct Exchange {
     verified: Vec<RemoteCopy>,
     survey: Option<Survey>,
     /// Remote segments with a corrupt stub or local index.
-    corrupt: BTreeSet<FileNumber>,
+    corrupt: SortedSet<FileNumber>,
 }
 
 /// The remote segments of one open data directory.
@@ -76,7 +76,7 @@ struct Exchange {
 pub(crate) struct Tier {
     pub(crate) fetcher: Arc<Fetcher>,
     files: Arc<OpenFiles>,
-    readers: Mutex<BTreeMap<FileNumber, Arc<RemoteReader>>>,
+    readers: Mutex<SortedMap<FileNumber, Arc<RemoteReader>>>,
     /// No remote segment has a higher number, so reads of recent messages take no lock.
     highest: AtomicU64,
     exchange: Mutex<Exchange>,

@@ -8,7 +8,6 @@
 //!
 //! Hours can pass between the steps, so the last two first confirm that the archive still has the file.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -24,6 +23,7 @@ use crate::format::stub::{Half, RemoteCopy, SINCE_FORMAT, Stub};
 use crate::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode, ReadAt, write_new};
 use crate::log::offloaded::{copy_of, read_stub};
 use crate::log::sealed::Sealed;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, LogId, PartitionId, Seq};
 
 /// The maximum number of segments that are uploaded and still local, and of other transfers in a step.
@@ -76,7 +76,7 @@ pub(crate) struct Survey {
     /// The longest deduplication window of any queue.
     pub(crate) dedup_seconds: u64,
     /// The partitions of the cold ledger, which every new operation searches.
-    pub(crate) ledger: BTreeSet<PartitionId>,
+    pub(crate) ledger: SortedSet<PartitionId>,
 }
 
 /// What the offloader remembers of a segment.
@@ -125,7 +125,7 @@ pub(crate) type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
 pub(crate) struct Offloader<F> {
     node: Node<F>,
     policy: Policy,
-    known: BTreeMap<FileNumber, Known>,
+    known: SortedMap<FileNumber, Known>,
     /// The older kept checkpoint, and the segment in which its replay starts.
     replay: (Seq, FileNumber),
     /// The transfers that this step may still make.
@@ -134,7 +134,7 @@ pub(crate) struct Offloader<F> {
 
 impl<F: Fs> Offloader<F> {
     pub(crate) fn new(node: Node<F>, policy: Policy) -> Offloader<F> {
-        Offloader { node, policy, known: BTreeMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
+        Offloader { node, policy, known: SortedMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -249,7 +249,7 @@ impl<F: Fs> Offloader<F> {
         let policy =
             if trust == Trust::Full { policy } else { Policy { local_bytes: 0, local_seconds: 0, ..policy } };
         let directory = layout.dir(FileKind::Segment);
-        let sizes: BTreeMap<_, _> =
+        let sizes: SortedMap<_, _> =
             fs.list(&directory)?.into_iter().map(|it| (directory.join(it.name), it.bytes)).collect();
         let size = |seen: &Seen, half| sizes.get(&path_of(layout, seen.number, half)).copied().unwrap_or(0);
         let total: u64 =

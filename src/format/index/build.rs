@@ -2,14 +2,13 @@
 //!
 //! Memory: the rows; the file itself is handed out page by page.
 
-use std::collections::BTreeMap;
-
 use super::{
     FILTER_BLOCK_BYTES, Filter, IdRow, IndexInfo, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow,
     id_key, place_of, print_of, seal_page, span_key,
 };
 use crate::format::BLOCK_BYTES;
 use crate::format::run::Packing;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
 
 /// Collects runs in commit order and writes the file.
@@ -45,7 +44,7 @@ impl Builder {
     /// placeholder points at the first frame header, where no run can be, so reading it reports corruption.
     pub(crate) fn fill_gaps(&mut self, spans: &[SpanRow]) {
         let known = self.runs.iter().filter(|run| !run.bare);
-        let known: BTreeMap<_, _> = known
+        let known: SortedMap<_, _> = known
             .map(|run| ((run.partition, run.base), (Offset(run.base.0 + u64::from(run.count)), run.created)))
             .collect();
         for span in spans.iter().filter(|span| !span.bare) {

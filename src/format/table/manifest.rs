@@ -1,8 +1,6 @@
 //! The records by which a checkpoint refers to partition tables. They are encoded as attributes of the log, but only
 //! occur in checkpoints and never become a part of the state.
 
-use std::collections::BTreeMap;
-
 use super::ids::IdSet;
 use super::row::StoredSpan;
 use super::summary::{LetterSummary, Pairs, Summary, put_map};
@@ -11,6 +9,7 @@ use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, attribute
 use crate::format::field::Field;
 use crate::format::record::Record;
 use crate::format::wire::Reader;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, PartitionId, QueueId};
 
 const PART_BYTES: usize = 256 << 10;
@@ -78,12 +77,12 @@ pub(crate) struct Manifest {
     pub(crate) tables: Vec<(TableFile, IdSet)>,
     /// The seed of the hashes of names.
     pub(crate) seed: u64,
-    pub(crate) summaries: BTreeMap<QueueId, Summary>,
+    pub(crate) summaries: SortedMap<QueueId, Summary>,
     pub(crate) letters: LetterSummary,
     /// The stored dead letters of the partitions that the checkpoint itself holds.
-    pub(crate) origins: BTreeMap<PartitionId, Vec<Pairs>>,
+    pub(crate) origins: SortedMap<PartitionId, Vec<Pairs>>,
     /// The messages in each sealed segment. A start does not read their spans, so only this shows that one was truncated.
-    pub(crate) sealed: BTreeMap<FileNumber, u64>,
+    pub(crate) sealed: SortedMap<FileNumber, u64>,
 }
 
 /// A manifest as the first records of a checkpoint hold it.
@@ -97,7 +96,7 @@ impl EncodedManifest {
     pub(crate) fn new<'a>(
         tables: impl Iterator<Item = (TableFile, &'a IdSet)>,
         seed: u64,
-        summaries: impl ExactSizeIterator<Item = (&'a QueueId, &'a Summary)>,
+        summaries: impl Iterator<Item = (&'a QueueId, &'a Summary)> + Clone,
     ) -> EncodedManifest {
         let (mut encoded, tables) = (EncodedManifest::default(), tables.collect::<Vec<_>>());
         // Growing would copy megabytes on the storage thread. The summaries are usually the smaller part.
@@ -116,7 +115,7 @@ impl EncodedManifest {
         mut self,
         letters: &LetterSummary,
         origins: Vec<(&PartitionId, &Vec<Pairs>)>,
-        sealed: &BTreeMap<FileNumber, u64>,
+        sealed: &SortedMap<FileNumber, u64>,
     ) -> EncodedManifest {
         letters.put(&mut self.bytes);
         put_map(origins.into_iter(), &mut self.bytes);

@@ -1,7 +1,5 @@
 //! What a checkpoint keeps about the stored partitions of a queue, so that counts and sweeps need not read them.
 
-use std::collections::BTreeMap;
-
 use roaring::RoaringTreemap;
 
 use super::ids::IdSet;
@@ -10,6 +8,7 @@ use crate::format::delta::StartPolicy;
 use crate::format::envelope::KeyId;
 use crate::format::field::Field;
 use crate::format::wire::{Reader, put_varint};
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId, WallTime};
 
 /// Declares structs that are encoded as their fields in order.
@@ -97,10 +96,10 @@ fields! {
         uncounted: IdSet,
         readers: Vec<GroupWork>,
         /// By their first id.
-        zones: BTreeMap<PartitionId, Zone>,
+        zones: SortedMap<PartitionId, Zone>,
         /// Retained messages by segment and by encryption key.
-        segments: BTreeMap<FileNumber, u64>,
-        keys: BTreeMap<KeyId, u64>,
+        segments: SortedMap<FileNumber, u64>,
+        keys: SortedMap<KeyId, u64>,
     }
 
     /// Offsets and the rows of their dead letters. Both ascend together, so the nth offset belongs to the nth row.
@@ -119,29 +118,29 @@ fields! {
         newest: WallTime,
         live: IdSet,
         /// Some of the rows, by their time of failure.
-        marks: BTreeMap<WallTime, PartitionId>,
+        marks: SortedMap<WallTime, PartitionId>,
         /// The offsets of their copies.
-        copies: BTreeMap<QueueId, BTreeMap<GroupId, Pairs>>,
+        copies: SortedMap<QueueId, SortedMap<GroupId, Pairs>>,
     }
 }
 
 pub(super) fn put_map<'a, K: Field + 'a, V: Field + 'a>(
-    entries: impl ExactSizeIterator<Item = (&'a K, &'a V)>,
+    entries: impl Iterator<Item = (&'a K, &'a V)> + Clone,
     out: &mut Vec<u8>,
 ) {
-    put_varint(out, entries.len() as u64);
+    put_varint(out, entries.clone().count() as u64);
     for (key, value) in entries {
         key.put(out);
         value.put(out);
     }
 }
 
-impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+impl<K: Field + Ord, V: Field> Field for SortedMap<K, V> {
     fn put(&self, out: &mut Vec<u8>) {
         put_map(self.iter(), out);
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<BTreeMap<K, V>, DecodeError> {
+    fn get(reader: &mut Reader<'_>) -> Result<SortedMap<K, V>, DecodeError> {
         (0..reader.varint_len()?).map(|_| Ok((K::get(reader)?, V::get(reader)?))).collect()
     }
 }

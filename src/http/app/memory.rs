@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::http::App;
 use crate::io::{Usage, machine_memory, memory_limit, release_thread_memory, trim_heap};
 use crate::memory::{Limit, Part, Priority, Shares, scale_buffers_to};
+use crate::tasks;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -100,7 +101,7 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
                 release_thread_memory();
                 app.handle().into_iter().for_each(|handle| handle.release_memory());
                 // It fails only while the runtime shuts down.
-                let _ = tokio::task::spawn_blocking(trim_heap).await;
+                let _ = tasks::spawn_blocking(trim_heap).await;
             }
             if shares.headroom(Priority::Produce) >= AMPLE_BYTES {
                 interval = AMPLE_INTERVAL;

@@ -30,6 +30,7 @@ use crate::service::ephemeral::LazyEphemeral;
 use crate::service::scrapes::Scrapes;
 use crate::service::surveys::Surveys;
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// Maximum concurrent listings. A short one need not wait for a long one, and at most two hold unrendered rows in memory.
 pub(super) const LISTS_AT_ONCE: usize = 2;
@@ -133,7 +134,7 @@ impl App {
     ) -> Result<T, ApiError> {
         let history = Arc::clone(&self.history);
         let work = move || work(&mut history.lock());
-        tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
+        tasks::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
     }
 
     /// Recovery is done: requests go to this handle. A second call does nothing.

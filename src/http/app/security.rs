@@ -12,6 +12,7 @@ use crate::config::Settings;
 use crate::io::Clock;
 use crate::problems::{Board, Code, Problem};
 use crate::service::json::wire_time;
+use crate::tasks;
 use crate::types::WallTime;
 
 #[derive(Clone, Default)]
@@ -92,7 +93,7 @@ impl Security {
             this.authenticator.iter().for_each(|keys| this.report_reload("token keys", keys.reload()));
         };
         // Fails only if the runtime is shutting down.
-        let _ = tokio::task::spawn_blocking(read_files).await;
+        let _ = tasks::spawn_blocking(read_files).await;
         if let Some(authenticator) = &self.authenticator {
             authenticator.refresh().await;
         }

@@ -5,7 +5,9 @@ use serde_json::value::RawValue;
 use crate::format::entry::TransactionId;
 use crate::service::Error;
 use crate::service::batch::{Item, PushBatch};
-use crate::service::headers::{self, Headers};
+#[cfg(test)]
+use crate::service::headers::Headers;
+use crate::service::headers::{self};
 use crate::service::inflight::account::{refund, reserve};
 use crate::service::json::scan::Scanner;
 use crate::service::json::{

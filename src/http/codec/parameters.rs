@@ -26,12 +26,13 @@ macro_rules! parameters {
             }
         }
 
+        #[cfg(test)]
         impl $(<$life>)? schemars::JsonSchema for $name $(<$life>)? {
             fn schema_name() -> std::borrow::Cow<'static, str> {
                 stringify!($name).into()
             }
             fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-                use $crate::service::json::schema::{Property, object};
+                use $crate::service::json::properties::{Property, object};
                 object("", false, vec![$(
                     Property::new($key, concat!($($doc),+), generator.subschema_for::<$kind>())
                         $(.$required())?

@@ -36,7 +36,12 @@ pub(crate) fn json_value(value: &impl Serialize) -> Response<Answer> {
 /// A JSON response with another status. If the request only reads, a large one is charged while it is rendered.
 pub(crate) fn json_status(status: StatusCode, value: &impl Serialize) -> Response<Answer> {
     let mut out = Frames { full: Vec::new(), last: Vec::with_capacity(128) };
-    match serde_json::to_writer(&mut out, value).map_err(io::Error::from) {
+    let written = serde_json::to_writer(&mut out, value);
+    rendered(status, out, written)
+}
+
+fn rendered(status: StatusCode, mut out: Frames, written: serde_json::Result<()>) -> Response<Answer> {
+    match written.map_err(io::Error::from) {
         Ok(()) => {
             out.last.shrink_to_fit(); // what a client does not read is in memory for long
             json_response(status, Bytes::new()).map(|_| Answer::from_frames(out.full, out.last.into()))

@@ -1,21 +1,21 @@
 //! Time series. A value that was not measured is null.
 
-use std::collections::BTreeSet;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::resources::MessageCounts;
 use crate::service::json::schema::Timestamp;
+use crate::sorted::SortedSet;
 
 /// The period that a report covers.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TimeRange {
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Buckets {
     pub(crate) time_range: TimeRange,
@@ -24,7 +24,8 @@ pub(crate) struct Buckets {
 }
 
 /// Requests and messages in a period. Lag is the age of messages at delivery.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Activity {
     pub(crate) push_requests: u64,
@@ -50,7 +51,8 @@ pub(crate) struct Activity {
 }
 
 /// Activity and scheduler delay in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct WorkerPoint {
     pub(crate) timestamp: Timestamp,
@@ -63,7 +65,8 @@ pub(crate) struct WorkerPoint {
 }
 
 /// Statistics of the per-minute samples in a bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Samples {
     pub(crate) avg: Option<u64>,
     pub(crate) min: Option<u64>,
@@ -71,7 +74,8 @@ pub(crate) struct Samples {
     pub(crate) last: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ResourceUse {
     pub(crate) cpu: CpuSamples,
     pub(crate) memory: MemorySamples,
@@ -81,20 +85,23 @@ pub(crate) struct ResourceUse {
 }
 
 /// CPU use in hundredths of a percent of one core.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct CpuSamples {
     pub(crate) user_us: Samples,
     pub(crate) system_us: Samples,
 }
 
 /// Resident memory.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MemorySamples {
     pub(crate) rss_bytes: Samples,
 }
 
 /// The broker process. There is one, with id 0.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Worker {
     pub(crate) hostname: String,
@@ -102,7 +109,8 @@ pub(crate) struct Worker {
 }
 
 /// The activity of the broker process.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct WorkerActivity {
     #[serde(flatten)]
     pub(crate) worker: Worker,
@@ -111,7 +119,8 @@ pub(crate) struct WorkerActivity {
 }
 
 /// Activity and resource use in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ThroughputPoint {
     #[serde(flatten)]
     pub(crate) point: WorkerPoint,
@@ -120,7 +129,8 @@ pub(crate) struct ThroughputPoint {
 }
 
 /// Activity over time and the current backlog.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StatusReport {
     #[serde(flatten)]
@@ -138,28 +148,32 @@ pub(crate) struct StatusReport {
 }
 
 /// Queues and their partitions.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueTotals {
     pub(crate) total: usize,
     pub(crate) partitions: u64,
 }
 
 /// Active leases and their messages.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LeaseTotals {
     pub(crate) active: u64,
     pub(crate) messages: u64,
 }
 
 /// Stored dead letters, and those added in the period.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct DeadLetterTotals {
     pub(crate) total: u64,
     pub(crate) added: u64,
 }
 
 /// Acks that reported a failure, and acks that were rejected.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AckErrors {
     pub(crate) ack_failed: u64,
@@ -167,7 +181,8 @@ pub(crate) struct AckErrors {
 }
 
 /// Pushed messages over time.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PushHistory<'a> {
     pub(crate) data_points: Vec<PushPoint>,
@@ -177,14 +192,16 @@ pub(crate) struct PushHistory<'a> {
 }
 
 /// Messages pushed in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PushPoint {
     pub(crate) timestamp: Timestamp,
     pub(crate) messages: u64,
 }
 
 /// CPU and memory use over time.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SystemMetrics {
     #[serde(flatten)]
@@ -194,7 +211,8 @@ pub(crate) struct SystemMetrics {
 }
 
 /// The resource use of the broker process.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ReplicaMetrics {
     #[serde(flatten)]
@@ -203,7 +221,8 @@ pub(crate) struct ReplicaMetrics {
 }
 
 /// Resource use in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ResourcePoint {
     pub(crate) timestamp: Timestamp,
     #[serde(flatten)]
@@ -211,7 +230,8 @@ pub(crate) struct ResourcePoint {
 }
 
 /// Activity over time and by queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct WorkerMetrics<'a> {
     #[serde(flatten)]
@@ -224,7 +244,8 @@ pub(crate) struct WorkerMetrics<'a> {
 }
 
 /// The activity of a queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueActivity<'a> {
     pub(crate) queue_name: &'a str,
@@ -233,7 +254,8 @@ pub(crate) struct QueueActivity<'a> {
 }
 
 /// The age at delivery of a queue's messages in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueLagPoint<'a> {
     pub(crate) queue_name: &'a str,
@@ -245,16 +267,18 @@ pub(crate) struct QueueLagPoint<'a> {
 }
 
 /// The activity of each queue over time.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueHistory<'a> {
     #[serde(flatten)]
     pub(crate) buckets: Buckets,
     pub(crate) series: Vec<QueueHistoryPoint<'a>>,
-    pub(crate) queues: BTreeSet<&'a str>,
+    pub(crate) queues: SortedSet<&'a str>,
 }
 
 /// The activity of a queue in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueHistoryPoint<'a> {
     pub(crate) bucket: Timestamp,
@@ -269,7 +293,8 @@ pub(crate) struct QueueHistoryPoint<'a> {
 }
 
 /// Waiting long polls of each queue over time.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PollHistory<'a> {
     #[serde(flatten)]
     pub(crate) buckets: Buckets,
@@ -278,7 +303,8 @@ pub(crate) struct PollHistory<'a> {
 }
 
 /// Waiting long polls of a queue in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PollPoint<'a> {
     #[serde(flatten)]
@@ -289,7 +315,8 @@ pub(crate) struct PollPoint<'a> {
 }
 
 /// Expired messages by cause.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ExpiredCounts {
     pub(crate) retention_msgs: u64,
@@ -301,7 +328,8 @@ pub(crate) struct ExpiredCounts {
 }
 
 /// Expired messages over time.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct RetentionHistory {
     #[serde(flatten)]
     pub(crate) buckets: Buckets,
@@ -313,7 +341,8 @@ pub(crate) struct RetentionHistory {
 }
 
 /// Messages that expired in one bucket.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct RetentionPoint {
     pub(crate) bucket: Timestamp,
     #[serde(flatten)]
@@ -321,7 +350,8 @@ pub(crate) struct RetentionPoint {
 }
 
 /// Expired messages of a queue, namespace or task.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct RetentionGroup {
     pub(crate) key: String,
     pub(crate) queues: usize,

@@ -1,6 +1,5 @@
 //! The archive's part of `GET /health`.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::wire_time;
@@ -10,11 +9,12 @@ use crate::service::Status;
 use crate::types::WallTime;
 
 /// The state of the continuous archive. It does not affect readiness.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ArchiveHealth {
     /// In the state `snapshotting`, new commits cannot be restored until a snapshot is complete.
-    #[schemars(extend("enum" = ["ok", "snapshotting", "failing", "conflict"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["ok", "snapshotting", "failing", "conflict"])))]
     pub(crate) state: &'static str,
     /// The maximum age of the commits that a restore would lose now.
     pub(crate) lag_seconds: f64,

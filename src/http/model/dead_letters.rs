@@ -1,12 +1,12 @@
 //! Dead letters.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::queue::PushResult;
 use crate::service::json::schema::Timestamp;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLetterFields<'a> {
     pub(crate) id: String,
@@ -38,7 +38,8 @@ pub(crate) struct DeadLetterFields<'a> {
 }
 
 /// The result of deleting dead letters by filter.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLettersPurged {
     pub(crate) success: bool,
@@ -48,7 +49,8 @@ pub(crate) struct DeadLettersPurged {
 }
 
 /// The result of a request about the dead letters of one message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageOutcome<'a> {
     pub(crate) success: bool,
@@ -60,11 +62,12 @@ pub(crate) struct MessageOutcome<'a> {
 }
 
 /// The dead letter does not exist, or was already replayed or deleted.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLetterGone<'a> {
     pub(crate) success: bool,
-    #[schemars(extend("enum" = ["gone"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["gone"])))]
     pub(crate) result: &'static str,
     pub(crate) dlq_id: &'a str,
     pub(crate) error: &'static str,
@@ -72,11 +75,12 @@ pub(crate) struct DeadLetterGone<'a> {
 }
 
 /// The result of replaying one dead letter.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLetterReplayed<'a> {
     pub(crate) success: bool,
-    #[schemars(extend("enum" = ["moved", "duplicate"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["moved", "duplicate"])))]
     pub(crate) result: &'static str,
     pub(crate) queue: &'a str,
     pub(crate) partition: &'a str,
@@ -91,14 +95,15 @@ pub(crate) struct DeadLetterReplayed<'a> {
 }
 
 /// The result of replaying dead letters by filter.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLettersReplayed {
     pub(crate) success: bool,
     /// Why the replay stopped after some dead letters had been moved.
     pub(crate) error: Option<String>,
     pub(crate) queue: String,
-    #[schemars(extend("enum" = ["queue", "group"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["queue", "group"])))]
     pub(crate) scope: &'static str,
     pub(crate) dry_run: bool,
     pub(crate) matched: u64,

@@ -1,15 +1,15 @@
 //! The body of an error response.
 
-use std::collections::BTreeMap;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+#[cfg(test)]
 use super::rendered::ErrorDetails;
+use crate::sorted::SortedMap;
 
 /// An error.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ErrorResponse<'a> {
     /// A stable identifier, such as `backlog_full`. Absent when a pop rejects its parameters, or if `error` is an identifier.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -18,12 +18,12 @@ pub(crate) struct ErrorResponse<'a> {
     pub(crate) error: String,
     /// Empty, when a pop rejects its parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Vec<Value>>")]
+    #[cfg_attr(test, schemars(with = "Option<Vec<Value>>"))]
     pub(crate) messages: Option<[u8; 0]>,
     /// False, when a pop rejects its parameters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) success: Option<bool>,
     #[serde(flatten)]
-    #[schemars(with = "ErrorDetails")]
-    pub(crate) details: BTreeMap<&'static str, &'a Value>,
+    #[cfg_attr(test, schemars(with = "ErrorDetails"))]
+    pub(crate) details: SortedMap<&'static str, &'a Value>,
 }

@@ -1,16 +1,17 @@
 //! Consumer groups.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::service::controls::{Diagnosis, GroupStatus};
 use crate::service::evidence::model::EndedContracts;
+#[cfg(test)]
 use crate::service::json::Scalar;
 use crate::service::json::schema::Timestamp;
 
 /// `Lagging`: more than five minutes behind. `Dead`: has not consumed anything.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) enum GroupState {
     Lagging,
     Stable,
@@ -18,7 +19,8 @@ pub(crate) enum GroupState {
 }
 
 /// A consumer group in one queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumerGroup<'a> {
     pub(crate) name: &'a str,
@@ -34,7 +36,7 @@ pub(crate) struct ConsumerGroup<'a> {
     pub(crate) max_time_lag: u64,
     pub(crate) state: GroupState,
     pub(crate) storage: &'static str,
-    #[schemars(extend("enum" = ["all", "new"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["all", "new"])))]
     pub(crate) subscription_mode: &'static str,
     pub(crate) subscription_timestamp: Option<Timestamp>,
     pub(crate) subscription_created_at: Timestamp,
@@ -44,7 +46,8 @@ pub(crate) struct ConsumerGroup<'a> {
 }
 
 /// A partition in which a consumer group is behind.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LaggingPartition<'a> {
     pub(crate) consumer_group: &'a str,
     pub(crate) queue_name: &'a str,
@@ -62,7 +65,8 @@ pub(crate) struct LaggingPartition<'a> {
 }
 
 /// A consumer group's cursors in one queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupCursors<'a> {
     pub(crate) conflation: bool,
     #[serde(flatten)]
@@ -71,7 +75,8 @@ pub(crate) struct GroupCursors<'a> {
 }
 
 /// A consumer group's position in a partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupCursor<'a> {
     pub(crate) partition: &'a str,
@@ -88,7 +93,8 @@ pub(crate) struct GroupCursor<'a> {
 }
 
 /// The result of changing where a consumer group starts.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SubscriptionChanged {
     pub(crate) success: bool,
@@ -98,7 +104,8 @@ pub(crate) struct SubscriptionChanged {
     pub(crate) rows_updated: u32,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SeekOutcome {
     pub(crate) success: bool,
@@ -115,7 +122,8 @@ pub(crate) struct SeekOutcome {
 }
 
 /// The result of moving cursors. The target is returned as it was sent.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SeekResponse {
     #[serde(flatten)]
@@ -123,12 +131,13 @@ pub(crate) struct SeekResponse {
     pub(crate) seek_to_end: bool,
     pub(crate) target_timestamp: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Scalar>")]
+    #[cfg_attr(test, schemars(with = "Option<Scalar>"))]
     pub(crate) target_offset: Option<Value>,
 }
 
 /// A seek that found no cursor to move.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SeekFailure {
     #[serde(flatten)]
     pub(crate) outcome: SeekOutcome,
@@ -136,7 +145,8 @@ pub(crate) struct SeekFailure {
 }
 
 /// The result of deleting a consumer group.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupDeleted<'a> {
     pub(crate) success: bool,

@@ -1,77 +1,76 @@
 //! The schemas of the key-value responses that `codec::kv` writes.
 #![expect(dead_code, reason = "these types only describe what the renderer writes")]
 
-use schemars::JsonSchema;
 use serde_json::Value;
 
 use crate::service::json::schema::ExactTimestamp;
 
 /// The results of all operations, or the required operation that was not applied.
-#[derive(JsonSchema)]
-#[serde(untagged)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(untagged))]
 pub(crate) enum KvResponse {
     Results(KvResults),
     Failed(KvPrecondition),
 }
 
 /// The result of a write, in another form if it was required and not applied.
-#[derive(JsonSchema)]
-#[serde(untagged)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(untagged))]
 pub(crate) enum KvWriteResponse {
     Result(Box<KvResult>),
     Failed(KvPrecondition),
 }
 
 /// One result per operation, in request order.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct KvResults {
     results: Vec<KvResult>,
 }
 
 /// The result of a key-value operation.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct KvResult {
     index: u64,
     op: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     key: Option<String>,
     /// Whether a `get` found the key.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     found: Option<bool>,
     /// Whether a write took effect, or a check passed.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     applied: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     reason: Option<KvReason>,
     /// The value that was read, written or deleted. If the operation was not applied, the current value.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     value: Option<Value>,
     /// 0 if the key does not exist.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     version: Option<u64>,
     /// Null if the key never expires.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     expires_at: Option<ExactTimestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     updated_at: Option<ExactTimestamp>,
     /// In key order.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     rows: Option<Vec<KvRow>>,
     /// The keys of a `getMany` that do not exist.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     missing: Option<Vec<String>>,
     /// Whether rows were left out.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     truncated: Option<bool>,
     /// The `after` of the next page.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     next_after: Option<String>,
 }
 
 /// Why an operation was not applied.
-#[derive(JsonSchema)]
-#[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "lowercase"))]
 pub(crate) enum KvReason {
     Exists,
     Absent,
@@ -81,8 +80,8 @@ pub(crate) enum KvReason {
 }
 
 /// A required operation was not applied, so nothing was changed.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct KvPrecondition {
     /// Always false.
     ok: bool,
@@ -96,12 +95,12 @@ pub(crate) struct KvPrecondition {
 }
 
 /// A key-value entry.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct KvRow {
     key: String,
     /// Absent with `keysOnly`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     value: Option<Value>,
     version: u64,
     /// Null if the key never expires.
@@ -110,8 +109,8 @@ pub(crate) struct KvRow {
 }
 
 /// A page of entries, in key order.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct KvPage {
     rows: Vec<KvRow>,
     truncated: bool,

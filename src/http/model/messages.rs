@@ -1,6 +1,5 @@
 //! Stored messages and their traces.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::PageInfo;
@@ -12,7 +11,8 @@ use crate::service::controls::Diagnosis;
 use crate::service::evidence::model::OperationLink;
 use crate::service::json::schema::Timestamp;
 
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EntryFields {
     pub(crate) id: Option<String>,
@@ -39,7 +39,8 @@ impl EntryFields {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageFields<'a> {
     #[serde(flatten)]
@@ -50,7 +51,7 @@ pub(crate) struct MessageFields<'a> {
     pub(crate) queue_path: String,
     pub(crate) namespace: &'a str,
     pub(crate) task: &'a str,
-    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"])))]
     pub(crate) status: &'static str,
     pub(crate) created_at: Timestamp,
     pub(crate) lease_expires_at: Option<Timestamp>,
@@ -59,7 +60,8 @@ pub(crate) struct MessageFields<'a> {
     pub(crate) unresolved_operations: Vec<OperationLink>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListedMessageFields<'a> {
     #[serde(flatten)]
@@ -81,7 +83,8 @@ pub(crate) struct ListedMessageFields<'a> {
 }
 
 /// How many consumer groups have consumed a message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BusStatus {
     pub(crate) consumed_by: usize,
@@ -89,14 +92,16 @@ pub(crate) struct BusStatus {
 }
 
 /// The message's offset is the sum of these.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessagePosition {
     pub(crate) seq: u64,
     pub(crate) frame_idx: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageDetailFields<'a> {
     #[serde(flatten)]
@@ -107,7 +112,8 @@ pub(crate) struct MessageDetailFields<'a> {
     pub(crate) mode: ConsumptionMode,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageProgress<'a> {
     /// The retries of its newest dead letter, or else its most `failed` acks in a group that has not consumed it.
@@ -126,7 +132,8 @@ pub(crate) struct MessageProgress<'a> {
 }
 
 /// A message that the replay of a dead letter has stored.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageReplay<'a> {
     pub(crate) transaction_id: &'a str,
@@ -141,14 +148,15 @@ pub(crate) struct MessageReplay<'a> {
 }
 
 /// A consumer group's progress with a message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageReader<'a> {
     pub(crate) name: &'a str,
     pub(crate) group: &'a str,
     pub(crate) consumed: bool,
     /// The message detail leaves out `completed`, which `consumed` implies.
-    #[schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"])))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) state: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -160,13 +168,14 @@ pub(crate) struct MessageReader<'a> {
 }
 
 /// Whether messages are consumed without a group (`queue`), by groups (`bus`) or both (`hybrid`).
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumptionMode {
     pub(crate) has_queue_mode: bool,
     pub(crate) bus_groups_count: u64,
     #[serde(rename = "type")]
-    #[schemars(extend("enum" = ["none", "queue", "bus", "hybrid"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["none", "queue", "bus", "hybrid"])))]
     pub(crate) kind: &'static str,
 }
 
@@ -182,7 +191,8 @@ impl From<Mode> for ConsumptionMode {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MessagePageInfo {
     pub(crate) mode: ConsumptionMode,
     /// Messages on this page.
@@ -192,7 +202,8 @@ pub(crate) struct MessagePageInfo {
 }
 
 /// How far a search by `transactionId` or `pointer` got.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SearchProgress {
     /// Payloads read, or partitions checked for the transaction id.
     pub(crate) scanned: u64,
@@ -208,14 +219,16 @@ pub(crate) struct SearchProgress {
 }
 
 /// The result of recording a trace.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TraceRecorded {
     pub(crate) success: bool,
     pub(crate) trace_id: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TraceFields<'a> {
     pub(crate) id: String,
     pub(crate) event_type: &'a str,
@@ -233,7 +246,8 @@ pub(crate) struct TraceFields<'a> {
 }
 
 /// A page of trace names, most recently used first.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TraceNamePage<'a> {
     pub(crate) trace_names: Vec<TraceName<'a>>,
     #[serde(flatten)]
@@ -241,7 +255,8 @@ pub(crate) struct TraceNamePage<'a> {
 }
 
 /// A trace name and its use.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TraceName<'a> {
     pub(crate) trace_name: &'a str,
     pub(crate) trace_count: u64,

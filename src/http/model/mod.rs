@@ -16,18 +16,19 @@ pub(crate) mod resources;
 pub(crate) mod scrub;
 pub(crate) mod timers;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The limit and offset in effect. The limit is lower than requested if the page reached its size limit.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Pagination {
     pub(crate) limit: u64,
     pub(crate) offset: u64,
 }
 
 /// The position of a page in its list.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PageInfo {
     pub(crate) pagination: Pagination,
     /// Matching rows on all pages.

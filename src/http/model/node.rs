@@ -1,19 +1,19 @@
 //! Health and process metrics.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::model::archive::ArchiveHealth;
 use crate::http::model::scrub::ScrubHealth;
 
 /// Whether the node accepts writes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Health {
-    #[schemars(extend("enum" = ["healthy", "settling", "poisoned", "stopping", "full", "stalled"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["healthy", "settling", "poisoned", "stopping", "full", "stalled"])))]
     pub(crate) status: &'static str,
     pub(crate) engine: &'static str,
     pub(crate) version: &'static str,
-    #[schemars(extend("enum" = ["ready", "recovering", "poisoned", "stopping", "full", "stalled"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["ready", "recovering", "poisoned", "stopping", "full", "stalled"])))]
     pub(crate) phase: &'static str,
     /// The I/O backend in use.
     pub(crate) backend: &'static str,
@@ -32,13 +32,15 @@ pub(crate) struct Health {
 }
 
 /// Whether the node serves clients. `GET /health` has the reason.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Readiness {
     pub(crate) ready: bool,
 }
 
 /// How much of the log has been replayed at startup.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RecoveryProgress {
     pub(crate) done_bytes: u64,
@@ -46,10 +48,11 @@ pub(crate) struct RecoveryProgress {
 }
 
 /// The role and log positions of the node. A single node leads while it serves requests.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LogStatus {
-    #[schemars(extend("enum" = ["leader", "stopped", "follower", "learner", "candidate", "waiting", "removed"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["leader", "stopped", "follower", "learner", "candidate", "waiting", "removed"])))]
     pub(crate) role: &'static str,
     pub(crate) leader: bool,
     pub(crate) term: u64,
@@ -62,29 +65,33 @@ pub(crate) struct LogStatus {
 }
 
 /// The process is running.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Liveness {
-    #[schemars(extend("enum" = ["alive"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["alive"])))]
     pub(crate) status: &'static str,
 }
 
 /// Whether the node serves requests.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NodeStatus {
-    #[schemars(extend("enum" = ["ok", "stopped"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["ok", "stopped"])))]
     pub(crate) status: &'static str,
     pub(crate) engine: &'static str,
     pub(crate) version: &'static str,
 }
 
 /// Statistics are always current.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct StatsRefreshed {
     pub(crate) refreshed: bool,
 }
 
 /// A summary of the process.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ProcessMetrics {
     /// In seconds.
     pub(crate) uptime: u64,
@@ -96,21 +103,24 @@ pub(crate) struct ProcessMetrics {
 }
 
 /// A count since startup, and its rate per second over the last five minutes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct CountAndRate {
     pub(crate) total: u64,
     pub(crate) rate: Option<f64>,
 }
 
 /// Resident memory in bytes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MemoryUse {
     pub(crate) rss: u64,
     pub(crate) anonymous: u64,
 }
 
 /// CPU time in microseconds.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct CpuTime {
     pub(crate) user: u64,
     pub(crate) system: u64,

@@ -1,13 +1,13 @@
 //! Pushes, leases, transactions and reads by offset.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::broker::protocol::PushVerdict;
 use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
 /// `duplicate`: the partition already has this transaction id, so nothing was stored.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum PushStatus {
     Queued,
@@ -15,7 +15,8 @@ pub(crate) enum PushStatus {
 }
 
 /// The result for one pushed message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PushResult<'a> {
     /// Its position in the request.
     pub(crate) index: usize,
@@ -52,7 +53,8 @@ impl<'a> PushResult<'a> {
 }
 
 /// How a push would treat one message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PushCheck {
     /// A stored message has this transaction id.
@@ -87,7 +89,8 @@ pub(crate) struct TransactionCounts<'a> {
     pub(crate) acked: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TransactionOutcome<'a, Results> {
     pub(crate) transaction_id: &'a str,
@@ -103,7 +106,8 @@ pub(crate) struct TransactionOutcome<'a, Results> {
 }
 
 /// The result of extending a lease. The three expiry fields are equal.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LeaseExtension<'a> {
     pub(crate) lease_id: &'a str,
@@ -128,13 +132,15 @@ pub(crate) struct LeaseExtension<'a> {
 }
 
 /// One entry per entry of the request.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct OffsetsResponse<'a> {
     pub(crate) entries: Vec<OffsetAtTime<'a>>,
 }
 
 /// The first message stored at or after a time. `offset` and `ts` are null if there is none.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OffsetAtTime<'a> {
     pub(crate) queue: &'a str,
@@ -146,12 +152,13 @@ pub(crate) struct OffsetAtTime<'a> {
     /// The oldest retained offset.
     pub(crate) log_start_offset: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION"])))]
     pub(crate) error: Option<&'static str>,
 }
 
 /// One entry per entry of the request.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ChangesResponse<'a> {
     /// No further write can appear with an earlier time. Use it as the next `since`.
@@ -161,19 +168,21 @@ pub(crate) struct ChangesResponse<'a> {
 }
 
 /// A page of the changed partitions of a queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueChanges<'a> {
     pub(crate) queue: &'a str,
     pub(crate) partitions: Vec<PartitionChange<'a>>,
     /// The `after` of the next page, or null on the last one.
     pub(crate) next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION", "BAD_CURSOR"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION", "BAD_CURSOR"])))]
     pub(crate) error: Option<&'static str>,
 }
 
 /// A partition that was written to.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PartitionChange<'a> {
     pub(crate) name: &'a str,
@@ -185,7 +194,8 @@ pub(crate) struct PartitionChange<'a> {
 }
 
 /// Why the pop failed after the steps and acks were committed.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PopFailure {
     pub(crate) status: u16,
     pub(crate) code: &'static str,

@@ -3,7 +3,6 @@
 //! The tests validate responses against them, and `tests/api/openapi.rs` provokes the optional fields.
 #![expect(dead_code, reason = "these types only describe what the renderers write")]
 
-use schemars::JsonSchema;
 use serde_json::Value;
 
 use super::PageInfo;
@@ -17,8 +16,8 @@ use crate::service::headers::Headers;
 use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
 /// Delivered messages. `partition` and `partitionId` are those of the first one.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct PopResponse {
     success: bool,
     queue: String,
@@ -30,28 +29,28 @@ pub(crate) struct PopResponse {
     messages: Vec<DeliveredMessage>,
     partitions_claimed: u32,
     /// Only the newest message of each partition is delivered.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     conflation: Option<bool>,
     /// The request's `conflation` differs from the group's setting, which applies.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     conflation_conflict: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     autopilot: Option<Autopilot>,
 }
 
 /// A delivered message. An ack needs its `transactionId`, `partitionId` and `leaseId`.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct DeliveredMessage {
     id: String,
     transaction_id: String,
     trace_id: Option<String>,
     /// The payload.
     data: Value,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     headers: Option<Headers>,
     /// For a replayed dead letter: the transaction id that it was pushed with.
-    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
     /// The authenticated subject that pushed the message.
     producer_sub: Option<String>,
@@ -64,49 +63,49 @@ pub(crate) struct DeliveredMessage {
     delivery_attempt: u32,
     offset: u64,
     /// Present if the consumer group has a contract.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     operation: Option<DeliveredOperation>,
 }
 
 /// The operation that a delivered message belongs to.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct DeliveredOperation {
     id: String,
     state: OperationState,
     fence: u64,
     /// The idempotency key to send to the provider.
     provider_key: String,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     progress: Progress,
     /// Present during the lookup period, if an attempt or the failure step would follow.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     lookup_first: Option<LookupFirst>,
     /// Present if this pop reserved the operation.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     owner_token: Option<String>,
 }
 
 /// The results of the steps and acks, and the next batch.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct AckAndPopResponse {
     steps: Vec<StepResult>,
     acks: Vec<AckResult>,
     pop: Option<PopResponse>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     pop_error: Option<PopFailure>,
     /// With `hints`: the leases of these messages keep expiring, so run nothing else in the process beside them.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     alone: Option<bool>,
     /// With `hints`: the group has a rate limit, so each message needs an attempt or a permit.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     limited: Option<bool>,
 }
 
 /// The pop parameters that the broker chose.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct Autopilot {
     partitions: u32,
     batch: u32,
@@ -114,8 +113,8 @@ pub(crate) struct Autopilot {
 }
 
 /// The result of one ack. A rejected ack does not fail the request, so check `success`.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct AckResult {
     index: usize,
     transaction_id: String,
@@ -127,98 +126,98 @@ pub(crate) struct AckResult {
     /// The ack changed nothing, for example because it was repeated.
     noop: bool,
     /// Under a contract: the cursor waits for an earlier message.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     pending: Option<bool>,
     /// Older messages that were skipped by conflation.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     conflated: Option<u64>,
     /// The ack probably did not have the intended effect.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     warning: Option<String>,
 }
 
 /// The result of a transaction. A rollback also has status 200, so check `success`.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TransactionResponse {
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     outcome: TransactionOutcome<'static, Vec<TransactionElement>>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     precondition: Option<KvPrecondition>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Vec::is_empty"))]
     steps: Vec<StepResult>,
 }
 
 /// An element of a transaction's `results`.
-#[derive(JsonSchema)]
-#[serde(untagged)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(untagged))]
 pub(crate) enum TransactionElement {
     Operation(Box<TransactionResult>),
     Rider(Box<RiderResult>),
 }
 
 /// The result of an entry of `kv`, `timers` or `positions`. `type` selects the fields that apply.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct RiderResult {
     index: u64,
-    #[serde(rename = "type")]
-    #[schemars(extend("enum" = ["kv", "timer", "position"]))]
+    #[cfg_attr(test, serde(rename = "type"))]
+    #[cfg_attr(test, schemars(extend("enum" = ["kv", "timer", "position"])))]
     kind: String,
     /// The entry's index in its own list.
     op_index: u64,
     /// Present for a position.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     success: Option<bool>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     kv: Option<KvResult>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     timer: Option<TimerResult<'static>>,
 }
 
 /// The result of one ack or pushed message in a transaction.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct TransactionResult {
     index: usize,
-    #[serde(rename = "type")]
-    #[schemars(extend("enum" = ["push", "ack"]))]
+    #[cfg_attr(test, serde(rename = "type"))]
+    #[cfg_attr(test, schemars(extend("enum" = ["push", "ack"])))]
     kind: String,
     success: bool,
     transaction_id: String,
     /// Present for a push.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     message_id: Option<String>,
     /// Present for a push.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     queue_name: Option<String>,
     /// Present for a push.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     offset: Option<u64>,
     /// The push repeats another in this transaction.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     duplicate: Option<bool>,
     /// Present for an ack.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     error: Option<String>,
     /// Present for an ack.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     dlq: Option<bool>,
     /// Present for an ack.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     noop: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     warning: Option<String>,
 }
 
 /// One entry per entry of the request.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct FetchResponse {
     entries: Vec<FetchedPartition>,
 }
 
 /// Consecutive messages of a partition.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct FetchedPartition {
     queue: String,
     partition: String,
@@ -227,14 +226,14 @@ pub(crate) struct FetchedPartition {
     high_watermark: u64,
     /// The oldest retained offset.
     log_start_offset: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION", "OFFSET_OUT_OF_RANGE", "CORRUPT_MESSAGE", "ENCRYPTION_KEY_MISSING", "DECRYPTION_FAILED"]))]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
+    #[cfg_attr(test, schemars(extend("enum" = ["UNKNOWN_TOPIC_OR_PARTITION", "OFFSET_OUT_OF_RANGE", "CORRUPT_MESSAGE", "ENCRYPTION_KEY_MISSING", "DECRYPTION_FAILED"])))]
     error: Option<String>,
 }
 
 /// A message read by offset.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct FetchedRecord {
     offset: u64,
     transaction_id: String,
@@ -243,154 +242,154 @@ pub(crate) struct FetchedRecord {
     /// The subject of the producer's token.
     producer_sub: Option<String>,
     payload: Value,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     headers: Option<Headers>,
     /// For a replayed dead letter: the transaction id that it was pushed with.
-    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
     /// When it was stored.
     ts: ExactTimestamp,
 }
 
 /// A page of dead letters, newest first.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct DeadLetterPage {
     messages: Vec<DeadLetter>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     page: PageInfo,
 }
 
 /// A message that a consumer group failed to process.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct DeadLetter {
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     fields: DeadLetterFields<'static>,
     /// The payload.
     data: Value,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     headers: Option<Headers>,
     /// For a replayed dead letter: the transaction id that it was pushed with.
-    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
 }
 
 /// A page of messages, newest first.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MessagePage {
     messages: Vec<ListedMessage>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     page: MessagePageInfo,
 }
 
 /// A stored message. `data` and `payload` are equal.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ListedMessage {
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     fields: ListedMessageFields<'static>,
     data: Value,
     payload: Value,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     headers: Option<Headers>,
     /// For a replayed dead letter: the transaction id that it was pushed with.
-    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
 }
 
 /// A stored message and each consumer group's progress with it. `data` and `payload` are equal.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MessageDetail {
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     fields: MessageDetailFields<'static>,
     data: Value,
     payload: Value,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     headers: Option<Headers>,
     /// For a replayed dead letter: the transaction id that it was pushed with.
-    #[serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
 }
 
 /// A page of traces, oldest first.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TracePage {
     traces: Vec<Trace>,
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     page: PageInfo,
 }
 
 /// An event that a consumer recorded about a message.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Trace {
-    #[serde(flatten)]
+    #[cfg_attr(test, serde(flatten))]
     fields: TraceFields<'static>,
     data: Value,
 }
 
 // The keys that `Error::with` may add.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
 pub(crate) struct ErrorDetails {
     /// The rejected parameter, field or option.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     invalid: Option<String>,
     /// A more specific identifier than `code`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     reason: Option<String>,
     /// Which permission is missing.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     detail: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     queue: Option<String>,
     /// With `contract_applies`: the operation that needs a decision.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     operation_id: Option<String>,
     /// With status 429: the request is too large for the limit, so send it in parts.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     oversized: Option<bool>,
     /// With `quota_exceeded`: the policy whose `quota` has this `limit`, of which so much is `used`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     policy: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     quota: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     limit: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     used: Option<u64>,
     /// With `wrong_shard`: the number of this shard, its `map`, and the `shard` and `urls` of the `owner`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     shard: Option<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     map: Option<crate::shards::ShardMap>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     owner: Option<serde_json::Value>,
     /// With `backlog_full`: the consumer group that holds most of the backlog.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     group: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     partition: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     partition_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     offset: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     dlq_id: Option<String>,
     /// Empty, when a read of stream state fails.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     rows: Option<Vec<serde_json::Value>>,
     /// Unsettled operations that prevent the change.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     open_operations: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     horizon_seconds: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     redelivery_seconds: Option<u64>,
     /// Present if a transaction has an invalid rider.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     transaction_id: Option<String>,
     /// Empty, if a transaction has an invalid rider.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     results: Option<Vec<TransactionElement>>,
     /// The operation after a rejected step.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     operation: Option<StepResponse>,
 }

@@ -1,6 +1,5 @@
 //! Queues, partitions, namespaces and tasks.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Pagination;
@@ -8,9 +7,11 @@ use crate::broker::query::survey::{Counts, QueueRow};
 use crate::service::configure::QueueSettings;
 use crate::service::evidence::model::EndedContracts;
 use crate::service::json::schema::Timestamp;
+use crate::sorted::SharedSort as _;
 
 /// Retained messages by state.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageCounts {
     pub(crate) total: u64,
@@ -34,7 +35,8 @@ impl From<&Counts> for MessageCounts {
 }
 
 /// Retained messages by state.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MessageStats {
     #[serde(flatten)]
     pub(crate) counts: MessageCounts,
@@ -48,7 +50,8 @@ impl From<&Counts> for MessageStats {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueIdentity<'a> {
     pub(crate) id: String,
@@ -71,7 +74,8 @@ impl<'a> From<&'a QueueRow> for QueueIdentity<'a> {
 }
 
 /// A queue and its message counts.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueSummary<'a> {
     #[serde(flatten)]
     pub(crate) queue: QueueIdentity<'a>,
@@ -85,7 +89,8 @@ impl<'a> From<&'a QueueRow> for QueueSummary<'a> {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueStorage {
     /// Bytes that its messages and dead letters take in segments. Deleting the queue releases them.
@@ -103,14 +108,16 @@ pub(crate) struct QueueStorage {
 }
 
 /// Stored ranges of consecutive messages, and the messages in them.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SegmentCounts {
     pub(crate) segments: u64,
     pub(crate) messages: u64,
 }
 
 /// A queue with its message counts and storage use.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ListedQueue<'a> {
     #[serde(flatten)]
     pub(crate) summary: QueueSummary<'a>,
@@ -119,20 +126,23 @@ pub(crate) struct ListedQueue<'a> {
 }
 
 /// All queues.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueList<Rows> {
     pub(crate) queues: Rows,
 }
 
 /// A page of queues.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueuePage<Rows> {
     pub(crate) queues: Rows,
     pub(crate) pagination: Pagination,
 }
 
 /// A queue with its options and partitions.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueDetail<'a> {
     #[serde(flatten)]
     pub(crate) queue: QueueIdentity<'a>,
@@ -144,7 +154,8 @@ pub(crate) struct QueueDetail<'a> {
 }
 
 /// A partition and its message counts.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PartitionDetail<'a> {
     pub(crate) id: String,
@@ -156,7 +167,8 @@ pub(crate) struct PartitionDetail<'a> {
 }
 
 /// The backlog of a queue, or of one consumer group in it.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueDepth<'a> {
     pub(crate) queue: &'a str,
@@ -171,20 +183,23 @@ pub(crate) struct QueueDepth<'a> {
 }
 
 /// The backlog of a partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PartitionDepth<'a> {
     pub(crate) partition: &'a str,
     pub(crate) pending: u64,
 }
 
 /// Partitions, most pending messages first.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PartitionList<'a> {
     pub(crate) partitions: Vec<ListedPartition<'a>>,
 }
 
 /// A partition and its backlog.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListedPartition<'a> {
     pub(crate) queue: &'a str,
@@ -197,7 +212,8 @@ pub(crate) struct ListedPartition<'a> {
 }
 
 /// Totals over all queues.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Overview {
     pub(crate) queues: usize,
@@ -216,7 +232,8 @@ pub(crate) struct Overview {
 }
 
 /// The lag of all consumer groups.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct GroupLag {
     /// In seconds.
     pub(crate) time: Distribution,
@@ -225,7 +242,8 @@ pub(crate) struct GroupLag {
 }
 
 /// Statistics of a set of values; null if it is empty.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Distribution {
     pub(crate) avg: Option<u64>,
     pub(crate) median: Option<u64>,
@@ -235,7 +253,7 @@ pub(crate) struct Distribution {
 
 impl From<Vec<u64>> for Distribution {
     fn from(mut values: Vec<u64>) -> Self {
-        values.sort_unstable();
+        values.shared_sort();
         Distribution {
             avg: values.iter().sum::<u64>().checked_div(values.len() as u64),
             median: values.get(values.len() / 2).copied(),
@@ -246,14 +264,16 @@ impl From<Vec<u64>> for Distribution {
 }
 
 /// Message rates over the last five minutes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Throughput {
     pub(crate) ingested_per_second: Option<f64>,
     pub(crate) processed_per_second: Option<f64>,
 }
 
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LabelTotals {
     pub(crate) queues: u64,
     pub(crate) partitions: u64,
@@ -261,20 +281,23 @@ pub(crate) struct LabelTotals {
 }
 
 /// Retained messages of a namespace or task.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LabelMessages {
     pub(crate) total: u64,
     pub(crate) pending: u64,
 }
 
 /// All namespaces.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NamespaceList<'a> {
     pub(crate) namespaces: Vec<NamespaceSummary<'a>>,
 }
 
 /// Totals over the queues of a namespace.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NamespaceSummary<'a> {
     pub(crate) namespace: &'a str,
     #[serde(flatten)]
@@ -282,13 +305,15 @@ pub(crate) struct NamespaceSummary<'a> {
 }
 
 /// All tasks.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TaskList<'a> {
     pub(crate) tasks: Vec<TaskSummary<'a>>,
 }
 
 /// Totals over the queues of a task.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TaskSummary<'a> {
     pub(crate) task: &'a str,
     #[serde(flatten)]
@@ -296,7 +321,8 @@ pub(crate) struct TaskSummary<'a> {
 }
 
 /// A queue and the progress in its partitions.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueStatus<'a> {
     pub(crate) queue: QueueWithConfig<'a>,
     pub(crate) partitions: Vec<PartitionStatus<'a>>,
@@ -304,7 +330,8 @@ pub(crate) struct QueueStatus<'a> {
 }
 
 /// A queue and its options.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueWithConfig<'a> {
     #[serde(flatten)]
     pub(crate) queue: QueueIdentity<'a>,
@@ -312,7 +339,8 @@ pub(crate) struct QueueWithConfig<'a> {
 }
 
 /// The progress in a partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PartitionStatus<'a> {
     pub(crate) id: String,
@@ -326,7 +354,8 @@ pub(crate) struct PartitionStatus<'a> {
 }
 
 /// What has been consumed from a partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumedCounts {
     /// Always 0: batches are not counted.
@@ -335,7 +364,8 @@ pub(crate) struct ConsumedCounts {
 }
 
 /// A queue after its options were set.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueConfigured<'a> {
     pub(crate) configured: bool,
@@ -353,7 +383,8 @@ pub(crate) struct QueueConfigured<'a> {
 }
 
 /// The result of deleting a queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct QueueDeleted<'a> {
     pub(crate) deleted: bool,
     pub(crate) queue: String,
@@ -367,7 +398,8 @@ pub(crate) struct QueueDeleted<'a> {
 }
 
 /// What happens if a deleted queue is used again.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Recreation {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -381,7 +413,8 @@ pub(crate) struct Recreation {
 }
 
 /// What creates a deleted queue again. Any push does too.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RecreatedBy {
     /// The number of pending timers for the queue.

@@ -1,6 +1,5 @@
 //! The scrub's part of `GET /health`.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::wire_time;
@@ -10,7 +9,8 @@ use crate::types::WallTime;
 const MAX_LISTED: usize = 10;
 
 /// Results of the background scrub. Corruption does not affect readiness.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ScrubHealth {
     enabled: bool,
@@ -20,7 +20,8 @@ pub(crate) struct ScrubHealth {
     findings: Vec<ScrubFinding>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ScrubFinding {
     /// Relative to the data directory.

@@ -2,7 +2,6 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -15,6 +14,7 @@ use crate::format::entry::Entry;
 use crate::format::headers::split_headers;
 use crate::format::timer::Timer;
 use crate::service::Error;
+#[cfg(test)]
 use crate::service::headers::Headers;
 use crate::service::json::given;
 use crate::service::json::schema::ExactTimestamp;
@@ -28,14 +28,15 @@ fn decode(row: &Row) -> Result<(Timer<'_>, Entry<'_>), Error> {
 }
 
 /// The result of a timer operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TimerResult<'a> {
     /// False only for `absent`.
     ok: bool,
     /// `absent` means that the timer never existed, was cancelled, or has fired. `duplicate` means that a `push` changed
     /// nothing, because its message is pending or stored.
-    #[schemars(extend("enum" = ["scheduled", "rescheduled", "cancelled", "absent", "duplicate"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["scheduled", "rescheduled", "cancelled", "absent", "duplicate"])))]
     status: &'static str,
     queue: &'a str,
     timer_key: String,
@@ -106,13 +107,15 @@ impl<'a> TimerResult<'a> {
 }
 
 /// One result per operation, in order.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TimerResults<'a> {
     pub(crate) results: Vec<TimerResult<'a>>,
 }
 
 /// A pending timer.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TimerRow<'a> {
     queue: &'a str,
@@ -121,7 +124,8 @@ pub(crate) struct TimerRow<'a> {
     details: TimerDetails<'a>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct TimerDetails<'a> {
     partition: &'a str,
@@ -167,7 +171,8 @@ impl<'a> TimerRow<'a> {
 }
 
 /// A timer with its payload, if it is pending.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TimerPeek<'a> {
     found: bool,
@@ -178,7 +183,7 @@ pub(crate) struct TimerPeek<'a> {
     payload: Option<String>,
     /// For an encrypted queue they are a part of the ciphertext instead.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Headers>")]
+    #[cfg_attr(test, schemars(with = "Option<Headers>"))]
     headers: Option<&'a RawValue>,
     #[serde(flatten)]
     details: Option<TimerDetails<'a>>,
@@ -195,7 +200,8 @@ impl<'a> TimerPeek<'a> {
 }
 
 /// A page of timers in key order, or with `mode=count` their number.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(untagged, rename_all_fields = "camelCase")]
 pub(crate) enum TimerList<'a> {
     Page {
@@ -210,7 +216,8 @@ pub(crate) enum TimerList<'a> {
 }
 
 /// A page of the queues that have pending timers.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TimerQueues<'a> {
     pub(crate) queues: Vec<TimerQueue<'a>>,
@@ -220,7 +227,8 @@ pub(crate) struct TimerQueues<'a> {
 }
 
 /// The number of pending timers of a queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TimerQueue<'a> {
     pub(crate) queue: &'a str,
     pub(crate) timers: usize,

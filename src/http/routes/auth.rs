@@ -1,6 +1,5 @@
 //! `/auth`: who the caller is. Comb has tokens, but no accounts or sessions.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::auth::{Identity, QueueScope, Role};
@@ -33,7 +32,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The caller's identity and permissions.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct Caller<'a> {
     /// Authentication is off.
@@ -68,7 +68,8 @@ async fn me(request: &mut Request) -> Reply {
 }
 
 /// How to get a token.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LoginHelp {
     message: &'static str,
 }
@@ -79,7 +80,8 @@ async fn login(_: &mut Request) -> Reply {
 }
 
 /// Always a success. The token stays valid until it expires.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LoggedOut {
     success: bool,
 }

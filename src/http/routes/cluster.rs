@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -70,7 +69,8 @@ envelope!(
 );
 
 /// A node's view of its cluster.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ClusterView {
     /// False on a single node.
@@ -80,7 +80,7 @@ struct ClusterView {
     node_id: Option<String>,
     /// This node's peer address.
     address: Option<String>,
-    #[schemars(extend("enum" = ["waiting", "learner", "follower", "candidate", "leader", "removed"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["waiting", "learner", "follower", "candidate", "leader", "removed"])))]
     role: &'static str,
     term: u64,
     leader: Option<ClusterLeader>,
@@ -107,7 +107,8 @@ struct ClusterView {
 }
 
 /// A condition that needs attention.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ClusterProblem {
     /// Its kind, such as `unreachable`, `disk_full` or `weaker_settings`.
     code: &'static str,
@@ -120,14 +121,16 @@ struct ClusterProblem {
 }
 
 /// The leader and its peer address.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ClusterLeader {
     id: String,
     address: String,
 }
 
 /// How much of a snapshot has arrived.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct SnapshotProgress {
     received_bytes: u64,
@@ -135,7 +138,8 @@ struct SnapshotProgress {
 }
 
 /// A member of the cluster.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ClusterMember {
     id: String,

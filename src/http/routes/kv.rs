@@ -2,7 +2,6 @@
 
 use hyper::StatusCode;
 use hyper::header::{ETAG, HeaderValue};
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -15,7 +14,9 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::Answer;
 use crate::service::Error;
 use crate::service::inflight::account::keep_only;
-use crate::service::json::{Count, Items, Text, envelope, given, parse, parse_list, put_number};
+#[cfg(test)]
+use crate::service::json::Count;
+use crate::service::json::{Items, Text, envelope, given, parse, parse_list, put_number};
 use crate::service::kv::{Entry, KvOperation, Op, Origin, Outcome, invalid};
 
 const KEY_PATH: &str = "/api/v1/kv/{namespace}/{*key}";
@@ -139,7 +140,8 @@ parameters!(NamespaceQuery {
 });
 
 /// A page of namespaces, ordered by name.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct KvNamespaces {
     namespaces: Vec<KvNamespace>,
@@ -149,7 +151,8 @@ struct KvNamespaces {
 }
 
 /// A namespace. Its figures include expired keys that have not been removed yet.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct KvNamespace {
     namespace: String,
     keys: u64,

@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -82,13 +81,15 @@ parameters!(LockFilter {
 });
 
 /// One result per operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LockResponse<'a> {
     results: Vec<LockResult<'a>>,
 }
 
 /// The result of an operation. It has one of `acquired`, `renewed`, `released` and `held`.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LockResult<'a> {
     index: usize,
     op: &'a str,
@@ -121,7 +122,8 @@ struct LockResult<'a> {
 }
 
 /// A key-value operation that rolls a transaction back unless the permit is still held.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LockGuard {
     op: &'static str,
     ns: &'static str,
@@ -131,7 +133,8 @@ struct LockGuard {
 }
 
 /// The holder of a slot. Only `get` shows its token and times.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LockHolder {
     slot: u32,
     owner: Option<String>,
@@ -139,7 +142,8 @@ struct LockHolder {
     term: Option<LockTerm>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct LockTerm {
     token: u64,
@@ -149,7 +153,8 @@ struct LockTerm {
 }
 
 /// A permit that is held.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LockPermit<'a> {
     name: &'a str,
     slot: u32,
@@ -159,7 +164,8 @@ struct LockPermit<'a> {
 }
 
 /// A page of permits.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct LockList<'a> {
     permits: Vec<LockPermit<'a>>,

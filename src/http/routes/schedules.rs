@@ -1,6 +1,5 @@
 //! Declares, lists and controls recurring schedules.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
@@ -73,9 +72,10 @@ parameters!(ScheduleListQuery {
 });
 
 /// A schedule after its declaration.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ScheduleDeclared {
-    #[schemars(extend("enum" = ["created", "updated", "unchanged"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["created", "updated", "unchanged"])))]
     status: &'static str,
     #[serde(flatten)]
     schedule: Schedule,
@@ -83,7 +83,8 @@ struct ScheduleDeclared {
 }
 
 /// A page of schedules, by queue and name.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ScheduleList {
     /// The `after` of the next page; null on the last one.

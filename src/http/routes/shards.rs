@@ -2,7 +2,6 @@
 
 use std::ops::Bound;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
 
@@ -49,7 +48,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// A daemon's place in a deployment.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ShardStatus {
     /// Identifies this log in a map.
     id: String,
@@ -168,7 +168,8 @@ envelope!(
 );
 
 /// Where a consumer group starts.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct Registration {
     /// `all` or a time. Null if the group is not registered.
     start: Option<String>,

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{ApiError, Request, Route};
 use crate::http::app::LISTS_AT_ONCE;
 use crate::http::codec::response::Reply;
 use crate::service::inflight::account;
+use crate::tasks::spawn_blocking;
 
 /// Runs a handler on a blocking thread. If the client leaves, the handler stops at its next wait.
 pub(super) async fn run(request: &mut Request, route: &'static Route) -> Reply {

@@ -10,8 +10,11 @@ mod route;
 pub(crate) mod router;
 mod rules;
 mod shard;
+#[cfg(test)]
 mod signature;
 mod strict;
+#[cfg(not(test))]
+mod undocumented;
 
 pub(crate) use self::request::Request;
 pub(crate) use self::route::{Placement, Route};

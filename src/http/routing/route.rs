@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 
-use super::signature::Signature;
 use super::{Audit, Level, Limit, Request, Scope, Strictness};
 use crate::http::codec::response::Reply;
 use crate::http::wire::conn::Closed;
@@ -46,8 +45,8 @@ pub(crate) struct Route {
     pub(crate) audit: Audit,
     pub(super) limit: Limit,
     pub(super) handler: BoxedHandler,
-    pub(super) summary: &'static str,
-    pub(super) signature: Signature,
+    #[cfg(test)]
+    pub(super) signature: super::signature::Signature,
     pub(crate) example_query: &'static str,
     pub(crate) example_body: &'static str,
     pub(super) strictness: Strictness,
@@ -77,8 +76,8 @@ impl Endpoint {
             audit,
             limit,
             handler,
-            summary: "",
-            signature: Signature::default(),
+            #[cfg(test)]
+            signature: Default::default(),
             example_query: "",
             example_body: "",
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },
@@ -107,11 +106,6 @@ impl Route {
 
     pub(crate) fn delete(path: &'static str, handler: impl for<'a> Handler<'a>) -> Endpoint {
         Endpoint::new("DELETE", path, handler)
-    }
-
-    /// One line for the OpenAPI document.
-    pub(crate) fn summary(self, summary: &'static str) -> Route {
-        Route { summary, ..self }
     }
 
     /// A working query string with every parameter that the route accepts.

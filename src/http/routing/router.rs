@@ -2,7 +2,6 @@
 //!
 //! A path is split and matched raw; each matched segment is decoded afterwards, once.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 
 use hyper::Method;
@@ -12,6 +11,7 @@ use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::wire::conn::Conn;
+use crate::sorted::SortedSet;
 
 /// The routes of one path.
 struct Methods {
@@ -31,7 +31,7 @@ pub(crate) struct Router {
 impl Router {
     pub(crate) fn new(routes: Vec<Route>) -> Router {
         let mut paths = matchit::Router::new();
-        for path in routes.iter().map(|route| route.path).collect::<BTreeSet<_>>() {
+        for path in routes.iter().map(|route| route.path).collect::<SortedSet<_>>() {
             let (indexes, same_path): (Vec<_>, Vec<_>) =
                 routes.iter().enumerate().filter(|(_, route)| route.path == path).unzip();
             let mut allow: Vec<&str> = same_path.iter().map(|route| route.method).collect();
@@ -48,6 +48,7 @@ impl Router {
         Router { routes, paths }
     }
 
+    #[cfg(test)]
     pub(crate) fn routes(&self) -> &[Route] {
         &self.routes
     }
@@ -177,9 +178,9 @@ mod tests {
 
     #[test]
     fn every_route_is_declared_once_and_has_a_summary() {
-        let mut seen = BTreeSet::new();
-        for Route { method, path, summary, .. } in ROUTER.routes() {
-            assert!(seen.insert((method, path)) && !summary.is_empty(), "{method} {path}");
+        let mut seen = SortedSet::new();
+        for Route { method, path, signature, .. } in ROUTER.routes() {
+            assert!(seen.insert((method, path)) && !signature.summary.is_empty(), "{method} {path}");
         }
     }
 

@@ -16,6 +16,7 @@ enum_table! {
         Admin => "admin",
     }
 
+    #[cfg(test)]
     pub(crate) fn name(self) -> &'static str;
 }
 

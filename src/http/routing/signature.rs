@@ -1,4 +1,6 @@
-//! The types that a route accepts and returns. `openapi` derives the document from them.
+//! The types that a route accepts and returns. A test derives the OpenAPI document from them.
+//!
+//! Other builds use `undocumented` instead of this module, so that they compile no schemas.
 
 use hyper::StatusCode;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -11,6 +13,7 @@ pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 pub(super) struct Signature {
     pub(super) id: &'static str,
     pub(super) tag: &'static str,
+    pub(super) summary: &'static str,
     pub(super) queries: Vec<SchemaFn>,
     pub(super) body: Option<SchemaFn>,
     pub(super) is_body_required: bool,
@@ -34,6 +37,12 @@ impl Route {
     /// The operation id, which becomes the method name in generated clients.
     pub(crate) fn id(mut self, id: &'static str) -> Route {
         self.signature.id = id;
+        self
+    }
+
+    /// One line that says what the route does.
+    pub(crate) fn summary(mut self, summary: &'static str) -> Route {
+        self.signature.summary = summary;
         self
     }
 

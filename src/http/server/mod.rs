@@ -43,6 +43,7 @@ use crate::http::wire::body::{Answer, discard};
 use crate::http::wire::conn::{Conn, Watched};
 use crate::http::wire::waker;
 use crate::io::Clock;
+use crate::tasks;
 
 /// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -64,7 +65,7 @@ const DRAIN: Duration = Duration::from_secs(4);
 /// Serves until `shutdown` ends; then takes no more connections, lets every request in work be answered, and returns
 /// when all connections are closed or four seconds have passed.
 pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
-    let sampling = tokio::spawn(sample(Arc::clone(&app)));
+    let sampling = tasks::spawn(sample(Arc::clone(&app)));
     let open = accept(listener, Arc::clone(&app), Listening::of(&app), shutdown).await;
     sampling.abort();
     open.drain(DRAIN).await;
@@ -169,7 +170,7 @@ async fn accept(
     let (stop, stopping) = watch::channel(false);
     let mut shutdown = pin!(shutdown);
     let mut pause = PAUSE.0;
-    let refreshing = security.authenticator.clone().map(|keys| tokio::spawn(keys.refresh_periodically()));
+    let refreshing = security.authenticator.clone().map(|keys| tasks::spawn(keys.refresh_periodically()));
     let start = |socket: TcpStream, peer, permit: Option<OwnedSemaphorePermit>| {
         // Answers are small and complete; waiting to fill a packet only delays them.
         let _ = socket.set_nodelay(true);
@@ -374,7 +375,7 @@ async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response
     let small = body.size_hint().exact().is_some_and(|bytes| bytes <= DISCARD_FIRST.0 as u64);
     if !(small && discard(&mut body, DISCARD_FIRST.0, DISCARD_FIRST.1).await) {
         close(response);
-        tokio::spawn(async move { discard(&mut body, DISCARD_BESIDE.0, DISCARD_BESIDE.1).await });
+        tasks::spawn(async move { discard(&mut body, DISCARD_BESIDE.0, DISCARD_BESIDE.1).await });
     }
 }
 

@@ -4,10 +4,10 @@
 //! `want`, and gets a leaf for each.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Keys, Leaf, Tiers};
+use crate::sorted::{SharedSort as _, SortedSet};
 use crate::types::FileNumber;
 
 /// What is to be read next.
@@ -37,10 +37,10 @@ impl Sharing {
 pub struct Builder {
     pub(crate) tiers: Tiers,
     /// Segments whose leaf is to be read.
-    wanted: BTreeSet<FileNumber>,
+    wanted: SortedSet<FileNumber>,
     /// Segments that could not be read. They are tried again after the next seal, because a lookup may have rebuilt
     /// their index by then.
-    failed: BTreeSet<FileNumber>,
+    failed: SortedSet<FileNumber>,
 }
 
 impl Builder {
@@ -48,7 +48,7 @@ impl Builder {
     #[must_use]
     pub fn tiers(&self) -> Arc<Tiers> {
         let mut by_age = Vec::from_iter(self.tiers.leaves.clone());
-        by_age.sort_by_key(|(_, leaf)| Reverse(leaf.last_logged));
+        by_age.shared_sort_by_key(|(_, leaf)| Reverse(leaf.last_logged));
         Arc::new(Tiers { by_age, ..self.tiers.clone() })
     }
 

@@ -4,6 +4,7 @@ use super::library::Raft;
 use super::peers::Peers;
 use crate::engine::replicated::{Allowance, Space};
 use crate::io::Fs;
+use crate::sorted::SharedSort as _;
 use crate::types::FileNumber;
 
 fn segment_bytes(raft: &Raft<impl Fs>) -> u64 {
@@ -39,7 +40,7 @@ fn of_followers(raft: &Raft<impl Fs>, peers: &Peers) -> Vec<Allowance> {
     let mut all: Vec<_> = followers
         .map(|voter| peers.health(voter.id).map_or(Allowance::UNLIMITED, |health| health.allowance))
         .collect();
-    all.sort_by_key(|allowance| (std::cmp::Reverse(allowance.pushes), allowance.full_free_bytes));
+    all.shared_sort_by_key(|allowance| (std::cmp::Reverse(allowance.pushes), allowance.full_free_bytes));
     all
 }
 
@@ -49,7 +50,7 @@ pub(super) fn of_majority(raft: &Raft<impl Fs>, peers: &Peers) -> Allowance {
     let last_needed =
         |all: &[Allowance]| all.iter().take(needed).next_back().copied().unwrap_or(Allowance::UNLIMITED);
     let mut allowance = last_needed(&followers);
-    followers.sort_by_key(|allowance| std::cmp::Reverse(allowance.moves));
+    followers.shared_sort_by_key(|allowance| std::cmp::Reverse(allowance.moves));
     allowance.moves = last_needed(&followers).moves;
     if raft.log().is_low_on_space() {
         (allowance.pushes, allowance.full_free_bytes) = (FileNumber(0), Some(raft.log().free_bytes()));

@@ -14,7 +14,6 @@ mod reports;
 mod status;
 mod upgrade;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +40,7 @@ use crate::engine::EngineSettings;
 use crate::engine::integrity::Flaw;
 use crate::engine::replicated::Space;
 use crate::io::{Clock, Fs};
+use crate::sorted::SortedSet;
 
 const TICKS_PER_HEARTBEAT: u64 = 5;
 
@@ -59,7 +59,7 @@ struct Identity<F: Fs> {
     /// The members as of the last step.
     known: Members,
     /// The nodes whose history differs from this one's.
-    diverged: BTreeSet<NodeId>,
+    diverged: SortedSet<NodeId>,
     leader_time: LeaderTime,
 }
 
@@ -71,7 +71,7 @@ impl<F: Fs> Identity<F> {
             raft,
             tenure: None,
             is_removed: false,
-            diverged: BTreeSet::new(),
+            diverged: SortedSet::new(),
             leader_time: LeaderTime::default(),
         }
     }

@@ -1,12 +1,12 @@
 //! What this node last heard from the others.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::replication::agreement::Profile;
 use crate::replication::api::NodeId;
 use crate::replication::health::Health;
 use crate::replication::wire::Sender;
+use crate::sorted::SortedMap;
 
 /// Maximum number of nodes to remember.
 const PEERS_MAX: usize = 64;
@@ -22,11 +22,11 @@ struct Reported {
 
 #[derive(Debug)]
 pub(super) struct Peers {
-    reported: BTreeMap<NodeId, Reported>,
+    reported: SortedMap<NodeId, Reported>,
     /// The last Raft message of each node, and its tick.
-    heard: BTreeMap<NodeId, (Sender, u64)>,
+    heard: SortedMap<NodeId, (Sender, u64)>,
     /// The newest format version that each node has announced within the election timeout, and the tick.
-    announced: BTreeMap<NodeId, (u16, u64)>,
+    announced: SortedMap<NodeId, (u16, u64)>,
     /// The election timeout, in ticks.
     timeout: u64,
     now: u64,
@@ -35,9 +35,9 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn new(timeout: u64) -> Peers {
         Peers {
-            reported: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            announced: BTreeMap::new(),
+            reported: SortedMap::new(),
+            heard: SortedMap::new(),
+            announced: SortedMap::new(),
             timeout,
             now: 0,
         }

@@ -8,6 +8,7 @@ use crate::io::Fs;
 use crate::replication::api::{ClusterStatus, MemberStatus, NodeId, Role};
 use crate::replication::health::Health;
 use crate::replication::membership::Member;
+use crate::sorted::SharedSort as _;
 use crate::sync::Mutex;
 
 /// A follower is current while it lacks at most this many of the leader's committed entries.
@@ -110,7 +111,7 @@ impl<F: Fs> Consensus<F> {
                 } / TICKS_PER_HEARTBEAT,
             })
             .collect();
-        members.sort_by(|a, b| a.address.cmp(&b.address));
+        members.shared_sort_by(|a, b| a.address.cmp(&b.address));
         let leader_commit =
             leader.as_ref().map(|(id, _)| self.peers.recent(*id).map_or(0, |sender| sender.commit));
         let base = raft.log().entries.base();

@@ -6,7 +6,6 @@
 mod mender;
 mod session;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::mender::Job;
@@ -18,6 +17,7 @@ use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::integrity::Suspect;
 use crate::io::Ring;
+use crate::sorted::SortedMap;
 
 /// On the storage thread: passes each suspect to the part that repairs it. The active segment waits until the leader
 /// has ended it.
@@ -28,7 +28,7 @@ pub(super) fn begin<F>(
     data: &Arc<OpenData>,
     donors: Donors,
 ) {
-    let (suspects, mut segments) = (&data.status.suspects, BTreeMap::new());
+    let (suspects, mut segments) = (&data.status.suspects, SortedMap::new());
     for suspect in suspects.list() {
         match suspect {
             Suspect::State if engine.renew_state_files() => {

@@ -1,6 +1,5 @@
 //! Serves images of the data directory, and parts of segments.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::replication::api::{Channel, NodeId};
 use crate::replication::messages::{Context, OpenData, Request};
 use crate::replication::wire::{Body, Fetch, Image, Sender};
+use crate::sorted::SortedMap;
 use crate::types::FileNumber;
 
 struct Session {
@@ -27,12 +27,12 @@ struct Session {
 pub(in crate::replication) struct Donor<F> {
     cx: Context<F>,
     /// One per receiver.
-    sessions: BTreeMap<NodeId, Session>,
+    sessions: SortedMap<NodeId, Session>,
 }
 
 impl<F: Fs> Donor<F> {
     pub(in crate::replication) fn new(cx: Context<F>) -> Self {
-        Donor { cx, sessions: BTreeMap::new() }
+        Donor { cx, sessions: SortedMap::new() }
     }
 
     /// Releases the files of abandoned transfers.

@@ -1,6 +1,5 @@
 //! Fetches an image from one of the other members. Verified segments are kept when it changes to another donor.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::IDLE_TIMEOUTS;
@@ -15,6 +14,7 @@ use crate::io::{BLOCK_BYTES, Fs};
 use crate::replication::api::Channel;
 use crate::replication::messages::{Context, Donors, Input, Report};
 use crate::replication::wire::{Body, Fetch, Image};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, Seq};
 
 /// A segment is accepted although it is corrupt after this many failures per donor. The donors try to repair it
@@ -37,9 +37,9 @@ pub(in crate::replication) struct Fetcher<F: Fs> {
     seq: Seq,
     is_thorough: bool,
     phase: Phase<F>,
-    kept: BTreeMap<FileNumber, Kept>,
+    kept: SortedMap<FileNumber, Kept>,
     /// How often each segment arrived corrupt.
-    corrupt: BTreeMap<FileNumber, usize>,
+    corrupt: SortedMap<FileNumber, usize>,
     session: u64,
     retry_at_us: u64,
     retries: u64,
@@ -63,8 +63,8 @@ impl<F: Fs> Fetcher<F> {
             seq,
             is_thorough,
             phase: Phase::Listing,
-            kept: BTreeMap::new(),
-            corrupt: BTreeMap::new(),
+            kept: SortedMap::new(),
+            corrupt: SortedMap::new(),
             retry_at_us: 0,
             retries: 0,
             listing_retries: 2,
@@ -155,7 +155,7 @@ impl<F: Fs> Fetcher<F> {
                 Phase::Listing
             }
             (Image::Listing { image, superblock, files }, Phase::Listing) => {
-                let finished: BTreeSet<_> = files.iter().filter_map(finished_segment).collect();
+                let finished: SortedSet<_> = files.iter().filter_map(finished_segment).collect();
                 self.kept.retain(|segment, _| finished.contains(segment));
                 let manifest = Manifest { superblock, files };
                 Phase::Examining(Plan::new(self.cx.clone(), image, manifest, self.is_thorough)?, 0)

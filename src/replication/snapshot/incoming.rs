@@ -3,7 +3,6 @@
 //! The exchange begins when all files are verified and durable. It writes a manifest and then removes the superblock.
 //! From then on, every start continues it, until the new superblock is written.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -16,6 +15,7 @@ use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, Fs, FsFile, OpenMode, ReadAt, remove_if_there, write_new};
 use crate::replication::init::has_data;
 use crate::replication::wire::{Wire, fields};
+use crate::sorted::SortedSet;
 
 /// All files of an image. Those that are not in `incoming/` are already in place.
 pub(super) struct Manifest {
@@ -84,7 +84,7 @@ fn exchange(fs: &impl Fs, layout: &Layout, manifest: &Manifest) -> io::Result<()
     fs.sync_dir(layout.root())?;
     // The history continues the old cursor files, not the new ones.
     history::list(fs, layout)?.iter().try_for_each(|retired| remove_if_there(fs, &retired.path))?;
-    let listed: BTreeSet<PathBuf> = manifest.files.iter().flat_map(|file| file.paths(layout)).collect();
+    let listed: SortedSet<PathBuf> = manifest.files.iter().flat_map(|file| file.paths(layout)).collect();
     for (path, _) in log_files(fs, layout)?.iter().filter(|(path, _)| !listed.contains(path)) {
         fs.remove(path)?;
     }

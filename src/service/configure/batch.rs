@@ -1,16 +1,17 @@
 //! Changes policies and queues together. A request for one policy is a batch of one.
 
-use std::collections::BTreeMap;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+#[cfg(test)]
+use super::ConfigureRequest;
 use super::changes::{ValueChange, changes};
 use super::effect::{Effect, QueueEffect};
-use super::teams::{DOCUMENT_BYTES, Policy, PolicyRequest};
+use super::read;
+#[cfg(test)]
+use super::teams::PolicyRequest;
+use super::teams::{DOCUMENT_BYTES, Policy};
 use super::warnings::warnings;
-use super::{ConfigureRequest, read};
 use crate::broker::protocol::Configure;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::teams::change::{ChangePolicies, POLICIES_MAX};
@@ -21,6 +22,7 @@ use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::schema::to_value;
 use crate::service::json::{Items, Members, envelope, parse};
 use crate::service::{Error, Service};
+use crate::sorted::SortedMap;
 
 /// The storage thread changes the queues of a batch in one step.
 const QUEUES_MAX: usize = 10_000;
@@ -31,14 +33,15 @@ envelope!(
     /// Changes that take effect together.
     strict ConfigureBatchRequest {
         /// Policies by name. Null deletes one, and policies that are not listed stay.
-        "policies" policies: Option<Members<'a>> as Option<BTreeMap<String, Option<PolicyRequest<'a>>>>,
+        "policies" policies: Option<Members<'a>> as Option<SortedMap<String, Option<PolicyRequest<'a>>>>,
         /// Configure requests, decided under the new policies. A queue that does not exist is previewed, not created.
         "queues" queues: Option<Items<&'a RawValue>> as Option<Vec<ConfigureRequest<'a>>> => {"maxItems": QUEUES_MAX},
     }
 );
 
 /// The change of one policy.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PolicyChange {
     pub(crate) existed: bool,
     pub(crate) changes: Vec<ValueChange>,
@@ -46,9 +49,10 @@ pub(crate) struct PolicyChange {
 }
 
 /// The result of a batch of changes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct BatchConfigured {
-    pub(crate) policies: BTreeMap<String, PolicyChange>,
+    pub(crate) policies: SortedMap<String, PolicyChange>,
     /// Sorted by name.
     pub(crate) queues: Vec<QueueEffect>,
     #[serde(flatten)]
@@ -73,7 +77,7 @@ impl Service {
             )));
         }
         charge(given_policies.len() * DOCUMENT_BYTES + given_queues.len() * QUEUE_BYTES)?;
-        let (mut policies, mut queues) = (BTreeMap::new(), BTreeMap::new());
+        let (mut policies, mut queues) = (SortedMap::new(), SortedMap::new());
         for (name, raw) in &given_policies {
             let (name, text) = (name.as_str(), raw.get());
             let policy = (text != "null").then(|| self.read_policy(name, text.as_bytes())).transpose();
@@ -110,7 +114,7 @@ impl Service {
         is_dry_run: bool,
     ) -> Result<(PolicyChange, Effect), Error> {
         let BatchConfigured { policies, mut effect, .. } =
-            self.change_policies([(name, policy)].into(), BTreeMap::new(), is_dry_run).await?;
+            self.change_policies([(name, policy)].into(), SortedMap::new(), is_dry_run).await?;
         let mut change = policies.into_values().next().unwrap_or_default();
         effect.warnings.append(&mut change.warnings);
         Ok((change, effect))
@@ -118,8 +122,8 @@ impl Service {
 
     async fn change_policies(
         &self,
-        policies: BTreeMap<String, Option<TeamPolicy>>,
-        queues: BTreeMap<String, (Configure, PolicyPatch)>,
+        policies: SortedMap<String, Option<TeamPolicy>>,
+        queues: SortedMap<String, (Configure, PolicyPatch)>,
         is_dry_run: bool,
     ) -> Result<BatchConfigured, Error> {
         let were_encrypted: Vec<bool> = queues.keys().map(|queue| self.encrypts(queue)).collect();

@@ -1,13 +1,13 @@
 //! Lists the differences between two configurations in their JSON form.
 
-use std::collections::BTreeSet;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::sorted::SortedSet;
+
 /// A value that changes. Null means that it is not set.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ValueChange {
     /// A dot separates the name of a nested field.
     pub(crate) key: String,
@@ -23,7 +23,7 @@ impl ValueChange {
 }
 
 pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
-    let keys: BTreeSet<_> =
+    let keys: SortedSet<_> =
         [from, to].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
     let mut all = Vec::new();
     for key in keys {

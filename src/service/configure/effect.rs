@@ -1,8 +1,5 @@
 //! Describes what a change of the configuration does to queues and their messages.
 
-use std::collections::BTreeMap;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -14,10 +11,12 @@ use crate::broker::teams::change::PolicyEffect;
 use crate::format::attribute::team::AllOptions;
 use crate::service::Service;
 use crate::service::json::schema::to_value;
+use crate::sorted::SortedMap;
 use crate::types::{QueueId, QueueOptions};
 
 /// The retained messages that a change expires at once.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Expiring {
     messages: u64,
     /// False if the count took too long or could not read an index, so that there may be more.
@@ -25,13 +24,14 @@ pub(crate) struct Expiring {
 }
 
 /// The effect of a configure request on its queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueEffect {
     pub(crate) queue: String,
     pub(crate) exists: bool,
     /// The name of the policy for each forced option.
-    forced: BTreeMap<&'static str, String>,
+    forced: SortedMap<&'static str, String>,
     /// Forced options for which the request has another value.
     ignored: Vec<&'static str>,
     /// The changes of the effective options. A new queue is compared with the defaults.
@@ -65,7 +65,8 @@ impl QueueEffect {
 }
 
 /// The effect of a change of policies on all queues.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Effect {
     dry_run: bool,
@@ -74,7 +75,7 @@ pub(crate) struct Effect {
     /// Those among them whose retention changes, which can expire messages.
     retention_changed: u64,
     /// The changes in up to 20 of these queues, by name.
-    examples: BTreeMap<String, Vec<ValueChange>>,
+    examples: SortedMap<String, Vec<ValueChange>>,
     /// Only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     expiring: Option<Expiring>,

@@ -19,6 +19,7 @@ use tracing::warn;
 
 use self::changes::{ValueChange, changes};
 pub(crate) use self::settings::QueueSettings;
+#[cfg(test)]
 use self::settings::QueueSettingsPatch;
 use self::warnings::warnings;
 use super::error::clip;

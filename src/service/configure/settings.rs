@@ -1,16 +1,18 @@
 //! The JSON form of a queue's options.
 
-use std::borrow::Cow;
-
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
-use serde_json::{Number, Value, json};
+use serde_json::Number;
+#[cfg(test)]
+use serde_json::Value;
 
+#[cfg(test)]
 use super::time_unit;
 use crate::broker::queue::queues::Configuration;
 use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy, RetryScope};
-use crate::service::json::schema::{NumberOrDuration, inline_schema};
+#[cfg(test)]
+use crate::service::json::schema::NumberOrDuration;
+use crate::service::json::schema::inline_schema;
 use crate::types::QueueOptions;
 
 /// A number of partitions, or `each`.
@@ -25,7 +27,8 @@ impl Serialize for AutoPartitions {
 }
 
 /// The options of a queue. Those that are not required appear only when in use.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueSettings<'a> {
     /// A label by which pops can select queues.
@@ -33,7 +36,7 @@ pub(crate) struct QueueSettings<'a> {
     /// A label by which pops can select queues.
     task: &'a str,
     /// Lease duration in seconds.
-    #[schemars(range(min = 1))]
+    #[cfg_attr(test, schemars(range(min = 1)))]
     lease_time: u32,
     /// Redeliveries after `failed` acks. The next failure dead-letters the message.
     retry_limit: u32,
@@ -68,16 +71,16 @@ pub(crate) struct QueueSettings<'a> {
     /// Stored for compatibility; has no effect.
     max_size: i64,
     /// The name of an archive hold.
-    #[schemars(regex(pattern = "^[A-Za-z0-9._-]{0,64}$"))]
+    #[cfg_attr(test, schemars(regex(pattern = "^[A-Za-z0-9._-]{0,64}$")))]
     retention_sink_hold: &'a str,
     /// With a hold, the minimum retention time.
-    #[schemars(range(min = 60, max = 31_536_000))]
+    #[cfg_attr(test, schemars(range(min = 60, max = 31_536_000)))]
     retention_sink_hold_max_seconds: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_backoff: Option<RetryBackoff>,
     /// What `retryLimit` counts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("enum" = ["batch", "message"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["batch", "message"])))]
     retry_scope: Option<&'static str>,
     /// Maximum deliveries of a message. 0 is unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,34 +104,36 @@ pub(crate) struct QueueSettings<'a> {
 }
 
 /// The delay before a redelivery after a `failed` ack.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RetryBackoff {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>")]
+    #[cfg_attr(test, schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>"))]
     initial_ms: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>")]
+    #[cfg_attr(test, schemars(range(min = 1, max = 604_800_000), with = "Option<NumberOrDuration>"))]
     max_ms: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 1000))]
+    #[cfg_attr(test, schemars(range(min = 1, max = 1000)))]
     multiplier: Option<Number>,
     /// Each delay is shortened by a random fraction up to this.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 0, max = 1))]
+    #[cfg_attr(test, schemars(range(min = 0, max = 1)))]
     jitter: Option<Number>,
 }
 
 /// The unacknowledged backlog above which pushes are rejected.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MaxBacklog {
     #[serde(skip_serializing_if = "Option::is_none")]
     messages: Option<u64>,
     /// A request may also give a size such as `64MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<crate::service::json::Scalar>")]
+    #[cfg_attr(test, schemars(with = "Option<crate::service::json::Scalar>"))]
     bytes: Option<u64>,
 }
 
@@ -193,14 +198,17 @@ impl<'a> QueueSettings<'a> {
 }
 
 /// Documents the options in a request. The parser takes its list of names from [`QueueSettings`] too.
+#[cfg(test)]
 pub(super) enum QueueSettingsPatch {}
 
-impl JsonSchema for QueueSettingsPatch {
-    fn schema_name() -> Cow<'static, str> {
+#[cfg(test)]
+impl schemars::JsonSchema for QueueSettingsPatch {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
         "QueueSettingsPatch".into()
     }
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        use serde_json::json;
         let mut options = QueueSettings::json_schema(generator).remove("properties").unwrap_or_default();
         for (name, option) in options.as_object_mut().into_iter().flatten() {
             if let Some(Value::Array(forms)) = option.get_mut("anyOf") {
@@ -212,7 +220,7 @@ impl JsonSchema for QueueSettingsPatch {
                 };
             }
         }
-        json_schema!({
+        schemars::json_schema!({
             "description": "Options to change. Null restores the default. A duration may have units, such as `30s`.",
             "type": "object",
             "properties": options,

@@ -1,11 +1,9 @@
 //! Policies by queue pattern: their JSON form and validation.
 
-use std::collections::BTreeMap;
-
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+#[cfg(test)]
 use super::settings::QueueSettingsPatch;
 use super::{Fields, QueueSettings, policy, wrong};
 use crate::broker::teams::ListPolicies;
@@ -14,9 +12,12 @@ use crate::format::attribute::team::{AllOptions, ByQuota, Forced, Quota, TeamPol
 use crate::meters::quotas::TeamReport;
 use crate::service::error::clip;
 use crate::service::inflight::account::{charge, temporarily};
+#[cfg(test)]
+use crate::service::json::Scalar;
 use crate::service::json::schema::to_map;
-use crate::service::json::{Items, Object, Scalar, Text, envelope, parse};
+use crate::service::json::{Items, Object, Text, envelope, parse};
 use crate::service::{Error, Service};
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::QueueOptions;
 
 const PATTERNS_MAX: usize = 32;
@@ -36,19 +37,20 @@ envelope!(
         "options" options: Option<Object> as Option<QueueSettingsPatch>,
         /// Limits for all matching queues together: `storedBytes`, `partitions`, `queues`, `kvBytes`, `timerBytes` and
         /// `contracts`. A size may have units. An absent quota is unlimited, and 0 allows nothing.
-        "quotas" quotas: Option<Object> as Option<BTreeMap<String, Option<Scalar<'a>>>>,
+        "quotas" quotas: Option<Object> as Option<SortedMap<String, Option<Scalar<'a>>>>,
     }
 );
 
 /// A policy, with durations and sizes as numbers.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Policy {
     name: String,
     queues: Vec<String>,
     priority: i64,
-    #[schemars(with = "QueueSettingsPatch")]
+    #[cfg_attr(test, schemars(with = "QueueSettingsPatch"))]
     options: Map<String, Value>,
-    quotas: BTreeMap<&'static str, u64>,
+    quotas: SortedMap<&'static str, u64>,
 }
 
 impl From<&TeamPolicy> for Policy {
@@ -78,12 +80,13 @@ impl From<&TeamPolicy> for Policy {
 }
 
 /// A policy, and what its queues use.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PolicyStatus {
     #[serde(flatten)]
     policy: Policy,
     /// By quota. A size appears only if its quota is set.
-    usage: BTreeMap<&'static str, u64>,
+    usage: SortedMap<&'static str, u64>,
     /// The first count is not finished, so sizes are too low.
     measuring: bool,
     /// Requests that a quota rejected since the policy last changed, or this node began to lead.
@@ -160,7 +163,7 @@ fn patterns(given: &[Text<'_>]) -> Result<Vec<String>, Error> {
         return Err(Error::bad_option("queues", text));
     }
     let mut patterns: Vec<_> = given.iter().map(|text| text.as_str().to_owned()).collect();
-    patterns.sort_unstable();
+    patterns.shared_sort();
     patterns.dedup();
     Ok(patterns)
 }

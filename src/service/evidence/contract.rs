@@ -21,8 +21,11 @@ use crate::format::attribute::contract_options::ContractOptions;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
 use crate::service::Error;
 use crate::service::error::clip;
-use crate::service::json::schema::{NumberOrDuration, Timestamp, to_value};
+#[cfg(test)]
+use crate::service::json::schema::NumberOrDuration;
+use crate::service::json::schema::{Timestamp, to_value};
 use crate::service::json::{Items, Text, envelope, given, parse};
+use crate::sorted::SharedSort as _;
 
 /// Longest name, source, scope or pointer in bytes.
 const NAME_BYTES: usize = 255;
@@ -514,7 +517,7 @@ fn list(field: &'static str, Items(texts): Items<Text<'_>>) -> Result<Vec<String
     }
     let texts = texts.iter().map(|text| bounded(field, text.as_str(), NAME_BYTES));
     let mut texts: Vec<String> = texts.collect::<Result<_, _>>()?;
-    texts.sort_unstable();
+    texts.shared_sort();
     texts.dedup();
     Ok(texts)
 }

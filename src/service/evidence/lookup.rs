@@ -2,7 +2,6 @@
 //!
 //! A key is hashed here exactly as at admission. It never reaches the broker or the ledger.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::identity::{Asker, Asking, Fields, scalar_at};
@@ -24,6 +23,7 @@ use crate::format::entry::Entry;
 use crate::format::id_hash;
 use crate::service::error::clip;
 use crate::service::{Error, Service, read};
+use crate::sorted::{SharedSort as _, SortedSet};
 use crate::types::{Offset, PartitionId, QueueId};
 
 /// The transaction id of a replayed dead letter starts with this.
@@ -86,10 +86,10 @@ pub(crate) fn message_probes<'a>(
 
 /// Removes repeated operations and orders the rest by the time at which they were received.
 pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut views: Vec<_> =
         found.into_iter().flatten().filter(|view| seen.insert(view.operation.id)).collect();
-    views.sort_by_key(|view| (view.operation.times.received, view.operation.id));
+    views.shared_sort_by_key(|view| (view.operation.times.received, view.operation.id));
     views
 }
 
@@ -97,7 +97,7 @@ impl Service {
     /// One contract version for each way in which operations were identified, newest first.
     pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<RetainedVersion>, Error> {
         let versions = self.run(Versions(names)).await?;
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let identities = versions.iter().rev().filter(|&version| {
             let contract = &*version.def.contract;
             let fingerprint = (contract.fingerprint_version, &contract.fingerprint_fields);
@@ -130,7 +130,7 @@ impl Service {
     ) -> Result<Found, Error> {
         let (handle, versions) = (self.handle()?, self.identities(names).await?);
         let (Lookup::Key(text) | Lookup::TransactionId(text)) = lookup;
-        let (mut probes, mut searched) = (Vec::new(), BTreeSet::<QueueId>::new());
+        let (mut probes, mut searched) = (Vec::new(), SortedSet::<QueueId>::new());
         for version in &versions {
             if matches!(lookup, Lookup::Key(_)) || version.def.contract.key.is_none() {
                 probes.extend(Asker::new(version).ids_of_key(text).map(Probe::Key));

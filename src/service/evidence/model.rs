@@ -1,37 +1,44 @@
 //! The response types of contracts and operations. In a record, a value that is not known is absent.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::contract::{ContractDocument, ContractTerms};
+#[cfg(test)]
+use super::contract::ContractDocument;
+use super::contract::ContractTerms;
+#[cfg(test)]
 use crate::broker::operation::steps::Standing;
+#[cfg(test)]
 use crate::broker::operation::verdict::Verdict;
 use crate::service::json::schema::Timestamp;
 
 /// The state of an operation.
-#[derive(Serialize, JsonSchema)]
-#[schemars(extend("enum" = Standing::ALL.map(Standing::name)))]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, schemars(extend("enum" = Standing::ALL.map(Standing::name))))]
 pub(crate) struct OperationState(pub(crate) &'static str);
 
 /// What the record proves about the effect.
-#[derive(Serialize, JsonSchema)]
-#[schemars(extend("enum" = Verdict::ALL.map(Verdict::name)))]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, schemars(extend("enum" = Verdict::ALL.map(Verdict::name))))]
 pub(crate) struct OperationVerdict(pub(crate) &'static str);
 
 /// One version of a consumer group's contract.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct VersionedContract {
     pub(crate) queue: String,
     pub(crate) group: String,
     pub(crate) version: u32,
     pub(crate) changed_at: Timestamp,
-    #[schemars(with = "ContractDocument")]
+    #[cfg_attr(test, schemars(with = "ContractDocument"))]
     pub(crate) contract: ContractTerms,
 }
 
 /// A contract. `gaps` and `openOperations` are absent if a `version` was requested.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ContractResponse {
     #[serde(flatten)]
@@ -55,13 +62,15 @@ pub(crate) struct ContractResponse {
 }
 
 /// A risk that the contract leaves open.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ContractGap {
     pub(crate) name: &'static str,
     pub(crate) detail: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndedContracts<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -71,17 +80,19 @@ pub(crate) struct EndedContracts<'a> {
 }
 
 /// A contract that ended because its consumer group or queue was deleted.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct EndedContract<'a> {
     pub(crate) queue: &'a str,
     pub(crate) group: &'a str,
     pub(crate) version: u32,
-    #[schemars(with = "ContractDocument")]
+    #[cfg_attr(test, schemars(with = "ContractDocument"))]
     pub(crate) contract: &'a ContractTerms,
 }
 
 /// The operation that a message belongs to in a consumer group.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationLink {
     pub(crate) group: String,
@@ -90,7 +101,8 @@ pub(crate) struct OperationLink {
 }
 
 /// Evidence of an effect.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RecordedEvidence {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -107,7 +119,8 @@ pub(crate) struct RecordedEvidence {
 }
 
 /// A message of an operation, and how often it was delivered.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeliveryCount {
     pub(crate) partition_id: String,
@@ -116,10 +129,11 @@ pub(crate) struct DeliveryCount {
 }
 
 /// A result that contradicts the record or, with `kind`, a delivery after the ack.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Anomaly {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("enum" = ["redelivered_after_ack"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["redelivered_after_ack"])))]
     pub(crate) kind: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delivery: Option<DeliveryCount>,
@@ -128,7 +142,8 @@ pub(crate) struct Anomaly {
 }
 
 /// The latest call to the provider.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LastAttempt {
     pub(crate) id: String,
@@ -141,7 +156,8 @@ pub(crate) struct LastAttempt {
 }
 
 /// The latest progress report.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LastHeartbeat {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) at: Option<Timestamp>,
@@ -150,7 +166,8 @@ pub(crate) struct LastHeartbeat {
     pub(crate) progress: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EventFields {
     pub(crate) event: &'static str,
@@ -177,7 +194,8 @@ pub(crate) struct EventFields {
 }
 
 /// An event in the history of an operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct HistoryEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) at: Option<Timestamp>,
@@ -186,7 +204,8 @@ pub(crate) struct HistoryEvent {
 }
 
 /// The reversal of a failed or doubled effect.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Compensation {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -196,13 +215,15 @@ pub(crate) struct Compensation {
 }
 
 /// The hash of the payload fields that the contract names.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct IntentFingerprint {
     pub(crate) version: u32,
     pub(crate) sha256: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Progress {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -236,7 +257,8 @@ pub(crate) struct Progress {
     pub(crate) failure_step_failures: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationRecord {
     pub(crate) id: String,
@@ -313,7 +335,8 @@ pub(crate) struct OperationRecord {
 }
 
 /// The full record of an operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationDetail {
     #[serde(flatten)]
@@ -335,7 +358,8 @@ pub(crate) struct OperationDetail {
 }
 
 /// A dead letter of an operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DeadLetterLink {
     pub(crate) id: String,
@@ -346,7 +370,8 @@ pub(crate) struct DeadLetterLink {
 }
 
 /// A retained message of an operation.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageLink {
     pub(crate) partition_id: String,
@@ -357,7 +382,8 @@ pub(crate) struct MessageLink {
 }
 
 /// An operation after a step.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StepResponse {
     #[serde(flatten)]
@@ -374,7 +400,8 @@ pub(crate) struct StepResponse {
 }
 
 /// The effect may have happened in an interval that a restore lost. Look it up before an attempt or a failure step.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LookupFirst {
     /// An empty result counts only once this exceeds the provider's timeout and the lag of its lookup.
@@ -382,7 +409,8 @@ pub(crate) struct LookupFirst {
 }
 
 /// The result of one of several steps.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct StepResult {
     pub(crate) success: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -394,7 +422,8 @@ pub(crate) struct StepResult {
 }
 
 /// Whether an operation is complete, and the evidence for it.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Statement {
     pub(crate) complete: bool,
@@ -408,13 +437,14 @@ pub(crate) struct Statement {
 }
 
 /// The facts that a statement cites.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StatementFields {
     pub(crate) operation_id: String,
     pub(crate) state: OperationState,
     pub(crate) contract_version: u32,
-    #[schemars(extend("enum" = ["effect_confirmed", "pending_effect"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["effect_confirmed", "pending_effect"])))]
     pub(crate) commit_boundary: &'static str,
     pub(crate) handoff: Option<String>,
     pub(crate) evidence: Option<RecordedEvidence>,

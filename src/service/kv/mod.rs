@@ -2,7 +2,6 @@
 
 mod operation;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(crate) use self::operation::KvOperation;
@@ -16,6 +15,7 @@ use crate::broker::staging::rows::TableFull;
 use crate::broker::state::rows::Usage;
 use crate::format::row::Space;
 use crate::shards::tag;
+use crate::sorted::SortedSet;
 
 /// The request that carries the operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl Service {
 }
 
 fn check_distinct_writes(ops: &[Op]) -> Result<(), Error> {
-    let mut written = BTreeSet::new();
+    let mut written = SortedSet::new();
     let mut writes = ops.iter().filter(|op| {
         matches!(
             op.action,

@@ -1,15 +1,16 @@
 //! The wire form of one key-value operation, and its validation.
 
-use std::collections::BTreeSet;
-
 use serde_json::value::RawValue;
 
 use super::{Origin, invalid};
 use crate::broker::kv::decimal::Decimal;
 use crate::broker::kv::{Action, Increment, Key, Op};
 use crate::service::error::clip;
-use crate::service::json::{Count, Items, Text, envelope, given};
+#[cfg(test)]
+use crate::service::json::Count;
+use crate::service::json::{Items, Text, envelope, given};
 use crate::service::{Error, ErrorKind};
+use crate::sorted::SortedSet;
 
 const KEY_BYTES_MAX: usize = 512;
 const VALUE_BYTES_MAX: usize = 64 << 10;
@@ -125,7 +126,7 @@ impl<'a> KvOperation<'a> {
         let Some(Some(Items(names))) = &self.keys else {
             return Err(invalid("kv_bad_request", "getMany needs keys, an array of strings"));
         };
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let names = names.iter().map(Text::as_str).filter(|name| seen.insert(*name));
         let keys =
             names.map(|name| checked_key(namespace, "an element of keys", name)).collect::<Result<_, _>>()?;

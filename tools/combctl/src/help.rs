@@ -9,7 +9,8 @@ use crate::live;
 const EVERYDAY: [&str; 12] =
     ["status", "push", "pop", "ack", "peek", "tail", "find", "queues", "groups", "dlq", "backup", "restore"];
 
-const HEADINGS: [&str; 4] = ["Everyday commands", "More daemon commands", "More file commands", "Other commands"];
+const HEADINGS: [&str; 4] =
+    ["Everyday commands", "More daemon commands", "More file commands", "Other commands"];
 
 /// The index of a command's heading, and its place below it.
 fn place(name: &str) -> (usize, usize) {
@@ -29,12 +30,12 @@ pub(crate) fn by_topic(command: Command) -> Command {
     for (heading, topic) in HEADINGS.iter().zip(listed.chunk_by(|(one, _), (other, _)| one.0 == other.0)) {
         let _ = writeln!(lists, "{heading}:");
         for (_, it) in topic {
-            let _ = writeln!(lists, "  {:<12} {}", it.get_name(), it.get_about().cloned().unwrap_or_default());
+            let _ =
+                writeln!(lists, "  {:<12} {}", it.get_name(), it.get_about().cloned().unwrap_or_default());
         }
         lists.push('\n');
     }
-    command
-        .mut_subcommands(|it| it.hide(true))
-        .override_usage("combctl [OPTIONS] <COMMAND>")
-        .help_template(format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{lists}{{all-args}}{{after-help}}"))
+    command.mut_subcommands(|it| it.hide(true)).override_usage("combctl [OPTIONS] <COMMAND>").help_template(
+        format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{lists}{{all-args}}{{after-help}}"),
+    )
 }

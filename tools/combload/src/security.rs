@@ -72,7 +72,8 @@ impl Options {
 
 /// The text of a file, which may have a byte order mark or be in UTF-16, without surrounding white space.
 fn read_credential(path: &Path) -> Result<String, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: cannot read the file: {error}", path.display()))?;
+    let bytes =
+        std::fs::read(path).map_err(|error| format!("{}: cannot read the file: {error}", path.display()))?;
     match encoding_rs::UTF_8.decode(&bytes).0.replace('\u{feff}', "").trim() {
         "" => Err(format!("{}: the file is empty", path.display())),
         text => Ok(text.to_owned()),

@@ -40,9 +40,16 @@ const SERIALIZED_MESSAGES: u64 = 10;
 const SAME_POP_US: u64 = 10_000;
 
 /// What a partition is waiting for. `docs/features/CONTROLS.md` describes each.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "DeliveryReason", description = "What a consumer group is waiting for in a partition.")]
+#[cfg_attr(
+    test,
+    schemars(
+        rename = "DeliveryReason",
+        description = "What a consumer group is waiting for in a partition."
+    )
+)]
 pub(crate) enum Reason {
     #[default]
     CaughtUp,

@@ -14,8 +14,6 @@ pub(crate) mod status;
 mod throttle;
 mod waiters;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use hashbrown::HashMap;
 
 use self::throttle::{Hold, Throttle};
@@ -29,6 +27,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::format::attribute::controls::GroupControls;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime};
 
 /// What is known about a group that has popped since this node started or became the leader.
@@ -63,10 +62,10 @@ impl Activity {
 pub(super) struct Controls {
     groups: HashMap<GroupId, Activity>,
     /// When each closed list is checked again, by group and by time.
-    check_of: BTreeMap<GroupId, LogTime>,
-    checks: BTreeSet<(LogTime, GroupId)>,
+    check_of: SortedMap<GroupId, LogTime>,
+    checks: SortedSet<(LogTime, GroupId)>,
     /// Groups whose list was reopened, and whose long polls have not been served yet.
-    reopened: BTreeSet<GroupId>,
+    reopened: SortedSet<GroupId>,
 }
 
 impl Slack for Controls {

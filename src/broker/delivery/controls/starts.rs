@@ -15,6 +15,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::Journal;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LeaseId, OperationId};
 
 /// Takes steps, and rejects the attempts that the controls do not allow. It returns the steps for another try.
@@ -44,7 +45,7 @@ impl Dispatcher {
         if groups.is_empty() {
             return Err(Refusal::NotDelivered.into());
         }
-        groups.sort_unstable();
+        groups.shared_sort();
         groups.dedup();
         groups.into_iter().try_fold(false, |is_limited, group| Ok(self.start(cx, group)? || is_limited))
     }

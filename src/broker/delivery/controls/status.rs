@@ -1,6 +1,5 @@
 //! Reports the controls and workers of consumer groups, and finds the groups that have stuck partitions.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::controls::{FailureHistory, GroupControls};
 use crate::format::attribute::{Attribute, Key, Owner};
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, QueueId, WallTime};
 
 /// Groups or cursors per step.
@@ -121,7 +121,7 @@ pub(crate) struct ListControlled {
     queue: Option<String>,
     last_controls: Option<Key>,
     last_history: Option<Key>,
-    groups: BTreeMap<GroupName, Holdups>,
+    groups: SortedMap<GroupName, Holdups>,
 }
 
 /// The next slice of a kind of attribute.
@@ -150,7 +150,7 @@ impl ListControlled {
 }
 
 impl Task for ListControlled {
-    type Output = BTreeMap<GroupName, Holdups>;
+    type Output = SortedMap<GroupName, Holdups>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 

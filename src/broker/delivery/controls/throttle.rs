@@ -1,7 +1,5 @@
 //! Decides whether the pause and limits of one consumer group allow a delivery, or the start of delivered work.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::rate::RateLimit;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::staging::Staging;
@@ -9,6 +7,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::{GroupControls, RateUsed};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, PartitionId};
 
 /// A pause is checked this often, because the wall clock can step past its end.
@@ -29,8 +28,8 @@ pub(super) struct Throttle {
     /// The same rate for attempts and permits. It is not stored: a new leader continues from the deliveries.
     start_rate: Option<RateLimit>,
     /// The group's leases, only while it has a concurrency limit.
-    leases: BTreeMap<PartitionId, LogTime>,
-    lease_ends: BTreeSet<(LogTime, PartitionId)>,
+    leases: SortedMap<PartitionId, LogTime>,
+    lease_ends: SortedSet<(LogTime, PartitionId)>,
 }
 
 impl Throttle {

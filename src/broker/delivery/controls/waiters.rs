@@ -14,6 +14,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, PartitionId};
 
 /// If a poll needs index rows or another slice, the polls after it are tried again this much later.
@@ -69,7 +70,7 @@ impl Dispatcher {
         });
         let mut polls: Vec<_> =
             polls.filter(|(_, partition)| self.ready.is_listed(*partition, group)).collect();
-        polls.sort_unstable_by_key(|poll| Reverse(*poll));
+        polls.shared_sort_by_key(|poll| Reverse(*poll));
         polls
     }
 }

@@ -7,8 +7,6 @@
 //! unread messages join a round, including those that are in memory and have a timer. Only an evaluation takes a
 //! partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
-use std::collections::BTreeMap;
-
 use smallvec::SmallVec;
 
 use super::list::{List, Slot};
@@ -24,6 +22,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::store::RETRY_US;
 use crate::broker::state::{Partition, State};
 use crate::format::table::ids::IdSet;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, PartitionId};
 
 /// Stands for `ColdList::later` among the timers of a list.
@@ -50,7 +49,7 @@ pub(super) struct ColdList {
     current: Round,
     next: Round,
     /// Partitions that are not claimable before a time.
-    later: BTreeMap<LogTime, IdSet>,
+    later: SortedMap<LogTime, IdSet>,
     /// Partitions that were loaded for the next pops and are listed. They are not evicted.
     ahead: IdSet,
     /// Loads were requested for the current round up to this partition.

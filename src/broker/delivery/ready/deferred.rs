@@ -8,7 +8,6 @@
 //!
 //! Memory: one scan per group, and at most two fan-out entries per partition regardless of the number of groups.
 
-use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use smallvec::SmallVec;
@@ -23,6 +22,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::Journal;
 use crate::format::table::ids::IdSet;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, PartitionId, QueueId};
 
 /// Units of work in one slice. A unit is the evaluation of one partition for one group.
@@ -72,11 +72,11 @@ struct Scan {
 /// The change log of one queue. A round brings every group up to `round_end` and then discards those entries.
 #[derive(Debug, Default)]
 struct FanOut {
-    changes: BTreeMap<u64, PartitionId>,
+    changes: SortedMap<u64, PartitionId>,
     /// The newest entry of each partition.
-    newest: BTreeMap<PartitionId, u64>,
+    newest: SortedMap<PartitionId, u64>,
     /// The last entry that each group has evaluated.
-    seen: BTreeMap<GroupId, u64>,
+    seen: SortedMap<GroupId, u64>,
     round_end: u64,
     /// Groups that remain in this round, the next one last.
     round: Vec<GroupId>,
@@ -95,11 +95,11 @@ impl FanOut {
 
     /// Discards entries of the finished round; returns whether all are gone.
     fn trim(&mut self, units: &mut usize) -> bool {
-        while let Some(entry) = self.changes.first_entry().filter(|entry| *entry.key() <= self.round_end) {
+        while let Some((&number, &partition)) = self.changes.range(..=self.round_end).next() {
             if !spend(units) {
                 return false;
             }
-            let (number, partition) = entry.remove_entry();
+            self.changes.pop_first();
             if self.newest.get(&partition) == Some(&number) {
                 self.newest.remove(&partition);
             }
@@ -111,8 +111,8 @@ impl FanOut {
 /// All deferred work.
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
-    scans: BTreeMap<GroupId, Scan>,
-    fan_outs: BTreeMap<QueueId, FanOut>,
+    scans: SortedMap<GroupId, Scan>,
+    fan_outs: SortedMap<QueueId, FanOut>,
     /// Lists of deleted groups that are being freed.
     discarded: Vec<List>,
     /// Round-robin positions.
@@ -172,7 +172,7 @@ pub(super) fn spend(units: &mut usize) -> bool {
 }
 
 /// The key after `last`, wrapping around.
-fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
+fn rotate<K: Ord + Copy, V>(map: &SortedMap<K, V>, last: &mut K) -> Option<K> {
     let first = map.first_key_value()?;
     *last = *map.range((Excluded(*last), Unbounded)).next().unwrap_or(first).0;
     Some(*last)

@@ -20,7 +20,7 @@ mod probe;
 mod views;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 
 use hashbrown::HashMap;
 use smallvec::SmallVec;
@@ -39,6 +39,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{State, Touched};
 use crate::index::Lookup;
+use crate::sorted::SortedSet;
 use crate::types::{GroupId, LogTime, PartitionId, QueueId};
 
 /// When a group can claim a partition, as things stand.
@@ -123,10 +124,10 @@ pub(in crate::broker) fn evaluate(
 pub(in crate::broker) struct Ready {
     lists: HashMap<GroupId, List>,
     /// The first timer of each list.
-    timers: BTreeSet<(LogTime, GroupId)>,
+    timers: SortedSet<(LogTime, GroupId)>,
     deferred: Deferred,
     /// Groups whose oldest partition has to be loaded.
-    unfilled: BTreeSet<GroupId>,
+    unfilled: SortedSet<GroupId>,
     last_place: u64,
     kept: super::remote::KeptPlaces,
     /// Entries of all lists.
@@ -429,7 +430,7 @@ impl Dispatcher {
     ) {
         let mut touched = std::mem::take(&mut cx.state.touched);
         let mut units = SLICE;
-        let mut fanned_out = BTreeSet::new();
+        let mut fanned_out = SortedSet::new();
         for touched in touched.drain(..) {
             match touched {
                 Touched::Cursor(partition, group) => {
@@ -476,7 +477,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         units: &mut usize,
-        fanned_out: &mut BTreeSet<QueueId>,
+        fanned_out: &mut SortedSet<QueueId>,
     ) {
         let Some(known) = cx.state.resident(partition) else { return };
         if known.dead_letters_of().is_some() {

@@ -6,7 +6,6 @@
 //!
 //! Views are derived state. The first pop builds one in slices, and it is dropped with its last member.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -24,6 +23,7 @@ use crate::broker::protocol::pop::Pop;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Queue};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, QueueId};
 
 /// Units of work charged for adding a queue to a view, which may register a group and scan a few partitions.
@@ -71,14 +71,14 @@ struct View {
     /// applies to every queue, even if a later pop continues the work.
     building: Option<(Arc<Pop>, QueueId)>,
     /// Matching queues that were created or changed since the last pop.
-    changed: BTreeSet<QueueId>,
+    changed: SortedSet<QueueId>,
     /// Members, the conflating ones last.
-    members: BTreeSet<(bool, GroupId)>,
+    members: SortedSet<(bool, GroupId)>,
     /// Members that may have deferred updates.
-    behind: BTreeSet<GroupId>,
-    fronts: BTreeSet<(u64, GroupId)>,
-    timers: BTreeSet<(LogTime, GroupId)>,
-    unknown: BTreeSet<GroupId>,
+    behind: SortedSet<GroupId>,
+    fronts: SortedSet<(u64, GroupId)>,
+    timers: SortedSet<(LogTime, GroupId)>,
+    unknown: SortedSet<GroupId>,
     claimable: usize,
     holders: usize,
     delivered: Drain,
@@ -86,7 +86,7 @@ struct View {
 }
 
 /// Replaces one optional element of a set with another.
-pub(super) fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
+pub(super) fn replace<T: Ord>(set: &mut SortedSet<T>, old: Option<T>, new: Option<T>) {
     if old != new {
         if let Some(old) = old {
             set.remove(&old);
@@ -108,9 +108,9 @@ impl View {
 /// All views.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Views {
-    by_id: BTreeMap<ViewId, View>,
-    by_filter: BTreeMap<Labels, BTreeMap<Arc<str>, ViewId>>,
-    members: BTreeMap<GroupId, Member>,
+    by_id: SortedMap<ViewId, View>,
+    by_filter: SortedMap<Labels, SortedMap<Arc<str>, ViewId>>,
+    members: SortedMap<GroupId, Member>,
     last_id: ViewId,
 }
 
@@ -350,7 +350,7 @@ impl Dispatcher {
         let selected = oldest.chain(unknown).chain(policies).chain(contracted.flatten());
         let mut groups: Groups =
             selected.filter_map(|group| Some((cx.state.groups.get(group)?.queue, *group))).collect();
-        groups.sort_unstable();
+        groups.shared_sort();
         groups.dedup();
         groups
     }

@@ -1,6 +1,5 @@
 //! Lets an operator count and delete subscriptions.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Key;
 use crate::format::attribute::delivery::Subscriber;
+use crate::sorted::SortedMap;
 use crate::types::WallTime;
 
 /// Selects subscriptions, and remembers how far a task has come.
@@ -54,17 +54,17 @@ impl Selection {
 /// Counts the selected subscriptions of each group, and finds their last use.
 pub(crate) struct CountSubscriptions {
     selection: Selection,
-    groups: BTreeMap<Arc<str>, (Usage, WallTime)>,
+    groups: SortedMap<Arc<str>, (Usage, WallTime)>,
 }
 
 impl CountSubscriptions {
     pub(crate) fn new(selection: Selection) -> CountSubscriptions {
-        CountSubscriptions { selection, groups: BTreeMap::new() }
+        CountSubscriptions { selection, groups: SortedMap::new() }
     }
 }
 
 impl Task for CountSubscriptions {
-    type Output = BTreeMap<Arc<str>, (Usage, WallTime)>;
+    type Output = SortedMap<Arc<str>, (Usage, WallTime)>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 

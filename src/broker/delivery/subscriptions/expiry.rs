@@ -2,7 +2,6 @@
 //!
 //! A subscription is abandoned if no pop has used it for a fixed time and no existing queue keeps messages for it.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::{DELETED_QUEUE_GROUPS_MAX, RECORDS_PER_STEP, SUBSCRIPTIONS_MAX, Usage};
@@ -15,6 +14,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Key;
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::subscription::Subscription;
+use crate::sorted::SortedSet;
 use crate::types::{LogTime, QueueId};
 
 const DAY_US: u64 = 86_400_000_000;
@@ -39,7 +39,7 @@ struct Pass {
     /// The first queue that was created during the pass and has not been visited.
     next_new: QueueId,
     /// The subscriptions that apply to the visited queues.
-    in_effect: BTreeSet<Subscription>,
+    in_effect: SortedSet<Subscription>,
     after: Bound<Key>,
 }
 
@@ -90,7 +90,7 @@ impl Feature for SubscriptionExpiry {
             self.pass = is_crowded(cx.state).then(|| Pass {
                 below: usize::MAX,
                 next_new: cx.state.next_queue,
-                in_effect: BTreeSet::new(),
+                in_effect: SortedSet::new(),
                 after: Bound::Unbounded,
             });
         }

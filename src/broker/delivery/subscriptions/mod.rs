@@ -31,6 +31,7 @@ use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::subscription::{Subscription, Wanted, group_hash};
+use crate::sorted::SharedSort as _;
 use crate::types::{QueueId, WallTime};
 
 /// Approximate memory of a subscription, without its group's name.
@@ -199,7 +200,7 @@ pub(in crate::broker) fn remember_groups(
         .map(|group| (group.start == StartPolicy::All, group.id, key(&group.name), group.name.clone()))
         .filter(|(_, _, key, _)| cx.state.attributes.get::<Subscriber>(*key).is_none())
         .collect();
-    missing.sort_unstable(); // the log must not depend on hash order
+    missing.shared_sort(); // the log must not depend on hash order
     let (name, count) = (queue.name.clone(), missing.len());
     for (done, (starts_at_first, _, key, group)) in missing.into_iter().enumerate() {
         if Usage::of(cx.state).deleted_queues

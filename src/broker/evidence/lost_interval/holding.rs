@@ -20,6 +20,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval, PeriodPhase, Undelivered};
 use crate::format::ledger::Operation;
 use crate::format::note;
+use crate::sorted::SharedSort as _;
 use crate::types::GroupId;
 
 /// Groups that are marked in one step.
@@ -41,7 +42,7 @@ pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_, impl Journa
         return Ok(());
     }
     let mut groups: Vec<u64> = cx.state.ledger.contracts.keys().map(|id| id.0).collect();
-    groups.sort_unstable();
+    groups.shared_sort();
     for id in groups.into_iter().map(GroupId) {
         let is_counted = cx.state.attributes.get::<Undelivered>(Owner::Group(id)).is_some();
         if let Some(since) = waiting::lost_since(cx.state, id).filter(|_| !is_counted) {
@@ -101,7 +102,7 @@ fn mark_groups(
 ) -> Result<(), Wait> {
     let contracted = cx.state.ledger.contracts.keys().copied();
     let mut groups: Vec<u64> = contracted.map(|id| id.0).filter(|id| *id >= progress.next_group).collect();
-    groups.sort_unstable();
+    groups.shared_sort();
     for id in groups.iter().take(GROUPS_PER_STEP) {
         if holds_group(cx.state, period, GroupId(*id)) {
             ledger_room(cx, waiting::MARK_BYTES)?;

@@ -12,6 +12,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::lost_interval::{LostInterval, PeriodPhase};
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, OperationId, WallTime};
 
 /// A lookup period that has not ended.
@@ -76,7 +77,7 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
         })
     };
     let mut groups: Vec<HeldGroup> = state.ledger.contracts.keys().filter_map(describe).collect();
-    groups.sort_unstable_by_key(|group| group.id);
+    groups.shared_sort_by_key(|group| group.id);
     groups
 }
 

@@ -34,6 +34,7 @@ use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::index::Lookup;
 use crate::index::runs::Run;
+use crate::sorted::SortedSet;
 use crate::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 
 /// What one step looks at: partitions, groups of them, runs. Some 100 ns each.
@@ -140,7 +141,7 @@ pub struct BrowseWork {
     /// Messages that are still to be passed over, and to be taken.
     left: (u64, u64),
     /// Names of groups that were seen to read.
-    groups: BTreeSet<Arc<str>>,
+    groups: SortedSet<Arc<str>>,
     standings: HashMap<PartitionId, Arc<Standing>>,
     lookups: u64,
     bytes: u64,
@@ -177,7 +178,7 @@ impl BrowseWork {
             heads: Heads::default(),
             merge: BinaryHeap::new(),
             is_merging: false,
-            groups: BTreeSet::new(),
+            groups: SortedSet::new(),
             standings: HashMap::new(),
             lookups: 0,
             bytes: 0,
@@ -405,7 +406,7 @@ fn take_slice(
         partition: partition.name.clone(),
         piece: cx.piece(partition.id, run, first, Offset(end.0 - 1)),
         standing,
-        dead: cx.state.dead_offsets(partition.id, first..end),
+        dead: cx.state.dead_offsets(partition.id, first..end).into_iter().collect(),
     });
     Ok(())
 }

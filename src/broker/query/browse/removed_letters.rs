@@ -10,6 +10,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Partition, State};
 use crate::engine::machine::Machine;
 use crate::index::id_query::IdQuery;
+use crate::sorted::SharedSort as _;
 use crate::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
 
 /// Copies with one transaction id that are examined in each group.
@@ -98,7 +99,8 @@ impl Task for RemovedLetters {
         if !asked.is_empty() {
             return Err(Wait::Index(asked).into());
         }
-        removed.sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
+        removed
+            .shared_sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
         Ok(removed)
     }
 }

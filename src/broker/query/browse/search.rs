@@ -3,8 +3,6 @@
 //! The hash indexes are keyed by partition and id, so a search by id probes them once per partition. It reads only the
 //! partitions and index files that the filters name. A message that retention has removed is found in its dead letter.
 
-use std::collections::BTreeSet;
-
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::dead_letters::list::copy_of;
@@ -16,6 +14,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::Journal;
 use crate::index::Lookup;
 use crate::index::id_query::IdQuery;
+use crate::sorted::SortedSet;
 use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 use super::BrowseQuery;
@@ -57,7 +56,7 @@ pub(crate) struct SearchStage {
     queues: Option<Vec<QueueId>>,
     letters: Walk,
     /// The first dead letters with the id, from the starting position on.
-    dead: BTreeSet<(QueueId, PartitionId, Offset)>,
+    dead: SortedSet<(QueueId, PartitionId, Offset)>,
     steps: u32,
     bytes: u64,
     stage: Stage,
@@ -141,7 +140,7 @@ impl SearchStage {
         }
         self.load(cx)?;
         let Some(partition) = cx.state.loaded(id) else { return Ok(None) };
-        let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
+        let segments: SortedSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
         asked.retain(|lookup| lookup.map().is_some() || segments.contains(&lookup.segment()));
         if !asked.is_empty() {
             return Err(Wait::Index(asked));

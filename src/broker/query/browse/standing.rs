@@ -13,6 +13,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::unresolved::Unresolved;
 use crate::broker::state::{Partition, Queue};
 use crate::index::Lookup;
+use crate::sorted::SharedSort as _;
 use crate::types::{DeadLetterId, Offset, QUEUE_MODE_GROUP, WallTime};
 
 /// What became of a message so far.
@@ -159,8 +160,8 @@ pub(super) fn standing_of(
             standing.readers.push(Reader { group, next: cursor.next, lease });
         }
     }
-    standing.readers.sort_unstable_by(|one, other| one.group.cmp(&other.group));
-    standing.unresolved.sort_by_key(|message| (message.offset, message.operation));
+    standing.readers.shared_sort_by(|one, other| one.group.cmp(&other.group));
+    standing.unresolved.shared_sort_by_key(|message| (message.offset, message.operation));
     Ok(standing)
 }
 

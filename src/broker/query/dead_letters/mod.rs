@@ -13,8 +13,6 @@ pub(crate) mod list;
 pub(super) mod reasons;
 mod stored;
 
-use std::collections::BTreeSet;
-
 use smol_str::SmolStr;
 
 use self::reasons::Reasons;
@@ -25,6 +23,7 @@ use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, Group, Queue, State};
 use crate::format::table::letters::{END, RowKey};
 use crate::index::id_query::IdQuery;
+use crate::sorted::SortedSet;
 use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 
 /// What one step looks at: a letter is one unit, and so are some bytes of its error text where that is searched.
@@ -70,7 +69,7 @@ pub(in crate::broker) struct Walk {
     /// Partitions of copies that are still to be searched for the transaction id, each below an offset.
     unsearched: Vec<(PartitionId, Offset)>,
     /// The letters that were looked up by an id, in ascending order. Nothing: any letter may match.
-    named: Option<BTreeSet<LetterKey>>,
+    named: Option<SortedSet<LetterKey>>,
     /// There are no more.
     over: bool,
     /// The units of all its steps.
@@ -165,7 +164,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
             (None, Some(queue)) => state.queue_named(queue).map(|queue| queue.id),
             (None, None) => None,
         };
-        walk.named = Some(BTreeSet::new());
+        walk.named = Some(SortedSet::new());
         if queue.is_some() || (filter.place.is_none() && filter.queue.is_none()) {
             let groups = state.groups_with_letters(queue);
             walk.unsearched =

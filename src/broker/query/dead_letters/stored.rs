@@ -8,6 +8,7 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::state::{LetterKey, State};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::{FIRST_LETTER, RowKey};
+use crate::sorted::SharedSort as _;
 
 /// Bounds of the rows that one step reads. Each can have a long reason.
 const ROWS_MIN: usize = 4;
@@ -84,6 +85,6 @@ pub(super) fn merge_stored(
     }
     let has_more = oldest > range.start && rest.next().is_some();
     keys.retain(|key| !has_more || *key >= oldest);
-    keys.sort_unstable_by(|one, other| other.cmp(one));
+    keys.shared_sort_by(|one, other| other.cmp(one));
     Ok(has_more)
 }

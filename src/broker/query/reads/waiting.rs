@@ -11,8 +11,6 @@
 //!
 //! Must not: answer. A fetch is woken with its `FetchWork`, or with `()` if its client has left.
 
-use std::collections::BTreeSet;
-
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
@@ -24,6 +22,7 @@ use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::Journal;
+use crate::sorted::SortedSet;
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
 /// How long a fetch rests, in microseconds: so long, and so much more for each entry. Reading an entry takes less than a
@@ -42,13 +41,13 @@ struct Waiter {
 }
 
 /// Who waits, by partition.
-type Names = HashMap<SmolStr, BTreeSet<PopTicket>>;
+type Names = HashMap<SmolStr, SortedSet<PopTicket>>;
 
 /// The fetches that wait.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     fetches: HashMap<PopTicket, Waiter>,
-    due: BTreeSet<(LogTime, PopTicket)>,
+    due: SortedSet<(LogTime, PopTicket)>,
     queues: HashMap<QueueId, Names>,
     entries: usize,
 }
@@ -166,7 +165,7 @@ impl Waiting {
         if !cx.state.queues.contains_key(&queue)
             && let Some(names) = self.queues.get(&queue)
         {
-            let woken: BTreeSet<PopTicket> = names.values().flatten().copied().collect();
+            let woken: SortedSet<PopTicket> = names.values().flatten().copied().collect();
             woken.into_iter().for_each(|ticket| self.resume(cx, ticket, true));
         }
     }

@@ -17,8 +17,6 @@ mod probe;
 pub(crate) mod routing;
 pub(crate) mod spare;
 
-use std::collections::BTreeSet;
-
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
@@ -44,6 +42,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::Lookup;
+use crate::sorted::SortedSet;
 use crate::types::{DEFAULT_PARTITION, IdHash, MessageId, Offset, PartitionId, name_bytes};
 
 /// Partitions that a push appends to before it lets other requests run.
@@ -228,7 +227,7 @@ pub(in crate::broker) fn need_partitions<'a>(
     cx: &Staging<'_, impl Journal>,
     pushes: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<(), Wait> {
-    let mut others = BTreeSet::new();
+    let mut others = SortedSet::new();
     // Without partition tables, the iterator does not run.
     let own = cx.state.need_named(pushes.into_iter().map(|push| {
         if push.partition.starts_with(DEFAULT_PARTITION)

@@ -1,6 +1,5 @@
 //! Regroups the messages that a request sends to `Default` by their automatic partitions.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use hashbrown::HashMap;
@@ -12,6 +11,7 @@ use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::dispatch::DispatchOptions;
+use crate::sorted::SortedMap;
 use crate::types::{DEFAULT_PARTITION, IdHash};
 
 /// The `autoPartitions` that a queue has, or gets when a push creates it.
@@ -47,12 +47,12 @@ type Position = (usize, usize);
 
 /// The automatic partitions that hold the messages of a push, by their original positions. The released result of a
 /// push has no place for them.
-pub(crate) type Chosen = Arc<OnceLock<BTreeMap<Position, SmolStr>>>;
+pub(crate) type Chosen = Arc<OnceLock<SortedMap<Position, SmolStr>>>;
 
 /// Where the items of each original batch went, which is empty if the request was not regrouped; and the partitions of
 /// the duplicates that were stored under another `autoPartitions`.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Routes(Vec<Vec<Position>>, BTreeMap<Position, SmolStr>);
+pub(in crate::broker) struct Routes(Vec<Vec<Position>>, SortedMap<Position, SmolStr>);
 
 impl Routes {
     pub(super) fn note_elsewhere(&mut self, batch: usize, items: Vec<(usize, SmolStr)>) {
@@ -60,7 +60,7 @@ impl Routes {
     }
 
     pub(super) fn report(&self, batches: &[PushGroup], chosen: &Chosen) {
-        let mut names = if self.0.is_empty() { self.1.clone() } else { BTreeMap::new() };
+        let mut names = if self.0.is_empty() { self.1.clone() } else { SortedMap::new() };
         for (batch, positions) in self.0.iter().enumerate() {
             names.extend(positions.iter().enumerate().filter_map(|(item, at)| {
                 let routed =

@@ -4,8 +4,6 @@
 //! queue has now, and then by the two new ones. Only the last two extensions are the effect of the change. The position
 //! is saved across index lookups, so no run is read twice.
 
-use std::collections::BTreeMap;
-
 use super::{RUNS_PER_LOOK, RUNS_PER_UNIT, Stop, UNITS_PER_STEP, walk};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -14,6 +12,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
 use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
+use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, QueueId, QueueOptions};
 
 /// After this time, the count ends with what it has found.
@@ -22,7 +21,7 @@ const SECONDS_MAX: u64 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Forecast {
     /// The queues that lose messages.
-    pub(crate) messages: BTreeMap<QueueId, u64>,
+    pub(crate) messages: SortedMap<QueueId, u64>,
     pub(crate) is_complete: bool,
 }
 

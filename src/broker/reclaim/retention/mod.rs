@@ -21,7 +21,7 @@ pub(in crate::broker) mod on_demand;
 mod settled;
 mod stored;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use hashbrown::{HashMap, HashSet};
 
@@ -40,6 +40,7 @@ use crate::format::delta::Delta;
 use crate::index::Lookup;
 use crate::meters::Event;
 use crate::problems::Code;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use smallvec::SmallVec;
 
@@ -119,7 +120,7 @@ pub(crate) struct Retention {
     /// When an empty partition has to be looked at, as far as this sweep came.
     next_empty: Option<LogTime>,
     /// What this sweep took, by queue.
-    taken: BTreeMap<QueueId, Expired>,
+    taken: SortedMap<QueueId, Expired>,
     /// Empty partitions that this step removes.
     idle: Vec<PartitionId>,
     hurry: Hurry,

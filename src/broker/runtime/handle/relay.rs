@@ -16,6 +16,7 @@ use crate::broker::runtime::compat::channel::deliver;
 use crate::broker::staging::task::AnyTask;
 use crate::io::{Clock, Waker};
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
 const BATCH: u32 = 32;
@@ -112,7 +113,7 @@ impl Drop for Running<'_> {
 
 /// Runs for the life of the broker. For a single fast client, the storage thread polls; see `SpinPolicy`.
 pub(crate) async fn run(handle: Handle, batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
-    let waking = tokio::spawn(wake_storage(handle.clone()));
+    let waking = tasks::spawn(wake_storage(handle.clone()));
     complete_tasks(handle, batches, spin_us).await;
     waking.abort();
 }

@@ -4,7 +4,7 @@
 
 mod short_steps;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,7 @@ use crate::engine::tier::{Held, Need};
 use crate::index::Lookup;
 use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, Seq};
 
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
@@ -769,7 +770,7 @@ impl<R: Ring> Storage<R> {
         self.tasks.close();
         let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
         let jobs = jobs.chain(self.pending.drain());
-        let started: BTreeMap<_, _> =
+        let started: SortedMap<_, _> =
             jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.take().or_else(|| self.channels.receive()));
         let unfinished =

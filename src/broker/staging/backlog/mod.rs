@@ -6,7 +6,6 @@
 mod holders;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
 use std::sync::{Arc, Weak};
 
@@ -20,6 +19,7 @@ use crate::format::delta::{Cause, Delta};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::table::ids::IdSet;
 use crate::index::Lookup;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
 /// Index lookups that one step requests.
@@ -70,7 +70,7 @@ impl Sub for Size {
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
-pub(in crate::broker) type Reservation = Arc<BTreeMap<String, Size>>;
+pub(in crate::broker) type Reservation = Arc<SortedMap<String, Size>>;
 
 /// The backlog of one queue.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ struct Backlog {
     total: Size,
     holders: Holders,
     /// Partitions with a backlog.
-    windows: BTreeMap<PartitionId, Window>,
+    windows: SortedMap<PartitionId, Window>,
     stale: IdSet,
     /// Otherwise every partition is stale.
     is_scanned: bool,
@@ -202,8 +202,8 @@ impl Backlog {
     }
 
     /// How much the backlog shrinks if these cursors move.
-    fn freed_by(&self, state: &State, queue: &Queue, moved: &BTreeMap<CursorKey, Offset>) -> Size {
-        let partitions: BTreeSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
+    fn freed_by(&self, state: &State, queue: &Queue, moved: &SortedMap<CursorKey, Offset>) -> Size {
+        let partitions: SortedSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
         let freed = partitions.iter().filter_map(|id| {
             let (window, partition) = (self.windows.get(id)?, state.loaded(*id)?);
             let positions = state.consumers(queue).map(|consumer| {
@@ -221,10 +221,10 @@ impl Backlog {
 pub(in crate::broker) struct Backlogs {
     /// Whether any queue has had a limit since the start.
     pub(in crate::broker) has_limits: bool,
-    queues: BTreeMap<QueueId, Backlog>,
-    reservations: Vec<Weak<BTreeMap<String, Size>>>,
+    queues: SortedMap<QueueId, Backlog>,
+    reservations: Vec<Weak<SortedMap<String, Size>>>,
     /// The size of the due timers that wait for capacity, by queue name.
-    due_timers: BTreeMap<Arc<str>, Size>,
+    due_timers: SortedMap<Arc<str>, Size>,
 }
 
 impl Backlogs {
@@ -233,7 +233,7 @@ impl Backlogs {
         &mut self,
         state: &mut State,
         queue: QueueId,
-        moved: &BTreeMap<CursorKey, Offset>,
+        moved: &SortedMap<CursorKey, Offset>,
         budget: &mut usize,
     ) -> Result<(Size, Size), Wait> {
         let backlog = self.queues.entry(queue).or_default();
@@ -260,7 +260,7 @@ impl Backlogs {
     }
 
     /// Counts admitted messages until the reservation is dropped.
-    pub(in crate::broker) fn reserve(&mut self, admitted: BTreeMap<String, Size>) -> Option<Reservation> {
+    pub(in crate::broker) fn reserve(&mut self, admitted: SortedMap<String, Size>) -> Option<Reservation> {
         let reservation = (!admitted.is_empty()).then(|| Arc::new(admitted));
         self.reservations.extend(reservation.as_ref().map(Arc::downgrade));
         reservation

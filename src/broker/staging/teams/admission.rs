@@ -1,6 +1,5 @@
 //! Checks the growth that a request asks for against the quotas of its teams.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,6 +14,7 @@ use crate::broker::staging::rows::TableFull;
 use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{ByQuota, Quota};
 use crate::format::row::Space;
+use crate::sorted::SortedMap;
 
 /// A request that finishes a team's own messages may exceed its quotas by this fraction, so that pipelines can drain.
 const DRAIN_ALLOWANCE_DIVISOR: u64 = 10;
@@ -124,7 +124,7 @@ impl<J: Journal> Staging<'_, J> {
         if self.teams.is_empty() {
             return Ok(());
         }
-        let mut sums: BTreeMap<(TeamId, Quota), (u64, u64)> = BTreeMap::new();
+        let mut sums: SortedMap<(TeamId, Quota), (u64, u64)> = SortedMap::new();
         for (key, bytes) in writes {
             let Some((quota, name)) = owner_of(space, key) else { continue };
             for team in self.teams.matching(name) {

@@ -8,7 +8,6 @@ mod usage;
 
 use std::cell::Cell;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -23,6 +22,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::policy::BacklogLimit;
 use crate::format::attribute::team::{AllOptions, ByQuota, Field, Forced, OwnOptions, Quota, TeamPolicy};
 use crate::meters::quotas::TeamReport;
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{LogTime, QueueId};
 
 /// How long pushes wait for the first measurement of their team's stored bytes.
@@ -48,13 +48,13 @@ impl Rule {
 }
 
 /// The forced options of one queue, each with the rule that decides it.
-pub(in crate::broker) struct Forcing<'a>(BTreeMap<&'static str, (&'static Field, &'a Rule)>);
+pub(in crate::broker) struct Forcing<'a>(SortedMap<&'static str, (&'static Field, &'a Rule)>);
 
 impl<'a> Forcing<'a> {
     pub(in crate::broker) fn new(rules: impl Iterator<Item = &'a Rule>, queue: &str) -> Forcing<'a> {
         let mut rules: Vec<_> = rules.filter(|rule| rule.scope.contains(queue)).collect();
-        rules.sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
-        let mut fields = BTreeMap::new();
+        rules.shared_sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
+        let mut fields = SortedMap::new();
         for rule in rules {
             for field in rule.forced.fields() {
                 fields.entry(field.name).or_insert((field, rule));
@@ -140,11 +140,11 @@ struct Member {
 
 #[derive(Default)]
 pub(in crate::broker) struct Teams {
-    teams: BTreeMap<TeamId, Team>,
-    members: BTreeMap<QueueId, Member>,
+    teams: SortedMap<TeamId, Team>,
+    members: SortedMap<QueueId, Member>,
     /// Queues whose stored options may differ from the forced ones.
-    pub(in crate::broker) unenforced: BTreeSet<QueueId>,
-    to_measure: BTreeSet<QueueId>,
+    pub(in crate::broker) unenforced: SortedSet<QueueId>,
+    to_measure: SortedSet<QueueId>,
     measurement: Option<Measurement>,
 }
 
@@ -222,8 +222,8 @@ impl Teams {
         });
     }
 
-    fn contracts(&self, state: &State) -> BTreeMap<TeamId, u64> {
-        let mut counts = BTreeMap::new();
+    fn contracts(&self, state: &State) -> SortedMap<TeamId, u64> {
+        let mut counts = SortedMap::new();
         let groups = state.ledger.contracts.keys().filter_map(|group| state.groups.get(group));
         groups
             .flat_map(|group| self.of_queue(group.queue))
@@ -245,7 +245,7 @@ impl Teams {
             TeamReport { policy, used, is_rejecting, rejections, is_measuring: team.is_measuring() }
         };
         let mut reports: Vec<_> = self.teams.iter().map(report).collect();
-        reports.sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
+        reports.shared_sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
         reports
     }
 

@@ -3,8 +3,6 @@
 //! Stored bytes are measured once, then raised by each run and lowered by retention. If the size of removed data is not
 //! in memory, the count stays too high until the queue is measured again.
 
-use std::collections::BTreeMap;
-
 use super::{Member, Team, Teams};
 use crate::broker::state::State;
 use crate::broker::state::rows::namespace_of;
@@ -12,6 +10,7 @@ use crate::format::attribute::team::{Quota, TeamPolicy};
 use crate::format::delta::Delta;
 use crate::format::row::Space;
 use crate::format::timer;
+use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
 const ROWS_PER_STEP: usize = 4096;
@@ -219,7 +218,7 @@ impl Teams {
             (team.used[Quota::StoredBytes] > team.limit(Quota::StoredBytes)? / 4 * 3 || is_watched)
                 .then_some((id, is_watched))
         });
-        let wanting: BTreeMap<_, _> = wanting.collect();
+        let wanting: SortedMap<_, _> = wanting.collect();
         if wanting.is_empty() {
             return;
         }

@@ -40,6 +40,7 @@ use crate::broker::operation::{budget, failure_step};
 use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
 
 /// Versions of one contract that are remembered. A reopened operation of an older one is judged by the oldest of them.
@@ -398,7 +399,7 @@ impl Ledger {
     ) -> Vec<Arc<Operation>> {
         let all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
         let mut all: Vec<&Arc<Operation>> = all.map(|(_, operation)| operation).collect();
-        all.sort_unstable_by_key(|operation| operation.id);
+        all.shared_sort_by_key(|operation| operation.id);
         all.dedup_by_key(|operation| operation.id);
         all.into_iter().filter(|operation| steps::ends_with(operation, Some(lease))).cloned().collect()
     }

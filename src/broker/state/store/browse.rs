@@ -4,7 +4,6 @@
 //! evictions, so a loaded partition looks as if it had always been in memory. In a state without tables, nothing is
 //! loaded or released. Every error is that of an unreadable table.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use crate::broker::protocol::step::{Wait, Wanted};
@@ -13,6 +12,7 @@ use crate::broker::state::ledger::report::linked_deliveries;
 use crate::format::ledger::Operation;
 use crate::format::table::ids::IdSet;
 use crate::format::table::row::PartitionRow;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, Offset, PartitionId, QueueId};
 
 fn load(state: &mut State, needed: Result<(), Wait>) -> io::Result<()> {
@@ -69,13 +69,13 @@ pub fn peek_partition(state: &State, id: PartitionId) -> io::Result<Option<(Queu
 
 /// For each segment, the partitions that have messages in it.
 #[derive(Debug)]
-pub struct PartitionsBySegment(BTreeMap<FileNumber, IdSet>);
+pub struct PartitionsBySegment(SortedMap<FileNumber, IdSet>);
 
 impl PartitionsBySegment {
     /// Reads all tables once. Unreadable rows are skipped.
     #[must_use]
     pub fn new(state: &State) -> PartitionsBySegment {
-        let mut all = BTreeMap::<FileNumber, IdSet>::new();
+        let mut all = SortedMap::<FileNumber, IdSet>::new();
         state.all_spans().for_each(|(id, span)| _ = all.entry(span.segment).or_default().insert(id));
         PartitionsBySegment(all)
     }

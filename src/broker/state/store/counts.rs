@@ -1,7 +1,6 @@
 //! What the summaries tell the features that would otherwise visit every partition.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use super::BATCH;
 use super::flush::FAILING_SAMPLE;
@@ -12,6 +11,7 @@ use crate::format::delta::StartPolicy;
 use crate::format::envelope::KeyId;
 use crate::format::table::ids::IdSet;
 use crate::format::table::summary::{Ages, Summary, Unread, Zone};
+use crate::sorted::SortedSet;
 use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 
 /// Maximum zones that one count visits only to find the exact age of the oldest unread message.
@@ -76,8 +76,8 @@ fn top_zones(
     })
 }
 
-fn detailed_zones(summary: &Summary, detail: &Detail) -> BTreeSet<PartitionId> {
-    let mut zones = BTreeSet::new();
+fn detailed_zones(summary: &Summary, detail: &Detail) -> SortedSet<PartitionId> {
+    let mut zones = SortedSet::new();
     for consumer in &detail.oldest {
         let of = selector(summary, Position::Of(*consumer));
         let ages = summary

@@ -1,6 +1,5 @@
 //! Writes changed partitions to a new table. They stay in memory until they are evicted.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use super::{BATCH, OpenTable, RETRY_US, Store};
@@ -17,6 +16,7 @@ use crate::format::table::row::PartitionRow;
 use crate::index::spans::Span;
 use crate::memory::buffer_bytes;
 use crate::meters::debts::Debt;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
 
 /// Maximum bytes of rows for one new table.
@@ -56,7 +56,7 @@ enum Obstacle {
 pub(super) struct Flush {
     pass: Option<Pass>,
     /// The failing partitions of each queue that the pass has kept in memory.
-    failing: BTreeMap<QueueId, usize>,
+    failing: SortedMap<QueueId, usize>,
     rows: Rows,
     /// The partitions in `rows`, or in the table that is being written, that have not changed since.
     pub(super) live: IdSet,

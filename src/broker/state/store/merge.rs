@@ -9,6 +9,7 @@ use crate::engine::tables::work::{TableJob, TableNews};
 use crate::engine::tables::write::Writer;
 use crate::format::table::ids::IdSet;
 use crate::meters::debts::Debt;
+use crate::sorted::SharedSort as _;
 use crate::types::LogTime;
 
 /// Tables of a similar size are merged when there are this many.
@@ -101,7 +102,7 @@ impl Store {
         }
         self.release_empty_tables();
         // The largest first, because most searches end there.
-        self.tables.sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
+        self.tables.shared_sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
         let lost = self.lost_tables();
         if lost != self.merge.lost {
             self.jobs.push(TableJob::Lost(lost.clone()));
@@ -171,7 +172,7 @@ impl Store {
         if let Some(open) = usable.iter().find(|open| open.table.is_degraded()) {
             return vec![*open];
         }
-        usable.sort_by_key(|open| open.live.len());
+        usable.shared_sort_by_key(|open| open.live.len());
         let rows_max = self.merged_rows_max();
         let similar = usable.windows(FAN_IN).find(|tables| {
             let rows: u64 = tables.iter().map(|open| open.live.len()).sum();

@@ -28,7 +28,7 @@ pub(crate) mod salvage;
 mod summary;
 pub(in crate::broker) mod walk;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::panic::Location;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -43,6 +43,7 @@ use crate::engine::tables::work::TableJob;
 use crate::format::index::Filter;
 use crate::format::table::ids::IdSet;
 use crate::memory::Shares;
+use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogTime, PartitionId, QueueId};
 
 /// Maximum partitions that a walk loads at a time, and that one step stores or evicts.
@@ -142,7 +143,7 @@ pub(in crate::broker) struct Store {
     /// The seed of the hashes of names.
     seed: u64,
     tables: Vec<OpenTable>,
-    queues: BTreeMap<QueueId, Stored>,
+    queues: SortedMap<QueueId, Stored>,
     /// Includes internal partitions.
     pub(in crate::broker) changed: IdSet,
     /// Rises when the consumer groups of any queue may have changed.
@@ -161,7 +162,7 @@ pub(in crate::broker) struct Store {
     /// Recovery took the spans in earlier segments from the checkpoint.
     pub(super) spans_before: FileNumber,
     /// The messages that those segments had at that checkpoint.
-    sealed: BTreeMap<FileNumber, u64>,
+    sealed: SortedMap<FileNumber, u64>,
     /// Partitions that recovery stored before it had found all their messages.
     incomplete: IdSet,
     /// For the maintenance thread.

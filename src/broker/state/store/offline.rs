@@ -17,6 +17,7 @@ use crate::format::table::letters::{LetterRow, is_letter};
 use crate::format::table::manifest::TableFile;
 use crate::format::table::row::PartitionRow;
 use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, LogId, PartitionId, Seq};
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -108,7 +109,7 @@ impl TableFiles {
     /// The directory cannot be listed.
     pub fn present(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<TableFiles>> {
         let mut found = copies(fs, layout)?;
-        found.sort_unstable_by(|one, other| other.cmp(one));
+        found.shared_sort_by(|one, other| other.cmp(one));
         found.dedup_by_key(|(number, _)| *number);
         let open = |(number, bytes)| {
             TableFiles::new(fs, layout, TableFile { number, bytes, rows: 0 }, IdSet::default())

@@ -1,7 +1,6 @@
 //! Recovers a directory in which rows of a table are lost. Each such partition keeps its id, queue and messages, and
 //! gets a new name and no cursors. A first pass over the log finds its offsets.
 
-use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use crate::format::delta::Delta;
 use crate::format::index::{IndexInfo, SpanRow};
 use crate::format::run::{RunForm, RunHeader};
 use crate::index::runs::Place;
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
 
 /// Like `recover`, and replaces the partitions whose rows are lost.
@@ -55,7 +55,7 @@ struct Clues {
 
 #[derive(Default)]
 struct Survey {
-    lost: BTreeMap<PartitionId, Clues>,
+    lost: SortedMap<PartitionId, Clues>,
     dropped: Vec<RangeInclusive<FileNumber>>,
 }
 
@@ -74,7 +74,7 @@ impl Survey {
             .iter()
             .filter(|(segment, _)| !clues.is_deleted && !self.is_dropped(*segment))
             .collect();
-        kept.sort_unstable_by_key(|(_, offsets)| offsets.end);
+        kept.shared_sort_by_key(|(_, offsets)| offsets.end);
         let start =
             kept.iter().rfold(
                 next,

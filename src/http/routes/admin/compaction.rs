@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
@@ -40,14 +39,16 @@ parameters!(CompactionQuery {
 });
 
 /// The work continues in the background.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct CompactionStarted {
     /// A compaction has ended when `finished` reaches this, and an erasure when the `round` of every member does.
     id: u64,
 }
 
 /// The state of compaction and erasure.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct CompactionStatus {
     /// An estimate for the leader's sealed local segments.
@@ -67,7 +68,8 @@ struct CompactionStatus {
     erasure: ErasureStatus,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ErasureStatus {
     /// The deadline; 0 for none.
@@ -85,7 +87,8 @@ struct ErasureStatus {
     holds: Option<Vec<String>>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct MemberErasure {
     /// Null for a single node.

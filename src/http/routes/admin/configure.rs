@@ -1,6 +1,5 @@
 //! `POST /api/v1/configure`, its preview, and `DELETE /api/v1/resources/queues/{queue}`
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::recreation::BeforeDeletion;
@@ -73,7 +72,8 @@ async fn configure(request: &mut Request) -> Reply {
 }
 
 /// What `POST /api/v1/configure` would do with the same body.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct QueuePreview<'a> {
     #[serde(flatten)]

@@ -1,9 +1,6 @@
 //! Consumer groups: lists, lag, moved, deleted.
 
-use std::collections::BTreeMap;
-
 use hyper::StatusCode;
-use schemars::JsonSchema;
 use serde_json::Value;
 
 use super::resources::{age, rendered};
@@ -20,11 +17,14 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::service::controls::GroupStatus;
 use crate::service::error::clip;
 use crate::service::groups::{GroupChange, SeekOffset, SeekTo};
+#[cfg(test)]
+use crate::service::json::Count;
 use crate::service::json::schema::Timestamp;
-use crate::service::json::{Count, Object, parse};
+use crate::service::json::{Object, parse};
 use crate::service::names::check_names;
 use crate::service::queues::{GroupRow, SurveyQuery};
 use crate::service::time::{bad_time, instant};
+use crate::sorted::SortedMap;
 use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -45,7 +45,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getConsumerGroup")
             .summary("A consumer group's cursors, by queue")
-            .returns::<BTreeMap<String, GroupCursors>>(),
+            .returns::<SortedMap<String, GroupCursors>>(),
         Route::delete("/api/v1/consumer-groups/{group}", delete)
             .rules(Level::Admin, Scope::Filtered, Audit::As("group.delete"), Limit::Drain)
             .id("deleteConsumerGroup")
@@ -182,7 +182,7 @@ async fn detail(request: &mut Request) -> Reply {
     let survey = app.survey(query).await?;
     let statuses = app.group_statuses(&survey.groups).await?;
     let diagnoses = app.diagnose_pairs(&survey.pairs).await?;
-    let mut partitions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    let mut partitions: SortedMap<&str, Vec<_>> = SortedMap::new();
     for (row, delivery) in survey.pairs.iter().zip(&diagnoses) {
         partitions.entry(&row.queue).or_default().push(GroupCursor {
             partition: &row.partition,
@@ -195,7 +195,7 @@ async fn detail(request: &mut Request) -> Reply {
             delivery,
         });
     }
-    let mut queues = BTreeMap::new();
+    let mut queues = SortedMap::new();
     for (row, status) in survey.groups.iter().zip(&statuses) {
         let partitions = partitions.remove(&*row.queue).unwrap_or_default();
         queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, status, partitions });
@@ -204,12 +204,12 @@ async fn detail(request: &mut Request) -> Reply {
 }
 
 /// Sets where a consumer group starts.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
+#[cfg_attr(test, serde(deny_unknown_fields))]
 pub(crate) struct SubscriptionRequest {
     /// Messages stored before this time are skipped.
-    #[schemars(with = "Timestamp")]
+    #[cfg_attr(test, schemars(with = "Timestamp"))]
     subscription_timestamp: String,
 }
 
@@ -249,21 +249,21 @@ async fn subscription(request: &mut Request) -> Reply {
 }
 
 /// The new position: exactly one of `toEnd`, `timestamp` and `offset`.
-#[derive(JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, serde(rename_all = "camelCase"))]
+#[cfg_attr(test, serde(deny_unknown_fields))]
 pub(crate) struct SeekRequest<'a> {
     /// Move past the newest message.
-    #[schemars(with = "Option<bool>")]
+    #[cfg_attr(test, schemars(with = "Option<bool>"))]
     to_end: bool,
     /// Move to the first message stored at or after this time.
-    #[schemars(with = "Option<Timestamp>")]
+    #[cfg_attr(test, schemars(with = "Option<Timestamp>"))]
     timestamp: Option<String>,
     /// Move to this offset. Only for a single partition.
-    #[schemars(with = "Option<Count>")]
+    #[cfg_attr(test, schemars(with = "Option<Count>"))]
     offset: Option<&'a Value>,
     /// Under a contract: allow skipping messages that have no evidence.
-    #[schemars(with = "Option<bool>")]
+    #[cfg_attr(test, schemars(with = "Option<bool>"))]
     skip: bool,
 }
 

@@ -1,6 +1,5 @@
 //! Pauses and limits consumer groups, and unblocks their partitions.
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -9,9 +8,10 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::controls::{
-    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, LIMIT_MAX, RATE_MIN,
-    TEXT_BYTES, limits,
+    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, TEXT_BYTES, limits,
 };
+#[cfg(test)]
+use crate::service::controls::{LIMIT_MAX, RATE_MIN};
 use crate::service::json::{Count, Text, envelope, given, parse};
 use crate::service::names::{Reference, check_names, lease_reference};
 use crate::service::time::deadline;
@@ -126,13 +126,15 @@ envelope!(
 );
 
 /// Consumer groups that are paused, limited or stuck.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ControlledGroups {
     groups: Vec<ControlledGroup>,
 }
 
 /// The controls of a consumer group after the request.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct GroupControlled {
     success: bool,
@@ -145,7 +147,8 @@ struct GroupControlled {
 }
 
 /// The result of an action on a partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct PartitionControlled {
     success: bool,

@@ -1,6 +1,5 @@
 //! Shows what one partition has, and deletes it.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
@@ -27,7 +26,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// What a partition has, or had before it was deleted.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct PartitionContents {
     queue: String,

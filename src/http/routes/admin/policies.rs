@@ -1,6 +1,5 @@
 //! `/api/v1/policies`: forced options and quotas by queue pattern.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
@@ -65,13 +64,15 @@ parameters!(ChangeQuery {
 });
 
 /// The policies whose patterns are all within the token's scope, by name.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct PolicyList {
     policies: Vec<PolicyStatus>,
 }
 
 /// The result of setting a policy.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct PolicySet {
     policy: Policy,
     created: bool,
@@ -82,7 +83,8 @@ struct PolicySet {
 }
 
 /// The result of deleting a policy. Its queues get their own options back, unless another policy forces them.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct PolicyDeleted {
     name: String,
     existed: bool,

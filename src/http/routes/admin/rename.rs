@@ -1,6 +1,5 @@
 //! Renames a consumer group in all queues or in one, and lists and frees the old names.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
@@ -10,6 +9,7 @@ use crate::service::Error;
 use crate::service::groups::{FormerName, RenameRejection, Renamed};
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
+use crate::sorted::SharedSort as _;
 use crate::types::QUEUE_MODE_GROUP;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -55,7 +55,8 @@ envelope!(
 );
 
 /// The result of renaming a consumer group.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupRenamed<'a> {
     success: bool,
@@ -136,14 +137,16 @@ parameters!(FormerNameQuery {
 });
 
 /// Up to 1000 reserved names.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct FormerNames {
     names: Vec<ReservedName>,
     truncated: bool,
 }
 
 /// The old name of a renamed consumer group.
-#[derive(Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ReservedName {
     consumer_group: String,
@@ -153,7 +156,8 @@ struct ReservedName {
 }
 
 /// The result of freeing a name.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct NameFreed {
     success: bool,
     /// The number of reservations that ended.
@@ -169,7 +173,7 @@ async fn list(request: &mut Request) -> Reply {
         renamed_to: to,
     };
     let mut names: Vec<_> = names.into_iter().map(row).collect();
-    names.sort_unstable();
+    names.shared_sort();
     Ok(json_value(&FormerNames { names, truncated }))
 }
 

@@ -5,8 +5,6 @@
 //! Lists of partitions are bounded by `limits.list_rows`; an answer that left some out carries the header
 //! `x-comb-truncated: true`.
 
-use std::collections::BTreeMap;
-
 use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
@@ -32,6 +30,7 @@ use crate::service::configure::QueueSettings;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
 use crate::service::queues::{Counts, FullSurvey, QueueRow, Survey, SurveyQuery};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{QueueId, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -102,7 +101,7 @@ const PAGE_DEFAULT: u64 = 100;
 fn storage(
     app: &App,
     survey: &FullSurvey,
-    evidence: &BTreeMap<QueueId, u64>,
+    evidence: &std::collections::BTreeMap<QueueId, u64>,
     row: &QueueRow,
 ) -> QueueStorage {
     let parts = survey.disk_use(row.id);
@@ -166,7 +165,7 @@ async fn one(app: &App, queue: String) -> Result<FullSurvey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), partitions: rows(app), ..SurveyQuery::default() };
     let mut full = app.full_survey(query).await?;
-    full.survey.partitions.sort_by_key(|row| row.id);
+    full.survey.partitions.shared_sort_by_key(|row| row.id);
     Ok(full)
 }
 
@@ -272,7 +271,7 @@ async fn overview(request: &mut Request) -> Reply {
         partitions += row.partitions;
     }
     let distinct = |label: fn(&QueueRow) -> &String| {
-        let labels: std::collections::BTreeSet<&String> =
+        let labels: SortedSet<&String> =
             survey.queues.iter().map(label).filter(|label| !label.is_empty()).collect();
         labels.len()
     };
@@ -311,7 +310,7 @@ async fn tasks(request: &mut Request) -> Reply {
 
 /// The totals for each non-empty value of a label.
 fn totals_by(survey: &Survey, label: fn(&QueueRow) -> &str) -> impl Iterator<Item = (&str, LabelTotals)> {
-    let mut sums: BTreeMap<&str, LabelTotals> = BTreeMap::new();
+    let mut sums: SortedMap<&str, LabelTotals> = SortedMap::new();
     for row in survey.queues.iter().filter(|row| !label(row).is_empty()) {
         let sum = sums.entry(label(row)).or_default();
         sum.queues += 1;

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::parameters::{Time, parameters};
@@ -11,6 +10,7 @@ use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::groups::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX, Selection};
 use crate::service::json::schema::Timestamp;
+use crate::sorted::SharedSort as _;
 
 /// Maximum groups in a response.
 const GROUPS_MAX: usize = 1000;
@@ -44,7 +44,8 @@ parameters!(SubscriptionQuery {
 });
 
 /// The subscriptions that match the query.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct Subscriptions {
     /// Subscriptions made by pops.
@@ -58,7 +59,8 @@ struct Subscriptions {
 }
 
 /// The subscriptions of one consumer group.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct GroupSubscriptions {
     consumer_group: String,
@@ -69,7 +71,8 @@ struct GroupSubscriptions {
 }
 
 /// The result of deleting subscriptions.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct SubscriptionsDeleted {
     success: bool,
     deleted: u64,
@@ -79,7 +82,7 @@ async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, SubscriptionQuery::read(&request.query()?)?);
     let selection = Selection::new(query.consumer_group, query.unused_since.0);
     let mut groups: Vec<_> = app.count_subscriptions(selection).await?.into_iter().collect();
-    groups.sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
+    groups.shared_sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
     let rows = groups.iter().take(GROUPS_MAX).map(|(name, (usage, last_used))| GroupSubscriptions {
         consumer_group: name.to_string(),
         subscriptions: usage.subscriptions,

@@ -1,9 +1,7 @@
 //! Time series for the charts: node-wide samples of the last 15 minutes, or else the per-minute history.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{is_visible, scope};
@@ -13,16 +11,19 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
 use crate::io::Clock;
 use crate::meters::history::{History, Sums, Window};
+use crate::sorted::SortedMap;
 use crate::types::WallTime;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ActivitySeries {
     points: Vec<ActivityPoint>,
 }
 
 /// Rates are per second.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ActivityPoint {
     /// Unix seconds.
@@ -68,7 +69,7 @@ fn from_history(
 ) -> Vec<ActivityPoint> {
     let now = history.now();
     let mut window = Window::new(WallTime(now.0.saturating_sub(minutes.saturating_mul(MINUTE_US))), now);
-    let mut by_queue: BTreeMap<WallTime, Sums> = BTreeMap::new();
+    let mut by_queue: SortedMap<WallTime, Sums> = SortedMap::new();
     if let Some(only) = &only {
         window.from = window.from.max(history.queues_since());
         history

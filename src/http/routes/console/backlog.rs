@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::is_visible;
@@ -16,7 +15,8 @@ use crate::service::surveys::Subject;
 use crate::types::WallTime;
 
 /// The numbers of one or more queues. Null means not counted yet.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct QueueFigures {
     pub(super) partitions: u64,
@@ -35,7 +35,8 @@ pub(super) struct QueueFigures {
     pub(super) lag_seconds: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct QueueBacklog<'a> {
     pub(super) name: &'a str,
@@ -48,7 +49,8 @@ pub(super) struct QueueBacklog<'a> {
 }
 
 /// A consumer group in one queue. Null means not counted yet.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct GroupBacklog<'a> {
     pub(super) queue: &'a str,

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::keep_first;
@@ -16,7 +15,8 @@ use crate::service::json::wire_time;
 
 const MAX_ROWS: usize = 200;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ErrorGroups<'a> {
     /// Most frequent first.
@@ -27,7 +27,8 @@ pub(super) struct ErrorGroups<'a> {
     from: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ErrorGroup<'a> {
     queue: &'a str,

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, add_statuses, keep_first};
@@ -14,8 +13,10 @@ use crate::service::configure::QueueSettings;
 use crate::service::controls::Diagnosis;
 use crate::service::json::wire_time;
 use crate::service::surveys::Subject;
+use crate::sorted::SharedSort as _;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BacklogDetail<'a> {
     /// Age of the message counts; null while the first count is in progress.
@@ -33,7 +34,8 @@ pub(super) struct BacklogDetail<'a> {
     truncated: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct PartitionBacklog<'a> {
     name: &'a str,
@@ -45,7 +47,8 @@ struct PartitionBacklog<'a> {
     newest: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct CursorBacklog<'a> {
     partition: &'a str,
@@ -108,7 +111,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         diagnosis,
     });
     let mut cursors: Vec<_> = cursors.collect();
-    cursors.sort_by_key(|cursor| !cursor.diagnosis.stuck);
+    cursors.shared_sort_by_key(|cursor| !cursor.diagnosis.stuck);
     Ok(json_value(&BacklogDetail {
         count_age_seconds: backlog.count_age(),
         queue,

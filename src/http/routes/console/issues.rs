@@ -3,16 +3,17 @@
 use std::cmp::Reverse;
 
 use hashbrown::HashMap;
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::QueueBacklog;
 use crate::problems::{Code, List, Problem};
+use crate::sorted::SharedSort as _;
 
 const MAX_ISSUES: usize = 100;
 
 /// Most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 enum IssueKind {
     Overdue,
@@ -23,7 +24,8 @@ enum IssueKind {
     NoConsumer,
 }
 
-#[derive(PartialEq, Serialize, JsonSchema)]
+#[derive(PartialEq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Issue<'a> {
     kind: IssueKind,
@@ -74,7 +76,7 @@ pub(super) fn issues<'a>(problems: &'a List, queues: &[QueueBacklog<'a>]) -> (Ve
         .rows()
         .filter_map(|problem| issue(problem, queues.get(problem.affected.queue.as_deref()?)?))
         .collect();
-    issues.sort_unstable_by_key(|it| (it.kind, Reverse((it.seconds, it.count)), it.queue, it.group));
+    issues.shared_sort_by_key(|it| (it.kind, Reverse((it.seconds, it.count)), it.queue, it.group));
     issues.dedup();
     let codes = Code::ALL.iter().filter(|code| IssueKind::of(**code).is_some());
     let total = issues.len() + codes.map(|code| problems.omitted(*code) as usize).sum::<usize>();

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, add_statuses, keep_first};
@@ -14,9 +13,10 @@ use crate::service::surveys::Subject;
 
 const DEFAULT_ROWS: u64 = 50;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
-#[schemars(rename = "{Row}Page")]
+#[cfg_attr(test, schemars(rename = "{Row}Page"))]
 pub(super) struct BacklogPage<Row> {
     rows: Vec<Row>,
     /// The rows that match, on all pages.

@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
@@ -10,12 +9,14 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Request};
 use crate::io::inventory::{FileInfo, disk_space, list_files};
 use crate::service::json::wire_time;
+use crate::sorted::SharedSort as _;
 
 const DIRECTORIES: [&str; 8] =
     ["segments", "cursors", "checkpoints", "spare", "quarantine", "history", "raft", "ids"];
 const NEWEST_FILES: usize = 100;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct StorageReport {
     backend: &'static str,
@@ -31,7 +32,8 @@ pub(super) struct StorageReport {
     commit_latency: Vec<LatencyBucket>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct DiskSpace {
     free_bytes: u64,
@@ -41,7 +43,8 @@ pub(super) struct DiskSpace {
 }
 
 /// The compressed segments on the local disk, with their index files.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct CompressedSegments {
     segments: u64,
@@ -52,7 +55,8 @@ struct CompressedSegments {
 }
 
 /// The segments that exist only in the archive.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct RemoteSegments {
     segments: u64,
@@ -68,7 +72,8 @@ impl DiskSpace {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct FileSet {
     kind: &'static str,
@@ -77,7 +82,8 @@ struct FileSet {
     newest: Vec<DataFile>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct DataFile {
     name: String,
@@ -85,7 +91,8 @@ struct DataFile {
     modified: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct LatencyBucket {
     /// Null for the last bucket.
@@ -96,7 +103,7 @@ struct LatencyBucket {
 impl FileSet {
     fn new(kind: &'static str, mut files: Vec<FileInfo>) -> FileSet {
         let (count, bytes) = (files.len(), files.iter().map(|file| file.bytes).sum());
-        files.sort_unstable_by(|a, b| b.name.cmp(&a.name));
+        files.shared_sort_by(|a, b| b.name.cmp(&a.name));
         let show = |file: FileInfo| DataFile {
             name: file.name,
             bytes: file.bytes,

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, QueueFigures, add_statuses, keep_first};
@@ -18,7 +17,8 @@ use crate::service::surveys::Subject;
 
 const SLOWEST_GROUPS: usize = 5;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ConsoleSummary<'a> {
     /// Age of the message counts; null while the first count is in progress.
@@ -33,7 +33,8 @@ pub(super) struct ConsoleSummary<'a> {
     node: Option<NodeVitals>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct NodeVitals {
     disk: Option<DiskSpace>,

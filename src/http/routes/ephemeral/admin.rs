@@ -1,7 +1,6 @@
 //! Declaring, resetting and deleting ephemeral queues, and deleting their consumer groups.
 
 use hyper::StatusCode;
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -10,7 +9,9 @@ use crate::ephemeral::Options;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
-use crate::service::json::{Count, Text, envelope, given};
+#[cfg(test)]
+use crate::service::json::Count;
+use crate::service::json::{Text, envelope, given};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -129,12 +130,13 @@ impl EphemeralOptionsRequest<'_> {
 }
 
 /// The effective options of an ephemeral queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct EphemeralOptions {
     max_bytes: u64,
     max_length: u64,
-    #[schemars(extend("enum" = ["reject", "dropOldest"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["reject", "dropOldest"])))]
     policy: &'static str,
     ttl_seconds: u64,
     lease_seconds: u64,
@@ -146,7 +148,8 @@ pub(super) struct EphemeralOptions {
 }
 
 /// The window buffer of an ephemeral queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralWindow {
     ms: u64,
     count: u64,
@@ -171,7 +174,8 @@ impl From<Options> for EphemeralOptions {
 }
 
 /// The stored declaration.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralDeclaration<'a> {
     queue: &'a str,
     options: EphemeralOptions,
@@ -207,7 +211,8 @@ envelope!(
 );
 
 /// The result of a reset.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralResetResponse<'a> {
     queue: &'a str,
     dropped: u64,
@@ -223,7 +228,8 @@ async fn reset(request: &mut Request) -> Reply {
 }
 
 /// The result of a deletion.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralDeleteResponse {
     queue: String,
     /// Whether the queue existed.
@@ -243,7 +249,8 @@ async fn delete(request: &mut Request) -> Reply {
 }
 
 /// The result of deleting a consumer group.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralGroupDeleted {
     queue: String,
     group: String,

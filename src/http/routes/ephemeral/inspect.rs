@@ -2,7 +2,6 @@
 
 use std::ops::Bound;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::admin::EphemeralOptions;
@@ -53,7 +52,8 @@ impl EphemeralPage<'_> {
 }
 
 /// A declared queue has durable options. An implicit one is removed when it is idle.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 enum EphemeralTier {
     Declared,
@@ -70,7 +70,8 @@ parameters!(EphemeralListQuery<'a> {
 });
 
 /// A page of ephemeral queues in name order.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct EphemeralQueueList {
     /// The number of queues in this page.
@@ -83,7 +84,8 @@ struct EphemeralQueueList {
 }
 
 /// An ephemeral queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralQueue {
     queue: String,
     tier: EphemeralTier,
@@ -99,7 +101,8 @@ struct EphemeralQueue {
 }
 
 /// Dropped messages by cause.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralDrops {
     bounds: u64,
     ttl: u64,
@@ -151,7 +154,8 @@ parameters!(EphemeralDepthQuery<'a> {
 });
 
 /// The messages of an ephemeral queue. Only `partitions` is paged.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct EphemeralDepth<'a> {
     queue: &'a str,
@@ -167,7 +171,8 @@ struct EphemeralDepth<'a> {
 }
 
 /// A partition that has messages.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralPartition<'a> {
     partition: &'a str,
     pending: u64,
@@ -175,7 +180,8 @@ struct EphemeralPartition<'a> {
 }
 
 /// A consumer group of an ephemeral queue.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralGroup<'a> {
     group: &'a str,
     /// Includes leased messages.

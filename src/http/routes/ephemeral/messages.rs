@@ -1,7 +1,6 @@
 //! Push, pop and ack on ephemeral queues.
 
 use hyper::StatusCode;
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -13,7 +12,9 @@ use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictnes
 use crate::http::wire::body::Answer;
 use crate::problems::Code;
 use crate::service::Error;
-use crate::service::headers::{self, Headers};
+#[cfg(test)]
+use crate::service::headers::Headers;
+use crate::service::headers::{self};
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::json::{ITEM_BYTES, Items, Text, envelope, given, put_json, text_bytes};
 use crate::types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
@@ -90,7 +91,8 @@ envelope!(
 const HEADERS_MARK: &str = "\0";
 
 /// The result of an ephemeral push.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralPushResponse {
     pushed: usize,
 }
@@ -143,21 +145,23 @@ parameters!(EphemeralPopQuery<'a> {
 });
 
 /// The result of an ephemeral pop, which can be empty.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralPopResponse<'a> {
     queue: &'a str,
     messages: Vec<EphemeralMessage<'a>>,
 }
 
 /// A delivered ephemeral message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralMessage<'a> {
     /// An opaque id for the ack.
     id: String,
     partition: &'a str,
     payload: &'a RawValue,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Headers>")]
+    #[cfg_attr(test, schemars(with = "Option<Headers>"))]
     headers: Option<&'a RawValue>,
     /// Deliveries to this group, including this one.
     attempts: u64,
@@ -226,17 +230,19 @@ envelope!(
 );
 
 /// One result per ack, in request order.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralAckResponse<'a> {
     results: Vec<EphemeralAckResult<'a>>,
 }
 
 /// The result of one ack.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct EphemeralAckResult<'a> {
     id: &'a str,
     /// `stale` means that the id predates a restart, and `unknown` that the group holds no lease on the message.
-    #[schemars(extend("enum" = ["acked", "redelivered", "stale", "unknown"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["acked", "redelivered", "stale", "unknown"])))]
     outcome: &'static str,
 }
 

@@ -1,6 +1,5 @@
 //! `/api/v1/contracts`: contracts made, shown and ended.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
@@ -76,13 +75,15 @@ parameters!(VersionQuery {
 });
 
 /// The matching contracts.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ContractList {
     contracts: Vec<ContractResponse>,
 }
 
 /// The result of ending a contract.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ContractDeleted {
     /// False if there was none.
     deleted: bool,
@@ -124,9 +125,10 @@ async fn put(request: &mut Request) -> Reply {
 }
 
 /// A contract as it would be stored. The state of its queue and group is not checked.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ContractPreview {
-    #[schemars(with = "ContractDocument")]
+    #[cfg_attr(test, schemars(with = "ContractDocument"))]
     contract: ContractTerms,
 }
 

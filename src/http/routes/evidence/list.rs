@@ -1,6 +1,5 @@
 //! `GET /api/v1/operations`: a lookup, an audit of settled operations, or the operations in memory.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
@@ -82,7 +81,8 @@ impl Parameter<'_> for Switch {
 }
 
 /// A page of operations. It can be short or empty before the end.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationList {
     operations: Vec<OperationDetail>,
@@ -100,7 +100,8 @@ pub(crate) struct OperationList {
     caveat: Caveat,
 }
 
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Caveat {
     /// Why a lookup may have missed an operation.
     #[serde(skip_serializing_if = "Option::is_none")]

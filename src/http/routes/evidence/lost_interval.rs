@@ -1,13 +1,14 @@
 //! What follows a restore: the lookup period, and the release of held work.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::evidence::contracts::ContractQuery;
-use crate::service::evidence::lost_interval::{LossCause, LossReport, Released};
+#[cfg(test)]
+use crate::service::evidence::lost_interval::LossCause;
+use crate::service::evidence::lost_interval::{LossReport, Released};
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, given, parse};
 
@@ -45,7 +46,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The consequences of the latest restore.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct LostIntervalReport {
     /// Absent if there is none.
@@ -56,11 +58,12 @@ struct LostIntervalReport {
 }
 
 /// The time during which workers look up each effect before they run it.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct LookupPeriod {
     /// What showed the loss.
-    #[schemars(extend("enum" = LossCause::ALL.map(LossCause::name)))]
+    #[cfg_attr(test, schemars(extend("enum" = LossCause::ALL.map(LossCause::name))))]
     cause: &'static str,
     /// The directory is a copy that may only have been moved, so only work with a failure step is held.
     may_be_move: bool,
@@ -72,7 +75,8 @@ struct LookupPeriod {
 }
 
 /// The work of a consumer group that waits for a lookup's result or for an operator.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct HeldWork {
     queue: String,
@@ -83,14 +87,16 @@ struct HeldWork {
 }
 
 /// The result of ending the lookup period.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct LookupPeriodEnded {
     /// False if there was none.
     ended: bool,
 }
 
 /// The result of releasing the work that a restore left in doubt.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct IntervalReleased {
     success: bool,
@@ -158,6 +164,7 @@ async fn release(request: &mut Request) -> Reply {
     let (queue, group) = (request.param("queue")?, request.param("group")?);
     let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
     let (by, reason) = body.decision()?;
-    let Released { operations, without_message } = app.release_lost_interval(queue, group, by, reason).await?;
+    let Released { operations, without_message } =
+        app.release_lost_interval(queue, group, by, reason).await?;
     Ok(json_value(&IntervalReleased { success: true, released_operations: operations, without_message }))
 }

@@ -1,6 +1,5 @@
 //! `POST /api/v1/operations/…`: evidence steps, one at a time or in a batch.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::response::{Reply, json_value};
@@ -173,7 +172,8 @@ envelope!(
 );
 
 /// One result per step, in order.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct StepResults {
     results: Vec<StepResult>,
 }

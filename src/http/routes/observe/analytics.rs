@@ -7,8 +7,6 @@
 //! - Series of single queues hold `limits.list_rows` rows at most, the newest; an answer that left some out carries
 //!   `x-comb-truncated: true`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use hashbrown::HashMap;
 
 use crate::http::App;
@@ -31,6 +29,7 @@ use crate::meters::history::{Minute, QueuePoint, Sums, Window};
 use crate::service::json::schema::Timestamp;
 use crate::service::queues::{Counts, QueueRow, SurveyQuery};
 use crate::service::time::instant;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::WallTime;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -148,7 +147,7 @@ struct Asked {
     /// The queues that it is about, as the state knows them.
     filter: SurveyQuery,
     /// Their names; none for all of them.
-    queues: Option<BTreeSet<String>>,
+    queues: Option<SortedSet<String>>,
 }
 
 impl Asked {
@@ -159,7 +158,7 @@ impl Asked {
         let queues = match &filter {
             SurveyQuery { queue: None, namespace: None, task: None, .. } if app.scope().is_none() => None,
             SurveyQuery { queue: Some(queue), namespace: None, task: None, .. } => {
-                Some(BTreeSet::from([queue.clone()]))
+                Some(SortedSet::from([queue.clone()]))
             }
             _ => {
                 let survey = app.survey(filter.clone()).await?;
@@ -460,7 +459,7 @@ async fn queue_ops(request: &mut Request) -> Reply {
             parked_count: point.parked,
         })
         .collect();
-    let queues: BTreeSet<&str> = points.iter().map(|point| &*point.queue).collect();
+    let queues: SortedSet<&str> = points.iter().map(|point| &*point.queue).collect();
     let body = QueueHistory { buckets: asked.buckets(), series, queues };
     Ok(bounded(truncated, &body))
 }
@@ -522,7 +521,7 @@ async fn retention(request: &mut Request) -> Reply {
         let labels: HashMap<&str, &str> = survey.queues.iter().map(|row| (&*row.name, label(row))).collect();
         let (rows, more) = queue_points(app, &asked, whole(asked.window), Some(Event::Expirations)).await?;
         truncated = more;
-        let mut groups: BTreeMap<&str, (BTreeSet<&str>, Sums)> = BTreeMap::new();
+        let mut groups: SortedMap<&str, (SortedSet<&str>, Sums)> = SortedMap::new();
         for row in &rows {
             let Some(key) = labels.get(&*row.queue) else { continue };
             let (queues, sums) = groups.entry(key).or_default();

@@ -1,6 +1,5 @@
 //! `GET /api/v1/status/memory`: the memory budget of this node.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::App;
@@ -22,7 +21,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The memory of one node.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MemoryStatus {
     /// The effective `memory.limit`; 0 if there is none.
@@ -50,7 +50,8 @@ pub(crate) struct MemoryStatus {
     partition_table_bytes: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct MemoryPart {
     pub(super) name: &'static str,
     pub(super) bytes: u64,

@@ -15,6 +15,7 @@ use crate::service::json::schema::Timestamp;
 use crate::service::json::{Items, Text, envelope, from_text, given, parse};
 use crate::service::names::{Reference, check_names, partition_reference};
 use crate::service::traces::{NamesWork, NewTrace, TraceQuery, TraceRow, TracesOf};
+use crate::sorted::SharedSort as _;
 use crate::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -161,7 +162,7 @@ fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
         }
         check_key(&format!("traceNames[{index}]"), name)?;
     }
-    names.sort_unstable();
+    names.shared_sort();
     names.dedup();
     Ok(names)
 }

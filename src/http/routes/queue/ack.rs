@@ -14,6 +14,7 @@ use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::inflight::account::grow;
+#[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{Items, Text, envelope, given, lossy_text, parse, put_flag, put_number, put_text};
 use crate::service::names::{lease_reference, partition_reference};

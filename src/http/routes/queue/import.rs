@@ -7,7 +7,9 @@ use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::batch::Item;
-use crate::service::headers::{self, Headers};
+#[cfg(test)]
+use crate::service::headers::Headers;
+use crate::service::headers::{self};
 use crate::service::json::{Text, envelope, given, parse_borrowed};
 use crate::service::names::uuid;
 use crate::service::push::PushVerdict;

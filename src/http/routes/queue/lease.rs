@@ -1,13 +1,14 @@
 //! `POST /api/v1/lease/{id}/extend`
 
-use schemars::JsonSchema;
 use serde_json::Value;
 
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::queue::LeaseExtension;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::inflight::account::temporarily;
-use crate::service::json::schema::{NumberOrDuration, Timestamp};
+#[cfg(test)]
+use crate::service::json::schema::NumberOrDuration;
+use crate::service::json::schema::Timestamp;
 use crate::service::json::{Members, parse_borrowed, tree};
 use crate::service::lease::extension_seconds;
 use crate::service::names::lease_reference;
@@ -32,10 +33,10 @@ const SECONDS_DEFAULT: u32 = 60;
 const DEPTH_MAX: u32 = 127;
 
 /// Extends a lease. A lease is never shortened.
-#[derive(JsonSchema)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ExtendRequest<'a> {
     /// The new duration, counted from now. The default is 60.
-    #[schemars(with = "Option<NumberOrDuration>")]
+    #[cfg_attr(test, schemars(with = "Option<NumberOrDuration>"))]
     seconds: Option<&'a Value>,
 }
 

@@ -21,8 +21,10 @@ use crate::service::error::CROSS_SHARD;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
+#[cfg(test)]
 use crate::service::headers::Headers;
 use crate::service::inflight::account::{grow, reserve};
+#[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::{
     Items, Text, charge_copies, envelope, given, parse, parse_borrowed, put_flag, put_json, put_number,
@@ -30,8 +32,10 @@ use crate::service::json::{
 };
 use crate::service::kv::KvOperation;
 use crate::service::names::{Reference, lease_reference};
+#[cfg(test)]
 use crate::service::positions::PositionOperation;
 use crate::service::push::{PushVerdict, verdict};
+#[cfg(test)]
 use crate::service::timers::TimerOperation;
 use crate::service::transaction::{TransactionBatch, TransactionReply, rollback_code};
 use crate::types::QUEUE_MODE_GROUP;

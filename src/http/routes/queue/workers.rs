@@ -1,6 +1,5 @@
 //! Requests about delivered messages that a worker has not started: permits, and the return of abandoned polls.
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::codec::response::{Reply, json_value};
@@ -29,7 +28,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// The decision on one message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StartPermit {
     /// False if the group is paused or at its rate limit, or the lease has ended.
     granted: bool,
@@ -38,7 +38,8 @@ struct StartPermit {
 }
 
 /// What was sent in response to the requests with one `pollId`.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct AbandonedPoll {
     leases: usize,
 }

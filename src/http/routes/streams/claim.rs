@@ -1,6 +1,5 @@
 //! `POST /streams/v1/claim`
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{UNKNOWN_QUERY, query_id};
@@ -44,7 +43,8 @@ envelope!(
 );
 
 /// The result of a claim.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamClaims<'a> {
     success: bool,
     /// The lease of all claimed partitions.
@@ -58,7 +58,8 @@ struct StreamClaims<'a> {
 }
 
 /// The result for one partition.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamClaim<'a> {
     partition_id: &'a str,
     partition: String,

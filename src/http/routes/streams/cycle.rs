@@ -1,6 +1,5 @@
 //! `POST /streams/v1/cycle`
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -13,7 +12,9 @@ use crate::service::batch::{Item, PushBatch};
 use crate::service::evidence::differing::differing;
 use crate::service::evidence::model::StepResult;
 use crate::service::evidence::steps::{EvidenceStep, requests, result};
-use crate::service::headers::{self, Headers};
+#[cfg(test)]
+use crate::service::headers::Headers;
+use crate::service::headers::{self};
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::uuid;
 use crate::service::push::{repeated, verdict};
@@ -117,7 +118,8 @@ envelope!(
 );
 
 /// The result of a cycle, whether it committed or not.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct CycleResponse<'a> {
     success: bool,
     query_id: String,
@@ -138,7 +140,8 @@ struct CycleResponse<'a> {
 }
 
 /// The result for one sink message.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct CyclePushResult<'a> {
     queue_name: &'a str,
@@ -150,7 +153,8 @@ struct CyclePushResult<'a> {
 }
 
 /// What happened to the source batch.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct CycleAckResult {
     success: bool,
     /// The number of completed messages.

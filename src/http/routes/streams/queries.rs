@@ -1,7 +1,6 @@
 //! Registers, lists, inspects and deletes queries.
 
 use hyper::StatusCode;
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{check_length, id_text, required};
@@ -73,7 +72,8 @@ parameters!(StreamFilter {
 });
 
 /// A successful registration.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamRegistered<'a> {
     success: bool,
     query_id: String,
@@ -89,7 +89,8 @@ struct StreamRegistered<'a> {
 }
 
 /// A registration that needs `reset`.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamConflict<'a> {
     success: bool,
     query_id: String,
@@ -99,7 +100,8 @@ struct StreamConflict<'a> {
 }
 
 /// A registered query.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct StreamSummary<'a> {
     name: &'a str,
@@ -112,7 +114,8 @@ struct StreamSummary<'a> {
 }
 
 /// A page of queries.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct StreamList<'a> {
     streams: Vec<StreamSummary<'a>>,
@@ -121,7 +124,8 @@ struct StreamList<'a> {
 }
 
 /// A query and the size of its state.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct StreamDetail<'a> {
     #[serde(flatten)]
@@ -133,7 +137,8 @@ struct StreamDetail<'a> {
 }
 
 /// The result of a deletion.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamDeleted {
     /// False if there was no such query.
     deleted: bool,

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -16,6 +15,7 @@ use crate::service::json::schema::ExactTimestamp;
 use crate::service::json::{Count, ITEM_BYTES, Items, Text, envelope, given, parse};
 use crate::service::streams::{ListPartitions, Row, Selection, cipher_id};
 use crate::service::{Error, Service};
+use crate::tasks;
 use crate::types::WallTime;
 
 /// Larger responses are rendered on a blocking thread.
@@ -78,7 +78,8 @@ envelope!(
 );
 
 /// State rows in key order.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamState<'a> {
     success: bool,
     rows: Vec<StreamRow<'a>>,
@@ -88,11 +89,12 @@ struct StreamState<'a> {
 }
 
 /// A state row.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamRow<'a> {
     key: Cow<'a, str>,
     /// Any JSON value.
-    #[schemars(with = "Value")]
+    #[cfg_attr(test, schemars(with = "Value"))]
     value: Box<RawValue>,
     /// Changes with every write. Send it as `expect` in a cycle.
     version: u64,
@@ -100,7 +102,8 @@ struct StreamRow<'a> {
 }
 
 /// A page of partitions, by id.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamPartitions<'a> {
     success: bool,
     partitions: Vec<StreamPartition<'a>>,
@@ -110,7 +113,8 @@ struct StreamPartitions<'a> {
 }
 
 /// A partition that has state.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 struct StreamPartition<'a> {
     partition_id: String,
     partition: &'a str,
@@ -188,7 +192,7 @@ async fn get(request: &mut Request) -> Reply {
     if bytes <= INLINE_BYTES {
         return respond();
     }
-    tokio::task::spawn_blocking(respond).await.map_err(|error| Error::internal(error.to_string()))?
+    tasks::spawn_blocking(respond).await.map_err(|error| Error::internal(error.to_string()))?
 }
 
 async fn partitions(request: &mut Request) -> Reply {

@@ -1,8 +1,6 @@
 //! Describes a requested change. Only names that the route documents are copied, and text only from listed fields, so
 //! that payloads, tokens and free text stay out of the log.
 
-use std::collections::BTreeMap;
-
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
@@ -12,6 +10,7 @@ use crate::http::codec::query::Query;
 use crate::http::routing::{Request, Route};
 use crate::service::error::clip;
 use crate::service::json::{Members, parse_borrowed, tree};
+use crate::sorted::SortedMap;
 
 /// Longer than any valid name.
 const MAX_TEXT_BYTES: usize = 512;
@@ -114,7 +113,7 @@ impl Change {
 
     /// One change per queue and consumer group.
     pub(super) fn of_positions(positions: &[Position]) -> impl Iterator<Item = Change> {
-        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+        let mut counts: SortedMap<_, usize> = SortedMap::new();
         positions
             .iter()
             .for_each(|position| *counts.entry((&position.queue, &position.group)).or_default() += 1);

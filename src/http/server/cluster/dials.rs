@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::sync::Mutex;
+use crate::tasks;
 
 const LIMIT_MIN: usize = 2;
 const LIMIT_MAX: usize = 64;
@@ -48,7 +49,7 @@ impl Turn {
         handshake: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let began = Instant::now();
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let result = handshake.await;
             self.finish(began.elapsed(), result.is_ok());
             result

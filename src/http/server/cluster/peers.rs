@@ -19,6 +19,7 @@ use crate::http::routing::{ApiError, Request};
 use crate::http::server::{Exchange, Responder, connection};
 use crate::http::wire::body::{Answer, discard};
 use crate::http::wire::conn::Conn;
+use crate::tasks;
 
 /// How long a request waits here while no leader serves. This node has often just been elected.
 const HOLD: Duration = Duration::from_millis(250);
@@ -37,12 +38,12 @@ impl Peers {
         let limits = Limits { idle_timeout_ms, ..limits };
         let permits = Arc::new(Semaphore::new(limits.connections as usize));
         let peers = Peers { permits: Arc::clone(&permits), connections: limits.connections };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while let Some(forward) = accepted.recv().await {
                 // Over the limit, the connection is closed before its handshake, and the other node dials again.
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
                 let responder = FromPeer(Arc::clone(&gateway));
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     if let Some(stream) = forward.accept().await {
                         let (_stop, stopping) = watch::channel(false);
                         connection(Box::new(stream), None, responder, limits, stopping).await;

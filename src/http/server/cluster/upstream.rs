@@ -24,6 +24,7 @@ use crate::cluster::socket::dial;
 use crate::cluster::tls::{PeerTls, Protocol};
 use crate::http::wire::conn::Conn;
 use crate::sync::Mutex;
+use crate::tasks;
 
 /// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
 pub(super) const IDLE: Duration = Duration::from_secs(15);
@@ -78,7 +79,7 @@ impl Upstream {
             is_retired: AtomicBool::new(false),
             abort: watch::Sender::new(false),
         });
-        tokio::spawn(close_unused(Arc::downgrade(&upstream)));
+        tasks::spawn(close_unused(Arc::downgrade(&upstream)));
         upstream
     }
 
@@ -137,7 +138,7 @@ impl Upstream {
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         self.opened.fetch_add(1, Ordering::Relaxed);
         let mut abort = self.abort.subscribe();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::select! {
                 biased;
                 ended = connection => debug!(?ended, "a connection to the leader ended"),
@@ -165,7 +166,7 @@ impl Upstream {
         self.idle.lock().clear();
         let is_handover = self.last_response.lock().is_some_and(|time| time.elapsed() < HANDOVER_SILENCE);
         let limit = if is_handover { HANDOVER_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while self.busy.load(Ordering::SeqCst) > 0 && self.will_respond(limit).await {
                 sleep(PROBE_INTERVAL).await;
             }

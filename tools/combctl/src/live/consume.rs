@@ -124,7 +124,8 @@ impl Receipt {
     /// Takes a receipt, or a line of `combctl pop --json`.
     fn decode(line: &str) -> Result<Receipt, Failure> {
         let message: Value = serde_json::from_str(line).unwrap_or_default();
-        let bytes = URL_SAFE_NO_PAD.decode(message["receipt"].as_str().or(message.as_str()).unwrap_or(line.trim()));
+        let bytes =
+            URL_SAFE_NO_PAD.decode(message["receipt"].as_str().or(message.as_str()).unwrap_or(line.trim()));
         let (shard, group, partition_id, lease_id, transaction_id) =
             bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
                 let start: String = line.chars().take(40).collect();
@@ -154,7 +155,9 @@ impl Pop {
                 }
             }
             if left.is_zero() {
-                warn("no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait");
+                warn(
+                    "no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait",
+                );
                 return Ok(false);
             }
         }
@@ -213,20 +216,27 @@ impl Pop {
     ) -> Result<bool, Failure> {
         let (mut lines, mut receipts) = (Lines::new(), Vec::new());
         for json in messages.iter().map(|message| message.get()) {
-            let Message { transaction_id, partition, partition_id, lease_id, offset, data } = serde_json::from_str(json)
-                .map_err(|error| Failure::Plain(format!("unexpected response to the pop: {error}")))?;
+            let Message { transaction_id, partition, partition_id, lease_id, offset, data } =
+                serde_json::from_str(json)
+                    .map_err(|error| Failure::Plain(format!("unexpected response to the pop: {error}")))?;
             let receipt = Receipt { shard, group: group.to_owned(), partition_id, lease_id, transaction_id };
             let line = match json.strip_prefix('{').filter(|_| session.output.is_json) {
                 _ if self.raw => print::one_line(data.get()),
                 Some(fields) => print::one_line(&format!("{{\"receipt\":\"{}\",{fields}", receipt.encode())),
-                None => format!("{partition}:{offset}  {}  {}", receipt.transaction_id, print::one_line(data.get())),
+                None => format!(
+                    "{partition}:{offset}  {}  {}",
+                    receipt.transaction_id,
+                    print::one_line(data.get())
+                ),
             };
             lines.put(&escape::text(&line)).map_err(unprinted)?;
             receipts.push(receipt);
         }
         lines.end().map_err(unprinted)?;
         if self.ack {
-            return Ok(acknowledge(&session.client, &receipts, Status::Completed, None)?.iter().all(has_succeeded));
+            return Ok(acknowledge(&session.client, &receipts, Status::Completed, None)?
+                .iter()
+                .all(has_succeeded));
         }
         if let Some(last) = receipts.last().filter(|_| self.raw || !session.output.is_json) {
             let all = if receipts.len() == 1 { "it" } else { "them all" };
@@ -262,10 +272,16 @@ fn acknowledge(
     for ((shard, group), items) in batches {
         let only = shards.first().filter(|_| shards.len() == 1);
         let client = shards.iter().find(|client| client.number() == shard).or(only).ok_or_else(|| {
-            Failure::Plain("this receipt names no shard of this deployment; use the --url and --shard of its pop".into())
+            Failure::Plain(
+                "this receipt names no shard of this deployment; use the --url and --shard of its pop".into(),
+            )
         })?;
         let body = json!({"consumerGroup": group, "acknowledgments": items});
-        results.extend_from_slice(rows(&client.change(Method::POST, &Route::api(&["ack", "batch"]), body)?));
+        results.extend_from_slice(rows(&client.change(
+            Method::POST,
+            &Route::api(&["ack", "batch"]),
+            body,
+        )?));
     }
     for result in &results {
         result["warning"].as_str().into_iter().for_each(warn);
@@ -279,7 +295,9 @@ fn acknowledge(
 impl Ack {
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
         if self.error.is_some() && self.status == Status::Completed {
-            return Err(Failure::Plain("--error describes a failure; add --status failed, retry or dlq".into()));
+            return Err(Failure::Plain(
+                "--error describes a failure; add --status failed, retry or dlq".into(),
+            ));
         }
         let input = match &self.receipts[..] {
             [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
@@ -290,7 +308,9 @@ impl Ack {
         let lines = input.lines().filter(|line| !line.trim().is_empty());
         let receipts = lines.map(Receipt::decode).collect::<Result<Vec<_>, _>>()?;
         if receipts.is_empty() {
-            return Err(Failure::Plain("there is nothing to acknowledge; pass a receipt from `combctl pop`".into()));
+            return Err(Failure::Plain(
+                "there is nothing to acknowledge; pass a receipt from `combctl pop`".into(),
+            ));
         }
         let results = acknowledge(client, &receipts, self.status, self.error.as_deref())?;
         let outcome = |result: &Value| match self.status {
@@ -301,7 +321,9 @@ impl Ack {
             Status::Completed => "completed",
             _ => "will be delivered again",
         };
-        let line = |result: &Value| format!("{}: {}\n", escape::text(text(&result["transactionId"])), outcome(result));
+        let line = |result: &Value| {
+            format!("{}: {}\n", escape::text(text(&result["transactionId"])), outcome(result))
+        };
         match output.is_json {
             true => output.json(&results.clone().into()),
             false => output.text(&results.iter().map(line).collect::<String>()),

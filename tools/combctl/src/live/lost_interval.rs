@@ -39,7 +39,9 @@ pub(super) fn describe(period: &Value) -> String {
         return String::new();
     }
     let doubt = match period["mayBeMove"] == true {
-        true => "\nthe copy counts as a move; if its original has run since, run `combctl contracts declare-restore`",
+        true => {
+            "\nthe copy counts as a move; if its original has run since, run `combctl contracts declare-restore`"
+        }
         false => "",
     };
     format!(

@@ -47,7 +47,9 @@ far below both, more or faster cores do.</p>
 pub(super) fn verified(Results { loads, curves, .. }: &Results<'_>) -> String {
     let counts = loads.iter().map(|load| load.verified).chain(curves.iter().map(|curve| curve.verified));
     let total = grouped(counts.sum::<u64>() as f64);
-    format!("all {total} confirmed messages arrived once and in order, with a SIGKILL and a restart after each load")
+    format!(
+        "all {total} confirmed messages arrived once and in order, with a SIGKILL and a restart after each load"
+    )
 }
 
 fn notices(results @ Results { warnings, failures, .. }: &Results<'_>) -> String {

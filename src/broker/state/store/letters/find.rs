@@ -1,7 +1,6 @@
 //! Finds and counts dead letters, stored or not. Counts and offsets need no read. To get a dead letter itself, a task
 //! first calls one of the `need` functions in the same step.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use smol_str::SmolStr;
@@ -12,6 +11,7 @@ use crate::broker::state::{DeadLetter, LetterKey, Queue, State};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::RowKey;
 use crate::format::table::summary::Pairs;
+use crate::sorted::{SharedSort as _, SortedSet};
 use crate::types::{DeadLetterId, Offset, PartitionId, WallTime};
 
 impl Letters {
@@ -117,7 +117,7 @@ impl State {
         let stored = self.store.letters.rows_at(partition, offset).map(|row| self.store.letters.in_row(row));
         let mut letters: Vec<_> =
             unstored.map(|(_, id)| self.letter_with_id(id)).chain(stored).flatten().collect();
-        letters.sort_unstable_by_key(|letter| letter.id);
+        letters.shared_sort_by_key(|letter| letter.id);
         letters.into_iter()
     }
 
@@ -148,7 +148,7 @@ impl State {
     }
 
     /// The offsets in a range that have a dead letter.
-    pub(in crate::broker) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> BTreeSet<Offset> {
+    pub(in crate::broker) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> SortedSet<Offset> {
         let stored = self.store.letters.of_partition(id).iter().flat_map(|pairs| pairs.offsets_in(&range));
 
         self.unstored_in(id, &range).map(|(offset, _)| offset).chain(stored).collect()

@@ -10,7 +10,7 @@
 mod find;
 mod flush;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 
 use hashbrown::HashMap;
@@ -23,6 +23,7 @@ use crate::engine::machine::Impossible;
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::{END, LetterRow, RowKey};
 use crate::format::table::summary::{LetterSummary, Pairs};
+use crate::sorted::SortedMap;
 use crate::types::{DeadLetterId, GroupId, LogTime, PartitionId, QueueId, WallTime};
 
 /// The cache holds no more than this, apart from what tasks have pinned.
@@ -49,9 +50,9 @@ pub(in crate::broker) struct Letters {
     pub(super) summary: LetterSummary,
     /// Their offsets in the partitions that they came from. A partition needs more than one `Pairs` if its messages
     /// failed out of order or in several groups.
-    origins: BTreeMap<PartitionId, Vec<Pairs>>,
+    origins: SortedMap<PartitionId, Vec<Pairs>>,
     pub(in crate::broker::state) origin_bytes: u64,
-    cache: BTreeMap<RowKey, Cached>,
+    cache: SortedMap<RowKey, Cached>,
     cached_ids: HashMap<DeadLetterId, RowKey>,
     /// Candidates for eviction, oldest first.
     queued: VecDeque<RowKey>,

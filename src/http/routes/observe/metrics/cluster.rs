@@ -1,19 +1,18 @@
 //! Metrics of a cluster node.
 
-use std::collections::BTreeMap;
-
 use super::page::{Page, by};
 use crate::cluster::Cluster;
 use crate::format::FORMAT_VERSION;
 use crate::http::routes::cluster::{is_healthy, role_name};
 use crate::replication::{ClusterStatus, MemberStatus, Role};
+use crate::sorted::SortedMap;
 
 fn flag(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
 /// One value for each address, which two members share while one replaces the other.
-fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) -> BTreeMap<&str, T> {
+fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) -> SortedMap<&str, T> {
     status.members.iter().filter_map(|member| Some((&*member.address, value(member)?))).collect()
 }
 
@@ -34,7 +33,7 @@ fn write_health(page: &mut Page, status: &ClusterStatus) {
         "Free space on each member's disk.",
         by("member", per_member(status, |member| Some(member.free_bytes? as f64))),
     );
-    let mut versions: BTreeMap<&str, f64> = BTreeMap::new();
+    let mut versions: SortedMap<&str, f64> = SortedMap::new();
     for version in status.members.iter().filter_map(|member| member.version.as_deref()) {
         *versions.entry(version).or_default() += 1.0;
     }

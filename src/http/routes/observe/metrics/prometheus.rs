@@ -25,6 +25,8 @@ use crate::meters::{Event, Meters, QueueMeter};
 use crate::service::evidence::lookup::Standing;
 use crate::service::queues::{Counts, FullSurvey, QueueRow, Survey};
 use crate::service::{Phase, scrapes};
+use crate::sorted::SharedSort as _;
+use crate::tasks;
 use crate::types::WallTime;
 
 /// What is shown of single queues on request: family, help, events.
@@ -81,7 +83,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
     // Before storage is asked: it answers with the next group commit, when little is left unanswered.
     let unanswered = app.meters().unanswered.get();
     let stored = scrapes::count(&app, &app.scrapes, &app.surveys, scrapes::Effort::Scrape).await;
-    let text = tokio::task::spawn_blocking(move || {
+    let text = tasks::spawn_blocking(move || {
         let mut page = Page::default();
         process(&mut page, &app);
         counted(&mut page, app.meters());
@@ -381,7 +383,7 @@ fn recent(page: &mut Page, history: &mut History, most: usize) {
 /// The things for which a number is above 0, at most so many, those with the largest first.
 fn largest<T>(all: &[T], most: usize, number: impl Fn(&T) -> u64) -> Vec<&T> {
     let mut some: Vec<&T> = all.iter().filter(|thing| number(thing) > 0).collect();
-    some.sort_by_key(|thing| std::cmp::Reverse(number(thing)));
+    some.shared_sort_by_key(|thing| std::cmp::Reverse(number(thing)));
     some.truncate(most);
     some
 }

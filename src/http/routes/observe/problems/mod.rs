@@ -7,7 +7,6 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 
 pub(crate) use self::watch::watch;
@@ -16,6 +15,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Placement, Request, Route, Scope};
 use crate::problems::{Code, List, Problem};
 use crate::service::scrapes::{self, Counted, Effort};
+use crate::tasks;
 
 /// How long `/health` waits for the storage thread.
 const PROBE_WAIT: Duration = Duration::from_millis(100);
@@ -36,7 +36,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// What needs attention.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ProblemList {
     /// Most severe first, and at most 100 for each code.
@@ -89,7 +90,7 @@ pub(super) fn list(app: &App, counted: Option<&Counted>) -> List {
 pub(super) async fn for_probe(app: &Arc<App>) -> Vec<Problem> {
     if app.check_ready().is_ok() && app.queue_problems.begin_refresh() {
         let app = Arc::clone(app);
-        let refresh = tokio::spawn(async move {
+        let refresh = tasks::spawn(async move {
             if let Some(counted) = scrapes::count(&app, &app.scrapes, &app.surveys, Effort::Probe).await {
                 app.queue_problems.store(queues::list(&app, &counted));
             }

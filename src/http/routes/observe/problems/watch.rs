@@ -7,6 +7,7 @@ use crate::http::routing::audit::log::AuditLog;
 use crate::io::inventory::disk_space;
 use crate::memory::mib;
 use crate::problems::Code;
+use crate::tasks;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -35,7 +36,7 @@ pub(crate) async fn watch(app: &App) {
 
 async fn check_disk(app: &App) {
     let (data, reserve) = (app.config.data.clone(), app.config.log.reserve_bytes);
-    let Ok(Ok((free, total))) = tokio::task::spawn_blocking(move || disk_space(&data)).await else { return };
+    let Ok(Ok((free, total))) = tasks::spawn_blocking(move || disk_space(&data)).await else { return };
     if free < reserve.saturating_mul(2).max(LOW_BYTES_MAX.min(total / 10)) {
         let cause =
             format!("the disk has {} free, and pushes are rejected below {}", mib(free), mib(reserve));

@@ -52,6 +52,9 @@ async fn the_help_leads_with_the_everyday_commands_and_lists_all_others() {
     let help = cli.text("--help");
     let everyday = help.split_once("Everyday commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
     assert!(everyday.lines().count() == 12 && everyday.contains("\n  pop "), "{help}");
-    assert!(["kv", "salvage", "token", "--url"].iter().all(|name| help.contains(&format!("  {name} "))), "{help}");
+    assert!(
+        ["kv", "salvage", "token", "--url"].iter().all(|name| help.contains(&format!("  {name} "))),
+        "{help}"
+    );
     cli.fails("pek", 2, "peek");
 }

@@ -4,10 +4,11 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{forbid_empty, normalize};
+use super::document::{forbid_empty, normalize};
 use crate::http::codec::query::Query;
 use crate::http::routing::{Route, Strictness};
-use crate::service::json::schema::{forbid_null, to_value};
+use crate::service::json::properties::forbid_null;
+use crate::service::json::schema::to_value;
 
 #[derive(Serialize)]
 struct Parameter<'a> {

@@ -1,12 +1,33 @@
-//! Every route is fully declared.
+//! Every route is fully declared, and the embedded document is current.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+mod document;
+mod parameters;
 
 use std::collections::BTreeSet;
 
+use self::document::{Schemas, TAGS, document, in_lines};
 use super::*;
 use crate::http::codec::query::Query;
 use crate::http::routes::ROUTER;
 use crate::http::routing::Strictness;
+
+#[test]
+fn the_embedded_document_is_current() {
+    let current = in_lines(&document(ROUTER.routes()), 3) + "\n";
+    if std::env::var_os("UPDATE_OPENAPI").is_some() {
+        std::fs::write(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/src/http/routing/openapi/openapi.json"),
+            &current,
+        )
+        .unwrap();
+    } else {
+        assert!(
+            DOCUMENT == current,
+            "run `UPDATE_OPENAPI=1 cargo test --workspace --lib openapi`, and commit the result"
+        );
+    }
+}
 
 #[test]
 fn every_route_declares_its_types() {

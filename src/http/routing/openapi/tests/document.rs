@@ -1,0 +1,233 @@
+//! Derives the document from the routes.
+
+use std::collections::BTreeMap;
+
+use schemars::generate::SchemaSettings;
+use schemars::transform::{RecursiveTransform, Transform};
+use schemars::{Schema, SchemaGenerator, json_schema};
+use serde_json::{Map, Value, json};
+
+use super::parameters;
+use crate::http::model::error::ErrorResponse;
+use crate::http::routing::{Level, Route};
+use crate::service::json::properties::forbid_null;
+
+const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, transactions and evidence of effects. \
+    A bearer token is needed only if authentication is on. Responses may gain fields in later versions. \
+    The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.";
+
+pub(super) const TAGS: &[(&str, &str)] = &[
+    ("queue", "Produce and consume messages."),
+    ("admin", "Manage queues, consumer groups and dead letters."),
+    ("evidence", "Contracts, operations and their steps."),
+    ("kv", "Key-value state."),
+    ("timers", "Messages that are appended after a delay."),
+    ("schedules", "Messages that are appended at recurring times."),
+    ("ephemeral", "Queues that keep their messages only in memory."),
+    ("locks", "Locks and semaphores."),
+    ("streams", "Stream queries, their state and cycles."),
+    ("monitoring", "Health, metrics and traces."),
+    ("cluster", "The state and the members of a cluster."),
+    ("shards", "The map of a sharded deployment."),
+    ("auth", "The caller's identity."),
+    ("console", "The queries of the web console."),
+    ("meta", "The API description."),
+];
+
+/// The errors of any route: status, component name and description.
+const ERRORS: [(u16, &str, &str); 12] = [
+    (400, "BadRequest", "The request is invalid. Nothing was changed."),
+    (401, "Unauthorized", "The token is missing or invalid."),
+    (403, "Forbidden", "The caller or its browser origin lacks permission, or a memory limit is reached."),
+    (404, "NotFound", "The named object does not exist."),
+    (409, "Conflict", "The state forbids this. A reported result may still be recorded: read the operation."),
+    (413, "TooLarge", "A name, message or body exceeds a size limit."),
+    (
+        421,
+        "WrongShard",
+        "Another shard owns a name, or the client expects another shard or map. Nothing was changed.",
+    ),
+    (429, "Overloaded", "Backpressure. Retry after the time in `Retry-After`."),
+    (431, "HeadersTooLarge", "The URL or the headers are too large."),
+    (500, "InternalError", "Stored data is unreadable, or the broker has a bug."),
+    (503, "Unavailable", "Retry later. After `timeout` or `outcome_unknown`, the change may be durable."),
+    (507, "StorageFull", "The disk is full."),
+];
+
+/// The further errors of a route that reads a body.
+const BODY_ERRORS: [(u16, &str, &str); 3] = [
+    (408, "BodyTimeout", "The body stopped arriving."),
+    (415, "UnsupportedEncoding", "The body has a `Content-Encoding`."),
+    (
+        422,
+        "Unprocessable",
+        "A contract, an evidence value or a name in a spread queue is well formed but not allowed.",
+    ),
+];
+
+/// Requests and responses need separate generators: an `Option` may be omitted in one and is null in the other.
+pub(super) struct Schemas {
+    pub(super) requests: SchemaGenerator,
+    pub(super) responses: SchemaGenerator,
+}
+
+impl Schemas {
+    pub(super) fn new() -> Schemas {
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = "/components/schemas".into())
+            .with_transform(RecursiveTransform(normalize));
+        Schemas {
+            requests: settings.clone().into_generator(),
+            responses: settings.for_serialize().into_generator(),
+        }
+    }
+
+    pub(super) fn operation(&mut self, route: &Route) -> Map<String, Value> {
+        let is_public = route.level == Level::Public;
+        let fields = [
+            ("operationId", route.signature.id.into()),
+            ("tags", json!([route.signature.tag])),
+            ("summary", route.signature.summary.into()),
+            (
+                "description",
+                format!("{}. Access level: {}.", route.signature.summary, route.level.name()).into(),
+            ),
+            ("parameters", parameters::of(route, &mut self.requests).into()),
+            ("responses", self.responses(route).into()),
+            (
+                "security",
+                if is_public && route.path != "/auth/me" { json!([]) } else { json!([{"bearer": []}, {}]) },
+            ),
+            ("x-comb-level", route.level.name().into()),
+            ("x-comb-scope", if is_public { json!("public") } else { json!(route.scope) }),
+        ];
+        let body = self.request_body(route).map(|body| ("requestBody", body));
+        fields.into_iter().chain(body).map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    fn request_body(&mut self, route: &Route) -> Option<Value> {
+        let mut schema = route.signature.body?(&mut self.requests);
+        let example: Value = serde_json::from_str(route.example_body).ok()?;
+        if let Some(required) = route.signature.required_fields {
+            let fields = schema.get_mut("properties")?.as_object_mut()?;
+            fields.retain(|name, _| example.get(name).is_some());
+            for name in required {
+                let field = fields.get_mut(*name)?.as_object_mut()?;
+                forbid_null(field);
+                forbid_empty(field);
+            }
+            schema.insert("required".to_owned(), required.into());
+            schema.remove("description");
+            schema.insert("additionalProperties".to_owned(), false.into());
+            RecursiveTransform(normalize).transform(&mut schema);
+        }
+        let content = json!({"application/json": {"schema": schema, "example": example}});
+        Some(json!({"required": route.signature.is_body_required, "content": content}))
+    }
+
+    fn responses(&mut self, route: &Route) -> Map<String, Value> {
+        let errors = ERRORS.iter().chain(BODY_ERRORS.iter().filter(|_| route.method != "GET"));
+        let mut responses: Map<_, _> = errors
+            .map(|(status, name, _)| {
+                (status.to_string(), json!({"$ref": format!("#/components/responses/{name}")}))
+            })
+            .collect();
+        for outcome in &route.signature.responses {
+            let mut response = Map::from_iter([("description".to_owned(), outcome.description.into())]);
+            if let Some(body) = outcome.body {
+                let mut schema = body(&mut self.responses);
+                if !outcome.status.is_success() {
+                    schema =
+                        json_schema!({"anyOf": [schema, self.responses.subschema_for::<ErrorResponse>()]});
+                }
+                response.insert("content".to_owned(), json!({"application/json": {"schema": schema}}));
+            }
+            responses.insert(outcome.status.as_str().to_owned(), response.into());
+        }
+        if let Some(media_type) = route.signature.media_type {
+            let success =
+                responses.entry("200").or_insert_with(|| json!({"description": "Success.", "content": {}}));
+            if let Some(Value::Object(content)) = success.get_mut("content") {
+                let media = if media_type.starts_with("text/") {
+                    json!({"schema": {"type": "string"}})
+                } else {
+                    json!({})
+                };
+                content.insert(media_type.to_owned(), media);
+            }
+        }
+        responses
+    }
+
+    fn components(mut self) -> Value {
+        let content =
+            json!({"application/json": {"schema": self.responses.subschema_for::<ErrorResponse>()}});
+        let retry =
+            json!({"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}});
+        let errors = ERRORS.iter().chain(&BODY_ERRORS).map(|(status, name, description)| {
+            let headers = if matches!(status, 429 | 503) { retry.clone() } else { json!({}) };
+            (name, json!({"description": description, "headers": headers, "content": content}))
+        });
+        let mut schemas = self.requests.take_definitions(true);
+        schemas.append(&mut self.responses.take_definitions(true));
+        json!({
+            "schemas": schemas,
+            "responses": errors.collect::<BTreeMap<_, _>>(),
+            "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
+        })
+    }
+}
+
+pub(super) fn forbid_empty(schema: &mut Map<String, Value>) {
+    if schema.get("type").is_some_and(|kind| kind == "string") {
+        schema.insert("minLength".to_owned(), 1.into());
+    }
+}
+
+/// Rewrites what client generators do not understand: `true` for any value, and Rust's integer formats.
+pub(super) fn normalize(schema: &mut Schema) {
+    if schema.as_bool() == Some(false) {
+        return;
+    }
+    let schema = schema.ensure_object();
+    if schema.get("format").is_some_and(|format| format == "uint32") {
+        schema.entry("maximum").or_insert(u32::MAX.into());
+    }
+    if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
+        schema.insert("format".to_owned(), "int64".into());
+    }
+    let is_nullable =
+        schema.get("type").and_then(Value::as_array).is_some_and(|types| types.contains(&"null".into()));
+    if let Some(Value::Array(values)) = schema.get_mut("enum")
+        && is_nullable
+        && !values.contains(&Value::Null)
+    {
+        values.push(Value::Null);
+    }
+}
+
+pub(super) fn document(routes: &[Route]) -> Value {
+    let mut schemas = Schemas::new();
+    let mut paths: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for route in routes {
+        paths
+            .entry(route.path.replace("{*", "{"))
+            .or_default()
+            .insert(route.method.to_ascii_lowercase(), schemas.operation(route));
+    }
+    let license = json!({"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")});
+    json!({
+        "openapi": "3.1.0",
+        "info": {"title": "Comb", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION, "license": license},
+        "tags": TAGS.iter().map(|(name, description)| json!({"name": name, "description": description})).collect::<Value>(),
+        "paths": paths,
+        "components": schemas.components(),
+    })
+}
+
+/// Compact JSON, with a line for each member of the objects down to this depth. A diff then shows which route or schema changed.
+pub(super) fn in_lines(value: &Value, depth: u8) -> String {
+    let Some(members) = value.as_object().filter(|_| depth > 0) else { return value.to_string() };
+    let line = |(name, value): (&String, &Value)| format!("{}:{}", json!(name), in_lines(value, depth - 1));
+    format!("{{\n{}\n}}", members.iter().map(line).collect::<Vec<_>>().join(",\n"))
+}
