@@ -23,10 +23,12 @@ const HEADINGS: &[(&str, &[&str])] = &[
     ("Metrics and traces", &["metrics.", "limits.trace", "log.trace_"]),
 ];
 
-/// The settings that lead the help although a heading matches them, with a text that fits on one line.
+/// The settings that lead the help even if a heading matches them, with a text that fits on one line.
 const EVERYDAY: &[(&str, &str)] = &[
+    ("data", "Data directory [default: ./data]"),
+    ("bind", "Address to listen on [default: 127.0.0.1]"),
     ("memory.limit", "Memory that the daemon may use"),
-    ("archive.url", "Copy all commits to S3 or a directory"),
+    ("archive.url", "Archive in S3 or a path"),
     ("auth.secret_file", "Require tokens signed with this secret"),
     ("tls.cert_file", "PEM certificate chain; enables HTTPS"),
     ("tls.key_file", "PEM private key of that certificate"),
