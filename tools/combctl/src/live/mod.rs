@@ -85,7 +85,7 @@ Examples:
     ///
     /// Until `combctl ack` or the end of the lease, no other worker of the group receives its partition.
     #[command(after_help = "\
-Exit status: 0 a message, 1 none is ready or --ack was rejected.
+Exit status: 0 a message, 1 none is ready.
 
 Examples:
   combctl pop orders --ack
@@ -94,7 +94,7 @@ Examples:
     Pop(consume::Pop),
     /// Complete, fail or retry a message that `pop` has taken.
     #[command(after_help = "\
-Exit status: 0 success, 1 an ack was rejected, as it is after the lease has ended.
+Exit status: 0 success, 1 there is no receipt, or an ack was rejected, as it is after the lease has ended.
 
 Examples:
   combctl ack RECEIPT

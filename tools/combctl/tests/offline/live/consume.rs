@@ -10,12 +10,12 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     let (_daemon, lane) = small("popped");
     let cli = Cli::of(&lane);
     cli.fails("pop Q", 3, "popped");
-    cli.feed("push Q --file -", "{\"total\":19.990}\n2\n3\n4\n", 0);
+    cli.feed("push Q --file -", "{\"total\":19.990}\n2\n1e400\n4\n", 0);
     let first = cli.feed("pop Q", "", 0);
     assert!(first.out.ends_with("  {\"total\":19.990}\n"), "{first:?}");
     cli.fails("pop Q", 1, "lease");
     let receipt = first.error.trim().rsplit(' ').next().unwrap();
-    assert!(cli.text(&format!("ack {receipt} --status retry")).contains("delivered again"));
+    assert!(cli.text(&format!("ack {receipt} --status retry")).ends_with(": returned\n"));
     let again = cli.text("pop Q --json");
     cli.fails(&format!("ack {receipt}"), 1, "rejected");
     assert!(cli.feed("ack", &again, 0).out.ends_with(": completed\n"));
@@ -24,10 +24,14 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     assert!(cli.feed("ack - --error declined", &second, 2).error.contains("--status"));
     assert!(cli.feed("ack - --status dlq --error declined", &second, 0).out.contains("dead letter"));
     assert!(cli.text("dlq list Q").contains("declined"));
-    assert_eq!(cli.text("pop Q --batch 9 --ack --raw"), "3\n4\n");
+    let odd = cli.text("pop Q --json").replace(",\"", ",\n  \"");
+    assert!(odd.contains("1e400") && cli.feed("ack", &odd, 0).out.ends_with(": completed\n"));
+    let (_, closed) = std::io::pipe().unwrap();
+    assert_eq!(cli.command("pop Q --ack").stdout(closed).output().unwrap().status.code(), Some(2));
+    assert_eq!(cli.text("pop Q --ack --raw"), "4\n");
     cli.fails("pop Q --wait 10ms", 1, "no message");
     cli.fails("ack order-1", 2, "not a receipt");
-    cli.fails("ack", 2, "nothing to acknowledge");
+    cli.fails("ack", 1, "nothing to acknowledge");
 }
 
 #[tokio::test]
@@ -43,6 +47,8 @@ async fn a_pop_creates_a_group_only_on_request() {
     assert!(!names.contains(&json!("__QUEUE_MODE__")), "{names:?}");
     cli.text("push Q 2");
     assert_eq!(cli.text("pop Q --group late --ack --raw"), "2\n");
+    cli.text("contracts set Q billing");
+    cli.fails("pop Q --group billing", 2, "has a contract");
 }
 
 #[tokio::test]
