@@ -251,11 +251,23 @@ where
     let _duties = Duties::start(&settings, &handle, answers);
     archive::start_tiering(&settings, archive.as_ref().map(|(_, options)| options), &status);
     let archiver = archive.map(|(_pin, options)| archive::start(&options, &status));
+    if copy.is_some() && archiver.is_some() {
+        warn!(
+            "the data directory is a copy, and may share its archive with the original; if that is still in use, stop this daemon \
+             and give it a new archive.url, because the first of the two to change its data keeps the archive"
+        );
+    }
     // This fails only if storage has failed, which ends the daemon below. The next start then reports the copy.
     let _ = origin::settle(&handle, &settings.config.data, copy).await;
     let _renewal = Renewal::start(&settings.config.data);
     if archiver.is_some() && status.has_contracts() {
         let _ = tokio::time::timeout(ARCHIVE_WAIT, origin::follow_archive(&handle, false)).await;
+        if !origin::is_archive_compared(&status) {
+            warn!(
+                "the archive cannot show yet whether this data is old, and work continues meanwhile; if it was rolled back, run \
+                 `combctl contracts declare-restore` before you start the workers"
+            );
+        }
     }
     app.ready(handle);
     if settings.encryption_key_file().is_some() {

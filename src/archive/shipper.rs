@@ -12,6 +12,7 @@ use super::object::{self, Entry, PROBE, fingerprint};
 use super::snapshots::readable;
 use super::store::Store;
 use super::tail::{LogFiles, Position, is_lost};
+use crate::broker::evidence::lost_interval::period::ArchiveLoss;
 use crate::broker::runtime::origin::ArchiveComparison;
 use crate::engine::export::Pin;
 use crate::format::file_header::FileKind;
@@ -19,7 +20,7 @@ use crate::io::background::write_hint;
 use crate::io::entropy;
 use crate::meters::archive::Problem;
 use crate::problems::Code;
-use crate::types::Seq;
+use crate::types::{Seq, WallTime};
 
 /// How often the end of the archive is compared with this writer's last object.
 const CHECK_INTERVAL_US: u64 = 10_000_000;
@@ -81,7 +82,12 @@ impl<'a> Shipper<'a> {
         while !control.is_stopped {
             let began_us = shared.clock.boot_us();
             let result = self.connect(&mut store).and_then(|store| self.step(store));
-            self.note_comparison(ArchiveComparison::NoLoss);
+            let is_unread = self.end.is_none() && matches!(result, Err(Failure::Archive(_)));
+            self.note_comparison(if is_unread {
+                ArchiveComparison::Failed
+            } else {
+                ArchiveComparison::NoLoss
+            });
             self.note_progress();
             let pause = match result {
                 Ok(has_more) => {
@@ -257,14 +263,12 @@ impl<'a> Shipper<'a> {
         };
         if head.log != fingerprint(self.files.log) {
             // A log that was created at this start has taken the place of that one, as it does if a mount is missing.
-            if self.shared.status.positions().0 == 1 {
-                self.note_loss();
-            }
+            self.note_loss(&head, self.shared.status.positions().0 > 1);
             let cause = "the archive belongs to another log, such as the source of a restore";
             return Err(Failure::Diverged(cause.to_owned()));
         }
         if head.last_seq > self.shared.status.positions().2 {
-            self.note_loss();
+            self.note_loss(&head, false);
         }
         let is_ahead = || head.last_seq > self.shared.watermark().0;
         if is_ahead() {
@@ -286,7 +290,7 @@ impl<'a> Shipper<'a> {
             // The node ran without the archive for so long that the histories cannot be compared.
             None if is_inherited && !self.shared.options.has_conflict_hint() => next,
             _ => {
-                self.note_loss();
+                self.note_loss(&head, false);
                 let cause =
                     format!("another daemon has archived a different history up to seq {}", head.last_seq);
                 return Err(Failure::Diverged(cause));
@@ -299,14 +303,17 @@ impl<'a> Shipper<'a> {
         self.write_gap(store, Some(&head), next, lineage)
     }
 
-    /// Reports that the archive has commits of this log that the node lacks.
+    /// Reports that the archive has commits that the node lacks.
     ///
-    /// If this node has continued the archive, or has recorded the conflict before, those commits are from a copy that runs
-    /// beside it. The node has then not gone back in time.
-    fn note_loss(&self) {
-        if self.end.is_none() && !self.shared.options.has_conflict_hint() {
-            let url = self.shared.options.location.to_string();
-            self.note_comparison(ArchiveComparison::Loss(xxh3_64(url.as_bytes()) | 1));
+    /// If this node has continued the archive, those commits are from a copy that runs beside it, and the node has not gone back
+    /// in time. If it has recorded the conflict before, either of the two can be the copy.
+    fn note_loss(&self, head: &Entry, may_be_of_clone: bool) {
+        if self.end.is_none() {
+            self.note_comparison(ArchiveComparison::Loss(ArchiveLoss {
+                url: xxh3_64(self.shared.options.location.to_string().as_bytes()) | 1,
+                uploaded: WallTime(head.time_us),
+                may_be_of_clone: may_be_of_clone || self.shared.options.has_conflict_hint(),
+            }));
         }
     }
 

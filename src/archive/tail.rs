@@ -12,6 +12,7 @@ use crate::engine::Layout;
 use crate::engine::export::{Pins, invalid, open_walk};
 use crate::engine::rebuild::{Group, Messages};
 use crate::format::attribute::lost_interval::records_loss;
+use crate::format::attribute::steady_clock::SteadyAnchor;
 use crate::format::attribute::timeline::Timeline;
 use crate::format::delta::Deltas;
 use crate::format::file_header::FileKind;
@@ -59,7 +60,10 @@ impl Commit {
     /// Whether it records nothing but the time, as every read in a cluster does, or a lost interval, which a restore records
     /// anyway. A copy records one at its start, and must not take the archive from its original by that alone.
     fn is_empty(&self) -> bool {
-        let is_needless = |record| matches!(record, Ok(Record::Attribute(it)) if it.value::<Timeline>().is_some() || records_loss(&it));
+        let is_needless = |record| {
+            let Ok(Record::Attribute(it)) = record else { return false };
+            it.value::<Timeline>().is_some() || it.value::<SteadyAnchor>().is_some() || records_loss(&it)
+        };
         self.messages.is_none() && Deltas::new(&self.records).records().all(is_needless)
     }
 

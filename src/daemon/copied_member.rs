@@ -36,6 +36,12 @@ impl CopiedMember {
     /// Call it before the directory is opened.
     pub(super) fn inspect(data: PathBuf) -> CopiedMember {
         let loss = origin::inspect(&data);
+        if loss.is_some() {
+            tracing::warn!(
+                "this member's data directory is a copy, so its vote can elect a leader that lacks confirmed writes. Unless a \
+                 majority of the members still has its own data, run `combctl contracts declare-restore` before you start the workers"
+            );
+        }
         CopiedMember { loss, data, is_settled: Arc::default(), following: None, renewal: OnceLock::new() }
     }
 

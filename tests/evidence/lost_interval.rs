@@ -154,6 +154,7 @@ async fn a_contract_that_the_log_has_never_seen_holds_the_earlier_messages() {
     let added = Desk { lane: desk.lane.group("added") };
     desk.push("old", json!(1)).await;
     declare(&desk).await;
+    desk.reserve().await;
     desk.push("new", json!(1)).await;
     let response = added.put_contract(&contract(json!({}))).await.json();
     assert!(response["warnings"].to_string().contains("contracts release"), "{response}");
@@ -255,12 +256,15 @@ async fn what_a_repeated_step_pushes_is_held_because_it_may_have_been_cancelled(
     let found = charges.taken(new.id(), "found", &json!({"resultId": "ch_2", "reconciler": "on-call"})).await;
     assert_eq!((text(&found, "state"), &found["stepInDoubt"]), ("effect_confirmed", &Value::Null));
     let payouts = Desk::on(daemon, "payouts", json!({})).await;
+    release(&charges).await;
     for desk in [payouts, charges.partition("next")] {
         let item = |id: &str, headers: Value| json!({"queue": desk.lane.queue, "partition": desk.lane.partition, "transactionId": id, "payload": 1, "headers": headers});
         let items = [item("new", json!({})), item("again", json!({"comb-in-doubt": "step"}))];
         assert_eq!(desk.lane.api.post("/api/v1/push", &json!({"items": items})).await.status, 201);
         let jobs = desk.reserve_all(2).await;
         assert_eq!([jobs[0].state(), jobs[1].state()], ["reserved", "effect_indeterminate"]);
+        assert_eq!(desk.contract().await["heldOperations"], 1);
+        assert_eq!(release(&desk).await, 1);
     }
 }
 
@@ -290,4 +294,38 @@ async fn messages_that_leave_without_a_delivery_are_no_longer_counted() {
     let seek = json!({"toEnd": true, "skip": true});
     api.ask(&format!("/api/v1/consumer-groups/{group}/queues/{queue}/seek"), &seek).await;
     assert_eq!(desk.contract().await["undeliveredInDoubt"], 0);
+}
+
+#[tokio::test]
+async fn new_work_is_held_while_its_group_may_be_the_result_of_a_lost_rename() {
+    let (_daemon, desk) = isolated(json!({})).await;
+    declare(&desk).await;
+    let renamed = Desk { lane: desk.lane.group("renamed") };
+    let response = renamed.put_contract(&contract(json!({}))).await.json();
+    assert!(response["warnings"].to_string().contains("lost rename"), "{response}");
+    assert_eq!(order(&renamed, "resent").await.1.operation["state"], "effect_indeterminate");
+    assert_eq!(get(&desk, "lost-interval").await["groups"][1]["mayBeRenamedFrom"], desk.lane.group);
+    desk.partition("resent").reserve().await;
+    assert!(order(&renamed, "new").await.1.is_owned());
+}
+
+#[tokio::test]
+async fn a_contract_that_skips_the_pushes_since_a_restore_warns() {
+    let (daemon, desk) = isolated(json!({})).await;
+    declare(&desk).await;
+    let later = Desk { lane: Lane::on(daemon, "replayed") };
+    later.push("order-1", json!(1)).await;
+    let response = later.put_contract(&contract(json!({"start": "new"}))).await.json();
+    assert!(response["warnings"].to_string().contains("groups seek"), "{response}");
+}
+
+#[tokio::test]
+async fn the_failure_step_of_held_work_is_looked_up_even_if_the_period_was_ended() {
+    let (_daemon, desk) = isolated(json!({"failureStep": "required"})).await;
+    desk.push("order-1", json!(1)).await;
+    declare(&desk).await;
+    let held = desk.reserve().await;
+    assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], true);
+    desk.taken(held.id(), "terminate", &decision()).await;
+    assert!(get(&desk, "lost-interval").await["lookupPeriod"].is_object());
 }

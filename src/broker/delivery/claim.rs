@@ -120,6 +120,7 @@ impl Dispatcher {
     ) -> Result<(PopReply, Vec<Lookup>), Stop> {
         let groups = groups.map_or_else(|| self.groups_of(cx, keeper, pop), Ok)?;
         self.controls.note_pop(cx, pop, &groups);
+        groups.iter().for_each(|(_, group)| keeper.note_pop(cx.state, *group));
         let conflation = conflation_of(cx.state, pop, &groups);
         if pop.auto_ack
             && let Some(refusal) = refuse_commit(cx.state, &groups)

@@ -174,7 +174,13 @@ impl EvidenceKeeper {
                 && waiting::is_counted(cx.state, group, message)?;
             // A listed message can be in doubt too, if a new version of the contract has put its group in doubt.
             if (at.is_none() && check_unlisted(cx, &mut operation, message))
-                || doubt_if_restored(cx, &mut operation, message, details.is_pushed_again && at.is_none())?
+                || doubt_if_restored(
+                    cx,
+                    &mut operation,
+                    message,
+                    at.is_none()
+                        && (details.is_pushed_again || self.possible_predecessor(cx.state, group).is_some()),
+                )?
             {
                 seen.is_owner = None;
             }

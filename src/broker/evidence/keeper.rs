@@ -10,7 +10,7 @@ use super::pace::Pace;
 use super::tokens::RecentTokens;
 use crate::broker::state::cursors::CursorKey;
 use crate::format::attribute::lost_interval::Run;
-use crate::types::{Offset, OperationId, WallTime};
+use crate::types::{GroupId, Offset, OperationId, WallTime};
 
 /// Steps end their turn, and let others go first, when their operations have so many messages together.
 pub(super) const MESSAGES_PER_TURN: usize = 1000;
@@ -38,6 +38,8 @@ pub(crate) struct EvidenceKeeper {
     pub(in crate::broker) run: Option<Run>,
     /// The log lists its runs, and this one has to be added even if no worker asks for a position.
     pub(super) is_run_unlisted: bool,
+    /// The unreleased groups that have popped in this run.
+    pub(super) read_since_loss: HashSet<GroupId>,
     /// See `holding::has_uncounted_marks`.
     pub(super) has_uncounted_marks: bool,
 }

@@ -31,7 +31,7 @@ use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::ledger::{Operation, Settlement};
+use crate::format::ledger::Operation;
 
 /// Takes steps in order.
 #[derive(Debug, Default)]
@@ -98,9 +98,7 @@ impl EvidenceKeeper {
         let known = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
         let mut taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
-            let ends_hold = held::is_held(&known)
-                && !held::is_held(&changed)
-                && (changed.settlement != Settlement::Terminal || failure_step::is_missing(&changed));
+            let ends_hold = held::is_held(&known) && !held::is_held(&changed);
             ledger_room(cx, step_bytes(&changed) + u64::from(ends_hold) * DELTA_BYTES)?;
             if ends_hold {
                 period::extend(cx);

@@ -17,6 +17,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
+use crate::format::contract::Boundary;
 use crate::format::ledger::{Place, Settlement};
 use crate::format::note::{Event, EventKind};
 use crate::types::GroupId;
@@ -90,8 +91,9 @@ impl Task for Release {
         // The mark goes first, so that no admission adds an operation behind the scan.
         ledger_room(cx, 3 * DELTA_BYTES)?;
         let mark = LostInterval::key(group.queue, &group.name);
-        // An older release did not count the undelivered messages.
-        let is_uncounted = period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some();
+        // Acknowledged handoffs are not counted, and an older release did not count the undelivered messages.
+        let is_uncounted = (def.contract.boundary == Boundary::Handoff || period::latest(cx.state).is_none())
+            && lost_since(cx.state, self.group).is_some();
         if is_uncounted || undelivered(cx.state, self.group) > 0 {
             period::extend(cx);
         }

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::handle::Handle;
-use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
+use super::status::Status;
+use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
 use crate::broker::protocol::RequestError;
 use crate::engine::{Layout, superblock};
 use crate::format::superblock::Superblock;
@@ -15,12 +16,16 @@ fn superblock_of(directory: &Path) -> Option<Superblock> {
     Some(superblock::read(&OsFs::buffered(), &Layout::new(directory)).ok()??.0)
 }
 
+fn is_same_place(one: &Path, other: &Path) -> bool {
+    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
 /// The loss that a copy may have. Call it before recovery, which changes the superblock.
 pub(crate) fn inspect(directory: &Path) -> Option<Loss> {
     let own = superblock_of(directory)?;
     let source = match origin::read(directory) {
         // Replacing the source is the usual way to go back, and leaves nothing to compare with.
-        Origin::CopyOf(source) if directory.canonicalize().is_ok_and(|own| own == source) => {
+        Origin::CopyOf(source) if is_same_place(directory, &source) => {
             return Some(Loss::certain(LossCause::Copy));
         }
         Origin::CopyOf(source) => superblock_of(&source),
@@ -57,14 +62,19 @@ pub(crate) fn adopt(directory: &Path) {
     }
 }
 
-/// If `source` is a copy, lets a new log that was made from it count as one too.
+/// If `source` is a copy, lets a directory that was made from it count as a copy of the same original.
 ///
 /// # Errors
 /// The file that records this cannot be written.
 pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
-    // A copy at the path of its own source is a certain loss.
-    inspect(source)
-        .map_or(Ok(()), |loss| origin::write(target, Some(if loss.is_certain { target } else { source })))
+    let Some(loss) = inspect(source) else { return Ok(()) };
+    let original = match origin::read(source) {
+        // A copy at the path of its own original is a certain loss.
+        _ if loss.is_certain => target.to_owned(),
+        Origin::CopyOf(original) if original.exists() => original,
+        _ => source.to_owned(),
+    };
+    origin::write(target, Some(&original))
 }
 
 /// The first comparison of the log with its archive.
@@ -72,10 +82,15 @@ pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
 pub(crate) enum ArchiveComparison {
     #[default]
     Pending,
-    /// It failed, or showed no loss.
+    /// The archive could not be read so far.
+    Failed,
     NoLoss,
-    /// The archive with this hash of its URL has commits that the log lacks.
-    Loss(u64),
+    /// The archive has commits that the log lacks.
+    Loss(ArchiveLoss),
+}
+
+pub(crate) fn is_archive_compared(status: &Status) -> bool {
+    !matches!(*status.archive_comparison.borrow(), ArchiveComparison::Pending | ArchiveComparison::Failed)
 }
 
 /// Waits until the archive has been compared, and reports a loss. With `is_final`, it also waits for a store that is down.
@@ -83,7 +98,7 @@ pub(crate) async fn follow_archive(handle: &Handle, is_final: bool) {
     let mut changes = handle.status().archive_comparison.subscribe();
     let is_over = |now: &ArchiveComparison| match now {
         ArchiveComparison::Pending => false,
-        ArchiveComparison::NoLoss => !is_final,
+        ArchiveComparison::Failed | ArchiveComparison::NoLoss => !is_final,
         ArchiveComparison::Loss(_) => true,
     };
     let comparison = changes.wait_for(is_over).await.map(|now| *now);

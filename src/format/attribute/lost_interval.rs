@@ -155,7 +155,7 @@ impl Field for Run {
 /// The latest runs of the log, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Runs {
-    /// Runs that started up to this time may be missing from the list.
+    /// Runs that served up to this time may be missing from the list.
     pub(crate) forgotten: WallTime,
     pub(crate) list: Vec<Run>,
 }

@@ -1,11 +1,13 @@
 //! The `Comb-Position` header, with which a worker reveals that the log has gone back in time.
 //!
-//! The value is a run, a seq and an HMAC of both under the log's id. A position of another log shows that this daemon has replaced
-//! that one, as an empty daemon or the source of a restore does. It cannot be verified, so it is ignored from a caller that is
-//! limited to some queues, who could otherwise invent one in order to hold the work of others.
+//! The value is a run, a seq, a time and their HMAC under the log's id. A position of another log shows that this daemon has replaced
+//! that one, as an empty daemon or the source of a restore does. It cannot be verified, so from a caller that is limited
+//! to some queues it begins only the lookups. That caller could otherwise invent one in order to hold the work of others.
 
 use std::sync::atomic::Ordering;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 
 use crate::broker::evidence::lost_interval::runs::{CheckPosition, Position};
@@ -19,11 +21,11 @@ fn key(log: LogId) -> hmac::Key {
 
 /// The position in a header, the text that is signed, and the signature.
 fn parse(header: &str) -> Option<(Position, &str, [u8; 32])> {
-    let (signed, hex) = header.rsplit_once('.')?;
-    let signature = base16ct::lower::decode(hex, &mut [0; 32]).ok()?.try_into().ok()?;
-    let (run, seq) = signed.split_once('.')?;
-    let [run, seq] = [run, seq].map(|number| u64::from_str_radix(number, 16).ok());
-    Some((Position { run: WallTime(run?), seq: Seq(seq?) }, signed, signature))
+    let (signed, signature) = header.rsplit_once('.')?;
+    let signature = URL_SAFE_NO_PAD.decode(signature).ok()?.try_into().ok()?;
+    let mut numbers = signed.split('.').map(|number| u64::from_str_radix(number, 16).ok());
+    let [run, seq, issued] = [(); 3].map(|()| numbers.next().flatten());
+    Some((Position { run: WallTime(run?), seq: Seq(seq?), issued: WallTime(issued?) }, signed, signature))
 }
 
 impl Service {
@@ -38,10 +40,12 @@ impl Service {
         }
         let key = key(self.handle()?.log());
         let is_scoped = self.caller().is_some_and(|caller| caller.scope().is_some());
-        let seen = seen.filter(|(_, signed, signature)| {
-            !is_scoped || hmac::verify(&key, signed.as_bytes(), signature).is_ok()
-        });
-        if let Some(run) = self.run(CheckPosition::new(seen.map(|(seen, ..)| seen), last)).await? {
+        let is_trusted = !is_scoped
+            || seen.is_some_and(|(_, signed, signature)| {
+                hmac::verify(&key, signed.as_bytes(), &signature).is_ok()
+            });
+        if let Some(run) = self.run(CheckPosition::new(seen.map(|(seen, ..)| seen), is_trusted, last)).await?
+        {
             self.status.run.store(run.0, Ordering::Release);
         }
         Ok(())
@@ -50,9 +54,10 @@ impl Service {
     /// The header for a response. Call `check_position` first.
     pub(crate) fn position(&self) -> Option<String> {
         let run = Some(self.status.run.load(Ordering::Acquire)).filter(|run| *run > 0)?;
-        let signed = format!("{run:x}.{:x}", self.status.positions().1);
-        let signature = hmac::sign(&key(self.handle().ok()?.log()), signed.as_bytes());
-        let mut text = [0; 64];
-        Some(format!("{signed}.{}", base16ct::lower::encode_str(signature.as_ref(), &mut text).ok()?))
+        let handle = self.handle().ok()?;
+        let signed = format!("{run:x}.{:x}.{:x}", self.status.positions().1, handle.ids().wall_us());
+        // The worker libraries ignore a value of 100 characters or more.
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&key(handle.log()), signed.as_bytes()));
+        Some(format!("{signed}.{signature}"))
     }
 }

@@ -257,6 +257,9 @@ fn copy(
     };
     // A backup is the same log as its source, so a daemon that starts on it has to know that it is a copy.
     comb::unstable::write_origin(target, (!copy.is_another()).then(|| directory.layout.root()))?;
+    if !copy.is_another() {
+        comb::unstable::pass_on_origin(directory.layout.root(), target)?;
+    }
     superblock::create(&copy.fs, &copy.to, &block)?;
     Ok(damaged)
 }

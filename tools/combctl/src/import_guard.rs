@@ -82,6 +82,12 @@ impl ImportGuard {
             self.warn(format!(
                 "queue {queue:?} was restored, so these messages are held too, under each contract that is not released yet"
             ));
+            if !is_held {
+                self.warn(format!(
+                    "queue {queue:?} has lost its contract; one that starts at \"new\" skips these messages unless it is \
+                     created before them, or you move its group back with `combctl groups seek`"
+                ));
+            }
         } else {
             self.warn(format!(
                 "queue {queue:?} was restored; if it has a contract that is released or yet to be created, run \

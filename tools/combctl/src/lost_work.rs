@@ -68,13 +68,15 @@ impl LostWork {
     }
 
     pub(crate) fn text(&self) -> String {
-        if self.0.iter().all(|group| group.messages + group.operations + group.confirmed == 0) {
+        if self.0.is_empty() {
             return String::new();
         }
         let columns = ["queue", "group", "messagesInDoubt", "indeterminateOperations", "confirmedBySource"];
         format!(
             "\nWork under a contract may have run after this state. In the new directory it is held,\n\
              unless the source has its evidence:\n\n{}\n\
+             First repeat any rename of a group. If the old daemon is still in use, run `combctl contracts declare-restore`\n\
+             on the new one after it has stopped.\n\
              The lookups of your workers find what has happened. Terminate what was cancelled meanwhile, then run:\n  \
              combctl contracts release QUEUE GROUP --reason TEXT\n\
              Bring lost pushes back with `combctl replay` before that, so that they are held too. A push that a producer\n\

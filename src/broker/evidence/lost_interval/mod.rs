@@ -12,6 +12,7 @@
 
 pub(in crate::broker) mod holding;
 pub(crate) mod period;
+mod renames;
 pub(crate) mod report;
 pub(crate) mod runs;
 pub(in crate::broker) mod waiting;

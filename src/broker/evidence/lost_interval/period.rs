@@ -90,6 +90,9 @@ pub(super) fn begin(
         (false, true) => {
             "; earlier work under a contract is held, but a push that a producer sends again runs even if it was cancelled"
         }
+        (false, false) if period.cause == LossCause::Worker => {
+            "; its token is limited to some queues, so nothing is held. If work was lost, run `combctl contracts declare-restore`"
+        }
         (false, false) => {
             "; it counts as a move, so only work with a failure step is held. If its original has run since, run \
              `combctl contracts declare-restore` before you start the workers"
@@ -124,7 +127,7 @@ pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
         return;
     }
     if period.phase == PeriodPhase::Ended {
-        tracing::warn!("a lookup period begins, because held work continues");
+        tracing::warn!("a lookup period begins again, because work from a lost interval may continue");
     } else if period.ends >= cx.now.plus_us(LENGTH_US - DAY_US) {
         return;
     }
@@ -146,11 +149,22 @@ impl Loss {
     }
 }
 
+/// Commits in an archive that the log lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ArchiveLoss {
+    /// The hash of the archive's URL, which is not 0.
+    pub(crate) url: u64,
+    /// When the last of them was uploaded.
+    pub(crate) uploaded: WallTime,
+    /// They may be those of a clone of this log. They then count only if this log is itself a recent copy.
+    pub(crate) may_be_of_clone: bool,
+}
+
 /// Begins the period and holds the earlier work. Returns false if the loss was already known.
 pub(crate) struct ReportLoss {
     loss: Loss,
-    /// The hash of the URL of the archive that showed it. An archive shows the same loss at every start.
-    archive: Option<u64>,
+    /// An archive shows the same loss at every start.
+    archive: Option<ArchiveLoss>,
     is_recorded: bool,
 }
 
@@ -159,7 +173,7 @@ impl ReportLoss {
         ReportLoss { loss, archive: None, is_recorded: false }
     }
 
-    pub(crate) fn in_archive(archive: u64) -> ReportLoss {
+    pub(crate) fn in_archive(archive: ArchiveLoss) -> ReportLoss {
         ReportLoss { archive: Some(archive), ..ReportLoss::new(Loss::certain(LossCause::Archive)) }
     }
 
@@ -167,8 +181,10 @@ impl ReportLoss {
     fn is_known(&self, cx: View<'_>, keeper: &EvidenceKeeper, period: &LookupPeriod) -> bool {
         let is_recent = keeper.run.is_some_and(|run| run.started <= period.began_at)
             && cx.now < period.began.plus_us(SAME_LOSS_US);
-        self.archive == Some(period.archive)
-            || (self.loss.cause != LossCause::Declared && period.is_certain && is_recent)
+        let is_old = |archive: ArchiveLoss| archive.uploaded <= period.began_at;
+        self.archive.is_some_and(|archive| {
+            is_old(archive) && (archive.may_be_of_clone || archive.url == period.archive)
+        }) || (self.loss.cause != LossCause::Declared && period.is_certain && is_recent)
     }
 
     pub(super) fn run(
@@ -179,10 +195,20 @@ impl ReportLoss {
         cx.require_format(SINCE_FORMAT, "the lookup period")?;
         keeper.finish_holding(cx)?;
         if !self.is_recorded {
+            let is_copy = |period: LookupPeriod| {
+                matches!(period.cause, LossCause::Restore | LossCause::Copy | LossCause::Archive)
+            };
+            if self.archive.is_some_and(|it| it.may_be_of_clone) && !unexpired(cx.view()).is_some_and(is_copy)
+            {
+                return Ok(false);
+            }
             ledger_room(cx, DELTA_BYTES)?;
             let known = latest(cx.state).filter(|period| self.is_known(cx.view(), keeper, period));
             let period = known.unwrap_or_else(|| recorded(cx.state, self.loss));
-            let period = LookupPeriod { archive: self.archive.unwrap_or(period.archive), ..period };
+            let period = LookupPeriod {
+                archive: self.archive.map_or(period.archive, |archive| archive.url),
+                ..period
+            };
             if known != Some(period) {
                 cx.set_attribute(Owner::Log, period);
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::period::{self, LossCause};
 use super::waiting::{lost_since, undelivered};
-use crate::broker::evidence::keeper::MESSAGES_PER_TURN;
+use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -24,7 +24,7 @@ pub(crate) struct PeriodView {
     pub(crate) ends: WallTime,
 }
 
-/// A group with a lost interval that has not been released.
+/// A group that has not been released, or that has held work.
 pub(crate) struct HeldGroup {
     pub(crate) id: GroupId,
     pub(crate) queue: Arc<str>,
@@ -32,6 +32,8 @@ pub(crate) struct HeldGroup {
     pub(crate) since: WallTime,
     pub(crate) operations: u64,
     pub(crate) undelivered: u64,
+    /// The group of which it may be the successor; see `renames`.
+    pub(crate) predecessor: Option<Arc<str>>,
 }
 
 #[derive(Default)]
@@ -58,12 +60,14 @@ impl ShowLoss {
 
 fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<HeldGroup> {
     let state = &*cx.state;
-    if state.attributes.count::<LostInterval>() == 0 {
+    // A released group has held work again if some was pushed again.
+    let latest = period::latest(state).map(|period| period.since);
+    if state.attributes.count::<LostInterval>() == 0 && latest.is_none() {
         return Vec::new();
     }
     let matches = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
     let describe = |id: &GroupId| {
-        let (since, group) = (lost_since(state, *id)?, state.groups.get(id)?);
+        let (since, group) = (lost_since(state, *id).or(latest)?, state.groups.get(id)?);
         let queue = &state.queues.get(&group.queue)?.name;
         (matches(&query.queue, queue) && matches(&query.group, &group.name) && cx.sees(queue)).then(|| {
             HeldGroup {
@@ -73,6 +77,7 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
                 since,
                 operations: 0,
                 undelivered: 0,
+                predecessor: None,
             }
         })
     };
@@ -83,14 +88,22 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
 
 impl Task for ShowLoss {
     type Output = LossReport;
-    type Uses<'a> = ();
+    type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<LossReport, Interrupt> {
+    fn step(
+        &mut self,
+        cx: &mut Staging<'_, impl Journal>,
+        keeper: Self::Uses<'_>,
+    ) -> Result<LossReport, Interrupt> {
         let LossReport { period, groups } = &mut self.report;
         if let Some(query) = self.query.take() {
             *groups = held_groups(cx, &query);
-            groups.iter_mut().for_each(|group| group.undelivered = undelivered(cx.state, group.id));
+            for group in groups.iter_mut() {
+                group.undelivered = undelivered(cx.state, group.id);
+                group.predecessor =
+                    keeper.possible_predecessor(cx.state, group.id).map(|it| Arc::clone(&it.name));
+            }
         }
         if let Some(last) = self.counted.as_mut().filter(|_| !groups.is_empty()) {
             let mut unknown = cx.state.ledger.unknown_after(*last);
@@ -105,6 +118,7 @@ impl Task for ShowLoss {
                 return Err(Wait::Yield.into());
             }
         }
+        groups.retain(|group| group.operations > 0 || lost_since(cx.state, group.id).is_some());
         let current = period::current(cx.view()).filter(|period| period.phase != PeriodPhase::Recorded);
         *period = current.map(|period| PeriodView {
             cause: period.cause,

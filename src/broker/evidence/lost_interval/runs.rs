@@ -3,15 +3,18 @@
 //! A position is a run of the broker and a seq that was durable in that run. The seq alone would not do, because new commits soon
 //! reuse the lost numbers. The log lists its latest runs, each with the seq at which it began. A position is lost if its run is
 //! not listed, or if the next run began before its seq. No position is issued before its run is durable.
+//!
+//! Once a loss is handled, the positions up to that time are ignored. A later one of an unlisted run shows that the original has kept
+//! serving beside this copy, which is a further loss.
 
-use super::period::{Loss, LossCause, ReportLoss};
+use super::period::{self, Loss, LossCause, ReportLoss};
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{RUNS_BYTES, RUNS_MAX, Run, Runs, SINCE_FORMAT};
 use crate::types::{Seq, WallTime};
@@ -22,6 +25,7 @@ pub(crate) struct Position {
     /// The start of the run, which identifies it.
     pub(crate) run: WallTime,
     pub(crate) seq: Seq,
+    pub(crate) issued: WallTime,
 }
 
 /// Whether the log lists its runs, which it does from the first request for a position on.
@@ -38,7 +42,8 @@ pub(in crate::broker::evidence) fn list_run(
     if runs.list.last() != Some(&run) {
         ledger_room(cx, RUNS_BYTES)?;
         if runs.list.len() >= RUNS_MAX {
-            runs.forgotten = runs.forgotten.max(runs.list.remove(0).started);
+            runs.list.remove(0);
+            runs.forgotten = runs.forgotten.max(runs.list.first().map_or(run.started, |next| next.started));
         }
         runs.list.push(run);
         cx.set_attribute(Owner::Log, runs);
@@ -56,21 +61,23 @@ fn is_lost(runs: &Runs, position: Position, last: Seq) -> bool {
     let mut from_it = runs.list.iter().skip_while(|run| run.started != position.run);
     match from_it.next() {
         Some(_) => position.seq > from_it.next().map_or(last, |next| next.first_seq),
-        None => position.run > runs.forgotten,
+        None => position.issued > runs.forgotten,
     }
 }
 
 /// Reports a loss if the log lacks a worker's position. Returns the current run, which is durable by then.
 pub(crate) struct CheckPosition {
     seen: Option<Position>,
+    /// Otherwise a lost position holds no work.
+    is_trusted: bool,
     last: Seq,
     report: Option<ReportLoss>,
 }
 
 impl CheckPosition {
     /// `last` is the latest seq at the time of the request.
-    pub(crate) fn new(seen: Option<Position>, last: Seq) -> CheckPosition {
-        CheckPosition { seen, last, report: None }
+    pub(crate) fn new(seen: Option<Position>, is_trusted: bool, last: Seq) -> CheckPosition {
+        CheckPosition { seen, is_trusted, last, report: None }
     }
 }
 
@@ -86,11 +93,19 @@ impl Task for CheckPosition {
         let Some(run) = keeper.run.filter(|_| cx.allows_format(SINCE_FORMAT)) else { return Ok(None) };
         keeper.finish_holding(cx)?;
         list_run(cx, run)?;
-        if let Some((runs, seen)) = cx.state.attributes.get::<Runs>(Owner::Log).zip(self.seen.take())
+        if let Some((runs, seen)) = cx.state.attributes.get::<Runs>(Owner::Log).zip(self.seen)
             && is_lost(runs, seen, self.last)
         {
-            self.report = Some(ReportLoss::new(Loss::certain(LossCause::Worker)));
+            if self.is_trusted || period::unexpired(cx.view()).is_none() {
+                self.report =
+                    Some(ReportLoss::new(Loss { cause: LossCause::Worker, is_certain: self.is_trusted }));
+            } else {
+                // It must neither replace a known loss nor restart its `grace`.
+                ledger_room(cx, DELTA_BYTES)?;
+                period::extend(cx);
+            }
         }
+        self.seen = None;
         if let Some(report) = &mut self.report {
             report.run(cx, keeper)?;
         }
@@ -106,8 +121,10 @@ mod tests {
     fn a_position_is_lost_if_its_run_is_missing_or_ended_before_it() {
         let run = |started, first_seq| Run { started: WallTime(started), first_seq: Seq(first_seq) };
         let runs = Runs { forgotten: WallTime(10), list: vec![run(20, 5), run(40, 50)] };
-        let lost = |(run, seq)| is_lost(&runs, Position { run: WallTime(run), seq: Seq(seq) }, Seq(90));
-        assert_eq!([(20, 50), (40, 90), (10, 99)].map(lost), [false; 3]);
-        assert_eq!([(20, 51), (40, 91), (30, 1), (11, 1)].map(lost), [true; 4]);
+        let lost = |(run, seq, issued)| {
+            is_lost(&runs, Position { run: WallTime(run), seq: Seq(seq), issued: WallTime(issued) }, Seq(90))
+        };
+        assert_eq!([(20, 50, 39), (40, 90, 99), (5, 99, 10)].map(lost), [false; 3]);
+        assert_eq!([(20, 51, 39), (40, 91, 99), (30, 1, 30), (5, 1, 11)].map(lost), [true; 4]);
     }
 }

@@ -74,10 +74,6 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, i
     }
     if (queue.created <= period.since && !starts_later) || has_timers() {
         mark_group(cx, id, period.since);
-    } else {
-        // It has no earlier messages, but a step that is repeated may push some again.
-        let key = LostInterval::key(group.queue, &group.name);
-        cx.set_attribute(key, LostInterval(period.since));
     }
 }
 
@@ -192,7 +188,12 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
     message: &Admission,
     is_pushed_again: bool,
 ) -> Result<bool, Wait> {
-    let Some(since) = lost_since(cx.state, operation.group) else { return Ok(false) };
+    // A release cannot cover work that is pushed again after it, because the operator has not seen that work.
+    let released =
+        || period::unexpired(cx.view()).filter(|period| holds_group(cx.state, period, operation.group));
+    let since =
+        lost_since(cx.state, operation.group).or_else(|| Some(is_pushed_again.then(released)??.since));
+    let Some(since) = since else { return Ok(false) };
     let is_reconciled = note::DECISIONS.time(operation).is_some_and(|decided| decided > since);
     let is_open =
         unproven::contradicts_completion(operation) && unproven::lease(operation).is_none() && !is_reconciled;

@@ -84,6 +84,9 @@ struct HeldWork {
     held_operations: u64,
     /// At most this many messages and timers will be held when they are delivered.
     undelivered_in_doubt: u64,
+    /// An older group of the queue that no worker reads. If the lost interval renamed it to this one, the provider keys are wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    may_be_renamed_from: Option<String>,
 }
 
 /// The result of ending the lookup period.
@@ -130,6 +133,7 @@ async fn report(app: &App) -> Reply {
         group: held.group.to_string(),
         held_operations: held.operations,
         undelivered_in_doubt: held.undelivered,
+        may_be_renamed_from: held.predecessor.as_deref().map(str::to_owned),
     });
     let lookup_period = period.map(|period| LookupPeriod {
         cause: period.cause.name(),

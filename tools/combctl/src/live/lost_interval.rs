@@ -20,6 +20,10 @@ fn route() -> Route {
     Route::api(&["lost-interval"])
 }
 
+fn has_work(group: &Value) -> bool {
+    number(&group["heldOperations"]) + number(&group["undeliveredInDoubt"]) > 0
+}
+
 /// The lookup period, or null. An older daemon has none.
 pub(super) fn period(client: &Client) -> Value {
     client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
@@ -93,9 +97,13 @@ pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> 
     let affected: Value = client.get(&route())?;
     let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed from now on";
     let (period, held) = (&affected["lookupPeriod"], print::table(HELD, rows(&affected["groups"])));
-    let has_work = |row: &Value| number(&row["heldOperations"]) + number(&row["undeliveredInDoubt"]) > 0;
     if rows(&affected["groups"]).iter().any(has_work) {
         warn("work is still held; the period begins again when that work continues");
+    }
+    if !period.is_null() {
+        warn(
+            "released work that has not run yet will not be looked up either; check with `combctl groups lag` that there is none",
+        );
     }
     let (details, confirm) = (print::sections(&[describe(period), held]), confirm.only_if(!period.is_null()));
     confirm.run(session, Plan { action: action.into(), details, affected }, || {
@@ -115,12 +123,31 @@ pub(super) fn release(
 ) -> Result<bool, Failure> {
     let Session { client, output } = session;
     let (held, undelivered) = (number(&affected["heldOperations"]), number(&affected["undeliveredInDoubt"]));
+    let handed_off = match affected["contract"]["commitBoundary"] == "pending_effect" {
+        true => ", and all handed-off work that no relay has claimed since the restore",
+        false => "",
+    };
     let action = format!(
-        "release {} and up to {} of group {group:?} in queue {queue:?}",
+        "release {} and up to {} of group {group:?} in queue {queue:?}{handed_off}",
         count(held, "held operation"),
         count(undelivered, "undelivered message")
     );
-    let repeats = match period(client).is_null() {
+    let report = client.get::<Value>(&route()).unwrap_or_default();
+    let own = rows(&report["groups"]).iter().find(|row| row["queue"] == queue && row["group"] == group);
+    if let Some(former) = own.and_then(|row| row["mayBeRenamedFrom"].as_str()) {
+        return Err(Failure::Plain(format!(
+            "group {former:?} has had no worker since the restore. If it was renamed to {group:?} in the lost interval, this release \
+             would repeat its effects: stop the workers, delete {group:?}, and repeat the rename. Otherwise start the workers of \
+             {former:?} or release it first"
+        )));
+    }
+    if held > 0 && undelivered > 0 {
+        warn(
+            "some messages in doubt are not listed yet, such as those behind a held one in an ordered partition, and they run even \
+             if they were cancelled; to see them first, reconcile or terminate the held operations one by one",
+        );
+    }
+    let repeats = match report["lookupPeriod"].is_null() {
         true => {
             "Workers with a lookup ask it first, from version 0.5.0 of the daemon and library on. Otherwise every effect that was \
              not reconciled is repeated."

@@ -59,8 +59,13 @@ fn roll_back(data: &Path, snapshot: &TempDir) {
 
 /// Sends a position as a worker does, and returns the new one.
 fn exchange(daemon: &Daemon, position: &str) -> String {
+    exchange_with(daemon, position, "")
+}
+
+/// `headers` are further lines, each after a line break.
+fn exchange_with(daemon: &Daemon, position: &str, headers: &str) -> String {
     let (mut stream, mut response) = (TcpStream::connect(daemon.address()).unwrap(), String::new());
-    let head = format!("host: localhost\r\nconnection: close\r\ncomb-position: {position}");
+    let head = format!("host: localhost\r\nconnection: close\r\ncomb-position: {position}{headers}");
     write!(stream, "GET /api/v1/contracts HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     stream.read_to_string(&mut response).unwrap();
     response.lines().find_map(|line| line.strip_prefix("comb-position: ")).expect(&response).to_owned()
@@ -95,12 +100,20 @@ async fn a_copy_holds_every_group_if_its_source_has_continued_and_otherwise_thos
     for data in [crashed.path(), outdated.path(), &outdated_backup] {
         assert_eq!(loss(&start_on(data, &desk)).await, (json!("copy"), 2));
     }
-    daemon.terminate(PATIENCE);
-    let in_place = copy(&daemon.data());
-    fs::remove_dir_all(daemon.data()).unwrap();
-    fs::rename(in_place.path(), daemon.data()).unwrap();
-    daemon.restart();
-    assert_eq!(loss(&desk).await, (json!("copy"), 2));
+    for way in ["rename", "backup", "link"] {
+        daemon.terminate(PATIENCE);
+        let in_place = copy(&daemon.data());
+        fs::remove_dir_all(daemon.data()).unwrap();
+        match way {
+            "rename" => fs::rename(in_place.path(), daemon.data()).unwrap(),
+            "backup" => {
+                assert_eq!(ctl(in_place.path(), &["backup", daemon.data().to_str().unwrap()]).status, 0)
+            }
+            _ => std::os::unix::fs::symlink(in_place.path(), daemon.data()).unwrap(),
+        }
+        daemon.restart();
+        assert_eq!(loss(&desk).await, (json!("copy"), 2), "{way}");
+    }
 }
 
 #[tokio::test]
@@ -256,4 +269,56 @@ async fn a_copy_is_recognized_after_a_salvage_and_when_it_overwrites_its_source(
     fs::copy(hot.path().join("ORIGIN"), daemon.data().join("ORIGIN")).unwrap();
     daemon.restart();
     assert_eq!(loss(&desk).await, (json!("copy"), 2));
+}
+
+#[tokio::test]
+async fn a_limited_worker_that_comes_from_another_log_begins_the_lookups_and_holds_nothing() {
+    let (home, position) = (TempDir::new().unwrap(), exchange(&Daemon::start(SMALL_FILES), "none"));
+    let secret = home.path().join("secret").display().to_string();
+    fs::write(&secret, "0123456789abcdef".repeat(4)).unwrap();
+    let daemon = Arc::new(Daemon::start(SMALL_FILES));
+    let desk = shop(Arc::clone(&daemon)).await;
+    daemon.terminate(PATIENCE);
+    let flag = format!("--auth-secret-file={secret}");
+    let secured = Daemon::start_through(&[], Some(&daemon.data()), &[SMALL_FILES, &[&flag]].concat());
+    let token = ["token", "--secret-file", &secret, "--subject=shop", "--role=read-write", "--queue=other"];
+    let token = ctl(home.path(), &token).out;
+    exchange_with(&secured, &position, &format!("\r\nauthorization: Bearer {}", token.trim()));
+    secured.terminate(PATIENCE);
+    daemon.restart();
+    assert_eq!(loss(&desk).await, (json!("worker"), 0));
+}
+
+#[tokio::test]
+async fn a_worker_or_the_archive_reveals_that_the_original_has_kept_serving_beside_its_copy() {
+    for is_archived in [false, true] {
+        let home = TempDir::new().unwrap();
+        let archive = format!("--archive={}", home.path().join("archive").display());
+        let flags: Vec<&str> = SMALL_FILES.iter().copied().chain(is_archived.then_some(&*archive)).collect();
+        let original = Arc::new(Daemon::start(&flags));
+        let desk = shop(Arc::clone(&original)).await;
+        let before = exchange(&original, "none");
+        let (_guard, restored) = target();
+        assert_eq!(ctl(&original.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+        wait::until(async || {
+            !is_archived || desk.lane.api.get("/health").await.json()["archive"]["state"] == "ok"
+        })
+        .await;
+        let standby = Desk { lane: lane_on(Daemon::start_on(&restored, &flags), &desk.lane) };
+        for group in ["G", "cancelling"] {
+            Cli::of(&standby.lane)
+                .text(&format!("contracts release Q {group} --reason drill --by on-call --yes"));
+        }
+        standby.lane.api.daemon.terminate(PATIENCE);
+        desk.push("order-2", json!(2)).await;
+        let after = exchange(&original, &before);
+        original.terminate(PATIENCE);
+        standby.lane.api.daemon.restart();
+        if !is_archived {
+            exchange(&standby.lane.api.daemon, &before);
+            assert_eq!(loss(&standby).await, (json!("restore"), 0));
+            exchange(&standby.lane.api.daemon, &after);
+        }
+        assert_eq!(loss(&standby).await, (json!(if is_archived { "archive" } else { "worker" }), 2));
+    }
 }

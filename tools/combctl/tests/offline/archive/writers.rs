@@ -29,8 +29,7 @@ async fn a_diverged_copy_reports_a_conflict_and_never_takes_over() {
     let copy = start_copy(&archive, &lane);
     // The lookup period that it has begun is no reason to upload.
     assert!(copy.api.get("/api/v1/lost-interval").await.json()["lookupPeriod"].is_object());
-    health_when(&copy, |health| health["archive"]["state"] == "ok" && health["archive"]["lagSeconds"] == 0)
-        .await;
+    archived(&copy).await;
     daemon.restart();
     lane.push(&["original"]).await;
     archived(&lane).await;

@@ -1,0 +1,39 @@
+//! Recognizes a group that may have been renamed in the lost interval.
+//!
+//! Its workers create it again under the new name. Its provider keys then differ from the original ones, so no lookup finds an
+//! earlier effect. The sign is a contract from after the loss, beside one from before it whose group nobody reads.
+
+use super::waiting::lost_since;
+use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::state::{Group, State};
+use crate::format::attribute::lost_interval::LostInterval;
+use crate::types::GroupId;
+
+/// Whether an unreleased group got its contract after the loss. `None` for any other group.
+fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
+    let (since, bound) = (lost_since(state, group)?, state.ledger.contract(group)?);
+    Some(bound.versions.get(&1).is_some_and(|first| first.changed > since))
+}
+
+impl EvidenceKeeper {
+    #[inline]
+    pub(in crate::broker) fn note_pop(&mut self, state: &State, group: GroupId) {
+        if state.attributes.count::<LostInterval>() > 0 && lost_since(state, group).is_some() {
+            self.read_since_loss.insert(group);
+        }
+    }
+
+    /// The group of which this one may be the successor, until either is released.
+    pub(in crate::broker::evidence) fn possible_predecessor<'a>(
+        &self,
+        state: &'a State,
+        group: GroupId,
+    ) -> Option<&'a Group> {
+        is_newer_than_loss(state, group).filter(|is_newer| *is_newer)?;
+        let others = state.queues.get(&state.groups.get(&group)?.queue)?.groups.values();
+        let is_abandoned = |other: &&GroupId| {
+            is_newer_than_loss(state, **other) == Some(false) && !self.read_since_loss.contains(*other)
+        };
+        state.groups.get(others.filter(is_abandoned).min()?)
+    }
+}
