@@ -214,7 +214,9 @@ impl<'a> Shipper<'a> {
     /// full, because the next leader must find the last archived commit in its own files.
     fn defer(&mut self, archived: Position, watermark: Seq) -> bool {
         let control = self.shared.control();
-        if control.is_finishing || control.wanted_seq > archived.seq.0 {
+        // A copy that has changed nothing must not take the archive when it stops.
+        let is_writer = self.end.is_some_and(|(head, _)| head.writer == self.writer);
+        if (control.is_finishing && is_writer) || control.wanted_seq > archived.seq.0 {
             return false;
         }
         let skipped = self.files.skip_empty(self.covered.unwrap_or(archived), watermark);

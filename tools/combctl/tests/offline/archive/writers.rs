@@ -30,6 +30,9 @@ async fn a_diverged_copy_reports_a_conflict_and_never_takes_over() {
     // The lookup period that it has begun is no reason to upload.
     assert!(copy.api.get("/api/v1/lost-interval").await.json()["lookupPeriod"].is_object());
     archived(&copy).await;
+    copy.api.daemon.terminate(PATIENCE);
+    copy.api.daemon.restart();
+    archived(&copy).await;
     daemon.restart();
     lane.push(&["original"]).await;
     archived(&lane).await;
