@@ -69,6 +69,13 @@ impl ImportGuard {
         if item.transaction_id.starts_with(REPLAY_PREFIX) && item.headers.contains_key(ORIGINAL_ID) {
             self.restore_id(line, item);
         }
+        if self.is_source_contracted && self.held_queues.is_none() {
+            self.warn(
+                "the source has a contract, but its evidence is not copied, so the target's workers repeat its effects; to have them \
+                 look up first, run `combctl contracts declare-restore` on the target before you start them"
+                    .to_owned(),
+            );
+        }
         // A salvage holds its messages itself.
         let Some(held) = self.held_queues.as_ref().filter(|_| !self.is_all_contracted) else { return };
         let (queue, is_held) = (&item.queue, held.contains(&item.queue));
