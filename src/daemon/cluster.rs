@@ -301,7 +301,7 @@ impl Roles {
         let app = self.open(Arc::clone(&status));
         let duties = Duties::start(&self.settings, &handle, answers);
         let archiver = self.archive.as_ref().map(|options| archive::start(options, &status));
-        self.copied.lead(&handle);
+        self.copied.lead(number, &handle);
         app.ready(handle);
         let term = Term::new(app);
         self.gateway.lead(Arc::clone(&term));
@@ -347,7 +347,7 @@ impl Roles {
             self.cluster.meters.leader_changes.add_shared(1);
         }
         if self.gateway.app().status.phase().serves() {
-            self.copied.observe(&status);
+            self.copied.observe(&status, &self.gateway.app());
         }
         self.gateway.set_weaknesses(&status.weaknesses);
         // A storage thread that is stuck reports the end of its leadership late.

@@ -1,8 +1,8 @@
 //! Decides whether a cluster member that starts on a copy has lost an interval (`docs/adr/0103`).
 //!
 //! A copy that follows another member catches up. It has lost something only if it leads first, as it does when the whole cluster
-//! was copied. A leader can fail before its report is committed, so the other copies wait for a while before they forget what they
-//! are.
+//! was copied, or if the leader needs its vote. It therefore tells the other members what it is. A leader can fail before its report
+//! is committed, so a copy waits for a while before it forgets that.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
-use crate::broker::evidence::lost_interval::period::Loss;
+use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::origin;
 use crate::io::origin::Renewal;
-use crate::replication::ClusterStatus;
+use crate::replication::{ClusterStatus, Role};
+use crate::service::Service;
 use crate::tasks;
 
 /// A leader that has been ready for this long has committed its first request, because it steps down sooner without a majority.
@@ -30,25 +31,31 @@ pub(super) struct CopiedMember {
     /// The term of the leader that this member follows, and since when that leader has been ready.
     following: Option<(u64, Instant)>,
     renewal: OnceLock<Option<Renewal>>,
+    /// The last term in which this member, as the leader, has reported a loss.
+    reported_term: u64,
 }
 
 impl CopiedMember {
     /// Call it before the directory is opened.
     pub(super) fn inspect(data: PathBuf) -> CopiedMember {
         let loss = origin::inspect(&data);
-        if loss.is_some() {
-            tracing::warn!(
-                "this member's data directory is a copy, so its vote can elect a leader that lacks confirmed writes. Unless a \
-                 majority of the members still has its own data, run `combctl contracts declare-restore` before you start the workers"
-            );
+        CopiedMember {
+            loss,
+            data,
+            is_settled: Arc::default(),
+            following: None,
+            renewal: OnceLock::new(),
+            reported_term: 0,
         }
-        CopiedMember { loss, data, is_settled: Arc::default(), following: None, renewal: OnceLock::new() }
     }
 
     /// Queues the report of the loss before any request of a client.
-    pub(super) fn lead(&self, handle: &Handle) {
+    pub(super) fn lead(&mut self, term: u64, handle: &Handle) {
         if self.is_settled.load(Ordering::Acquire) {
             return;
+        }
+        if self.loss.is_some() {
+            self.reported_term = term;
         }
         let (handle, data, loss) = (handle.clone(), self.data.clone(), self.loss);
         let is_settled = Arc::clone(&self.is_settled);
@@ -66,7 +73,7 @@ impl CopiedMember {
     }
 
     /// Call it periodically while the directory is open.
-    pub(super) fn observe(&mut self, status: &ClusterStatus) {
+    pub(super) fn observe(&mut self, status: &ClusterStatus, service: &Service) {
         self.renewal.get_or_init(|| Renewal::start(&self.data));
         let leader = status.leader.as_ref().map(|(id, _)| *id).filter(|id| Some(*id) != status.node);
         let is_ready = status.members.iter().any(|it| Some(it.id) == leader && it.is_ready == Some(true));
@@ -76,5 +83,27 @@ impl CopiedMember {
         if (self.loss.is_none() || has_waited) && !self.is_settled.swap(true, Ordering::AcqRel) {
             origin::adopt(&self.data);
         }
+        let is_old =
+            self.loss.is_some_and(|loss| loss.is_certain) && !self.is_settled.load(Ordering::Acquire);
+        service.status.is_old_copy.store(is_old, Ordering::Relaxed);
+        if status.role == Role::Leader
+            && self.reported_term != status.term
+            && depends_on_copies(status)
+            && let Ok(handle) = service.handle().cloned()
+        {
+            self.reported_term = status.term;
+            tasks::spawn(async move {
+                if let Err(error) = handle.run(ReportLoss::new(Loss::certain(LossCause::Copy))).await {
+                    tracing::error!(%error, "a copy has elected this leader; run `combctl contracts declare-restore`");
+                }
+            });
+        }
     }
+}
+
+/// Whether some voters are outdated copies, and the other reachable ones are no majority.
+fn depends_on_copies(status: &ClusterStatus) -> bool {
+    let voters = || status.members.iter().filter(|member| member.is_voter);
+    let originals = voters().filter(|voter| voter.is_reachable == Some(true) && !voter.is_old_copy).count();
+    voters().any(|voter| voter.is_old_copy) && originals <= voters().count() / 2
 }

@@ -104,6 +104,8 @@ pub struct MemberStatus {
     pub(crate) heard: u64,
     /// The last round of erasure that it has reported.
     pub(crate) erased: crate::meters::erasure::Erased,
+    /// It has recently started on an outdated copy of its directory.
+    pub(crate) is_old_copy: bool,
 }
 
 type ReadSegment = dyn Fn(LogId, FileNumber, Range<u64>) -> io::Result<Bytes> + Send + Sync;

@@ -75,6 +75,8 @@ pub(super) struct Health {
     /// What its last check of the archive found.
     pub(super) archive: Appended<Vec<Finding>>,
     pub(super) erased: Appended<Erased>,
+    /// Its directory is an outdated copy, so its vote may have elected a leader that lacks commits.
+    pub(super) is_old_copy: Appended<bool>,
 }
 
 /// A problem that a member reports: its code, and its cause with the remedy.
@@ -100,6 +102,6 @@ fields! {
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile, leader_time, archive, erased
+        wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy
     }
 }

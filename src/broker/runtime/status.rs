@@ -83,6 +83,8 @@ pub struct Status {
     /// The start of this run once the log lists it, and 0 before. Positions name it.
     pub(crate) run: AtomicU64,
     pub(crate) archive_comparison: watch::Sender<ArchiveComparison>,
+    /// A cluster member has started on an outdated copy, and has not caught up for long.
+    pub(crate) is_old_copy: std::sync::atomic::AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,

@@ -62,6 +62,11 @@ impl<F: Fs> Consensus<F> {
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,
+            is_old_copy: Appended(
+                self.data
+                    .open_data()
+                    .is_some_and(|data| data.status.is_old_copy.load(std::sync::atomic::Ordering::Relaxed)),
+            ),
             erased: Appended(
                 self.data
                     .open_data()

@@ -99,6 +99,7 @@ impl<F: Fs> Consensus<F> {
                         (state.is_some() && !self.exchanges_reports(member.id)).then(|| "0.2.0".to_owned())
                     }
                 },
+                is_old_copy: health.is_some_and(|health| health.is_old_copy.0),
                 erased: health
                     .filter(|health| health.is_ready())
                     .map(|health| health.erased.0)

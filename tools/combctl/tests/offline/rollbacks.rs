@@ -57,6 +57,13 @@ fn roll_back(data: &Path, snapshot: &TempDir) {
     }
 }
 
+fn replace_with_copy(daemon: &Daemon) {
+    let origin = daemon.data().join("ORIGIN");
+    let content = fs::read(&origin).unwrap();
+    fs::remove_file(&origin).unwrap();
+    fs::write(&origin, content).unwrap();
+}
+
 /// Sends a position as a worker does, and returns the new one.
 fn exchange(daemon: &Daemon, position: &str) -> String {
     exchange_with(daemon, position, "")
@@ -183,12 +190,6 @@ async fn a_copied_member_catches_up_but_a_copied_cluster_has_lost_an_interval() 
     let cluster = cluster(3, &[]).await;
     let [leader, follower, other] = cluster.roles().await;
     let desk = shop(Arc::clone(&leader.daemon)).await;
-    let replace_with_copy = |daemon: &Daemon| {
-        let origin = daemon.data().join("ORIGIN");
-        let content = fs::read(&origin).unwrap();
-        fs::remove_file(&origin).unwrap();
-        fs::write(&origin, content).unwrap();
-    };
     wait::until(async || follower.daemon.data().join("ORIGIN").exists()).await;
     follower.daemon.kill();
     replace_with_copy(&follower.daemon);
@@ -321,4 +322,22 @@ async fn a_worker_or_the_archive_reveals_that_the_original_has_kept_serving_besi
         }
         assert_eq!(loss(&standby).await, (json!(if is_archived { "archive" } else { "worker" }), 2));
     }
+}
+
+#[tokio::test]
+async fn a_leader_that_needs_the_vote_of_a_copy_has_lost_an_interval() {
+    let cluster = cluster(3, &[]).await;
+    let [leader, copied, other] = cluster.roles().await;
+    let desk = shop(Arc::clone(&leader.daemon)).await;
+    wait::until(async || copied.daemon.data().join("ORIGIN").exists()).await;
+    copied.daemon.kill();
+    replace_with_copy(&copied.daemon);
+    // The copy lacks this commit, so it cannot lead.
+    desk.push("order-2", json!(2)).await;
+    leader.daemon.kill();
+    copied.daemon.launch();
+    let desk = Desk { lane: testkit::lane::Lane { api: other.api(), ..desk.lane } };
+    let report = async || desk.lane.api.get("/api/v1/lost-interval").await;
+    wait::until(async || report().await.json()["lookupPeriod"]["cause"] == "copy").await;
+    assert_eq!(loss(&desk).await.1, 2);
 }
