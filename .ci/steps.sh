@@ -9,6 +9,9 @@ export CI=true
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0
 # The tests run on an optimized library. The release build only checks its configuration, installation and packaging.
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=0
+# Builds outside the clone do not read .cargo/config.toml, and would otherwise compile zstd and its dependents again.
+HOST_CFLAGS="$(sed -n '/^HOST_CFLAGS/,/"""$/p' "$root/.cargo/config.toml" | grep -o -- '-D[A-Z0-9_]*' | paste -sd ' ')"
+export HOST_CFLAGS
 
 prepare() {
     local entry missing=()
@@ -91,8 +94,7 @@ step_install() {
         return 1
     fi
     # `cargo install --git` reuses this build without comparing the sources, but does not read .cargo/config.toml.
-    HOST_CFLAGS="$(python3 -c 'import tomllib; print(tomllib.load(open(".cargo/config.toml", "rb"))["env"]["HOST_CFLAGS"])')" \
-        RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed"
+    RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed"
     install -D -t "$work/bin" "$scratch/installed/bin/combctl"
 }
 
