@@ -244,7 +244,7 @@ async fn an_old_timer_is_held_under_a_contract_that_is_created_later() {
 
 #[tokio::test]
 async fn what_a_repeated_step_pushes_is_held_because_it_may_have_been_cancelled() {
-    let (daemon, charges) = isolated(json!({"localCommit": "required"})).await;
+    let (daemon, charges) = isolated(json!({"localCommit": "required", "failureStep": "required"})).await;
     charges.push("order-1", json!(1)).await;
     declare(&charges).await;
     let job = charges.reserve().await;

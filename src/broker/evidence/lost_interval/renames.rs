@@ -3,7 +3,7 @@
 //! Its workers create it again under the new name. Its provider keys then differ from the original ones, so no lookup finds an
 //! earlier effect. The sign is a contract from after the loss, beside one from before it whose group nobody reads.
 
-use super::waiting::lost_since;
+use super::waiting::{is_contracted_after, lost_since};
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::lost_interval::LostInterval;
@@ -11,8 +11,8 @@ use crate::types::GroupId;
 
 /// Whether an unreleased group got its contract after the loss. `None` for any other group.
 fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
-    let (since, bound) = (lost_since(state, group)?, state.ledger.contract(group)?);
-    Some(bound.versions.get(&1).is_some_and(|first| first.changed > since))
+    let since = state.ledger.contract(group).and_then(|_| lost_since(state, group))?;
+    Some(is_contracted_after(state, group, since))
 }
 
 impl EvidenceKeeper {

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::holding::holds_group;
+use super::holding::{has_failure_step, holds_group};
 use super::period;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
@@ -18,7 +18,9 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LostInterval, RestoredTimers, SINCE_FORMAT, Undelivered};
+use crate::format::attribute::lost_interval::{
+    LookupPeriod, LostInterval, RestoredTimers, SINCE_FORMAT, Undelivered,
+};
 use crate::format::delta::StartPolicy;
 use crate::format::ledger::{Effect, Operation};
 use crate::format::row::Space;
@@ -110,6 +112,15 @@ pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> 
     state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
 }
 
+/// Whether a group got its first contract after this time.
+pub(super) fn is_contracted_after(state: &State, group: GroupId, time: WallTime) -> bool {
+    state
+        .ledger
+        .contract(group)
+        .and_then(|bound| bound.versions.get(&1))
+        .is_some_and(|first| first.changed > time)
+}
+
 /// An upper bound on the messages and timers of a group that will be held when they are delivered.
 pub(in crate::broker) fn undelivered(state: &mut State, id: GroupId) -> u64 {
     let counted = lost_since(state, id).zip(state.attributes.get::<Undelivered>(Owner::Group(id)).copied());
@@ -188,9 +199,14 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
     message: &Admission,
     is_pushed_again: bool,
 ) -> Result<bool, Wait> {
-    // A release cannot cover work that is pushed again after it, because the operator has not seen that work.
-    let released =
-        || period::unexpired(cx.view()).filter(|period| holds_group(cx.state, period, operation.group));
+    // The operator has not seen work that is pushed again after a release, or under a contract that was never marked. A released
+    // group without a failure step cancels nothing by itself, so lookups suffice for it.
+    let group = operation.group;
+    let may_be_cancelled = |period: &LookupPeriod| {
+        holds_group(cx.state, period, group)
+            && (has_failure_step(cx.state, group) || is_contracted_after(cx.state, group, period.since))
+    };
+    let released = || period::unexpired(cx.view()).filter(may_be_cancelled);
     let since =
         lost_since(cx.state, operation.group).or_else(|| Some(is_pushed_again.then(released)??.since));
     let Some(since) = since else { return Ok(false) };
