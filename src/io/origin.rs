@@ -142,7 +142,7 @@ fn keep_renewing(directory: &Path, watch: Option<&OwnedFd>, stopped: &io::PipeRe
         events.extend(watch.map(|watch| PollFd::new(watch, PollFlags::IN)));
         let is_due = poll(&mut events, Some(&INTERVAL)) == Ok(0);
         if is_due || watch.is_some_and(was_opened) {
-            // Whoever has opened the file so far, including this thread, has the one that is being replaced.
+            // The waiting events, including that of this thread's own read, concern the old file.
             renew(directory, || watch.into_iter().for_each(|watch| _ = was_opened(watch)));
         }
         if poll(&mut [PollFd::new(stopped, PollFlags::IN)], Some(&PAUSE)) == Ok(1) {
