@@ -156,7 +156,8 @@ mod tests {
         };
         let began = busy();
         while busy() < began + 20_000 {} // a clock that did not run would hang here
-        assert!(Usage::now().anonymous_bytes >= before.anonymous_bytes + (32 << 20));
+        // Other tests free their memory meanwhile, so the difference to `before` says nothing.
+        assert!(Usage::now().anonymous_bytes >= held.len() as u64);
         drop(held);
     }
 
