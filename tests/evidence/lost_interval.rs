@@ -28,8 +28,12 @@ async fn declare(desk: &Desk) -> Value {
 }
 
 async fn release(desk: &Desk) -> Value {
+    ask_for_release(desk).await["releasedOperations"].clone()
+}
+
+async fn ask_for_release(desk: &Desk) -> Value {
     let path = format!("/api/v1/contracts/{}/{}/release", desk.lane.queue, desk.lane.group);
-    desk.lane.api.post(&path, &decision()).await.json()["releasedOperations"].clone()
+    desk.lane.api.post(&path, &decision()).await.json()
 }
 
 fn absence(lookup: Option<&str>) -> Value {
@@ -298,25 +302,91 @@ async fn messages_that_leave_without_a_delivery_are_no_longer_counted() {
 
 #[tokio::test]
 async fn new_work_is_held_while_its_group_may_be_the_result_of_a_lost_rename() {
-    let (_daemon, desk) = isolated(json!({})).await;
-    declare(&desk).await;
-    let renamed = Desk { lane: desk.lane.group("renamed") };
-    let response = renamed.put_contract(&contract(json!({}))).await.json();
-    assert!(response["warnings"].to_string().contains("lost rename"), "{response}");
-    assert_eq!(order(&renamed, "resent").await.1.operation["state"], "effect_indeterminate");
-    assert_eq!(get(&desk, "lost-interval").await["groups"][1]["mayBeRenamedFrom"], desk.lane.group);
-    desk.partition("resent").reserve().await;
-    assert!(order(&renamed, "new").await.1.is_owned());
+    for start in ["all", "new"] {
+        let (_daemon, desk) = isolated(json!({})).await;
+        declare(&desk).await;
+        let renamed = Desk { lane: desk.lane.group("renamed") };
+        let response = renamed.put_contract(&contract(json!({"start": start}))).await.json();
+        assert!(response["warnings"].to_string().contains("lost rename"), "{response}");
+        assert_eq!(order(&renamed, "resent").await.1.operation["state"], "effect_indeterminate");
+        assert_eq!(get(&desk, "lost-interval").await["groups"][1]["mayBeRenamedFrom"], desk.lane.group);
+        assert_eq!(ask_for_release(&renamed).await["code"], "provider_keys_changed");
+        desk.partition("resent").reserve().await;
+        assert!(order(&renamed, "new").await.1.is_owned());
+        assert_eq!(release(&renamed).await, 1);
+    }
 }
 
 #[tokio::test]
-async fn a_contract_that_skips_the_pushes_since_a_restore_warns() {
+async fn a_release_is_rejected_while_held_work_may_have_run_under_another_key_or_scope() {
+    for change in [json!({"operationKey": "/order"}), json!({"operationScope": "second"})] {
+        let (_daemon, desk) = isolated(json!({})).await;
+        desk.push("order-1", json!({"order": 1})).await;
+        declare(&desk).await;
+        let response = desk.put_contract(&contract(change)).await.json();
+        assert!(response["warnings"].to_string().contains("earlier key"), "{response}");
+        assert_eq!(ask_for_release(&desk).await["code"], "provider_keys_changed");
+        assert_eq!(desk.reserve().await.state(), "effect_indeterminate");
+        assert_eq!(ask_for_release(&desk).await["code"], "provider_keys_changed");
+        declare(&desk).await;
+        assert_eq!(release(&desk).await, 1);
+    }
+}
+
+#[tokio::test]
+async fn a_lost_contract_that_starts_at_new_holds_the_pushes_since_the_restart() {
     let (daemon, desk) = isolated(json!({})).await;
+    let later = Desk { lane: Lane::on(Arc::clone(&daemon), "resent") };
+    later.push("before-the-backup", json!(1)).await;
+    daemon.kill();
+    daemon.restart();
+    later.push("before-the-declaration", json!(1)).await;
     declare(&desk).await;
-    let later = Desk { lane: Lane::on(daemon, "replayed") };
-    later.push("order-1", json!(1)).await;
+    later.push("before-the-workers", json!(1)).await;
     let response = later.put_contract(&contract(json!({"start": "new"}))).await.json();
-    assert!(response["warnings"].to_string().contains("groups seek"), "{response}");
+    assert!(response["warnings"].to_string().contains("as held work"), "{response}");
+    later.push("new", json!(1)).await;
+    let jobs = later.reserve_all(3).await;
+    let states: Vec<_> = jobs.iter().map(Job::state).collect();
+    assert_eq!(states, ["effect_indeterminate", "effect_indeterminate", "reserved"]);
+    assert_eq!(release(&later).await, 2);
+}
+
+#[tokio::test]
+async fn the_period_begins_again_for_released_work_that_had_not_run_when_it_was_ended() {
+    let (_daemon, desk) = isolated(json!({})).await;
+    let (delivered, job) = order(&desk, "delivered").await;
+    assert!(delivered.ack(&job, "retry").await.success);
+    let (_, handed) = order(&desk, "handed").await;
+    desk.take(&handed, "handoff", json!({"reference": "row-1"})).await;
+    let [waiting, again] = ["waiting", "again"].map(|name| desk.partition(name));
+    waiting.push("waiting", json!(1)).await;
+    declare(&desk).await;
+    release(&desk).await;
+    let item = json!({"queue": desk.lane.queue, "partition": "again", "payload": 1, "headers": {"comb-in-doubt": "step"}});
+    assert_eq!(desk.lane.api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201);
+    let end = async || assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], true);
+    for own in [delivered, waiting, again] {
+        end().await;
+        assert!(own.reserve().await.operation["lookupFirst"].is_object(), "{}", own.lane.partition);
+    }
+    end().await;
+    assert_eq!(order(&desk, "new").await.1.operation["lookupFirst"], Value::Null);
+    assert!(desk.taken(handed.id(), "claim", &json!({})).await["lookupFirst"].is_object());
+}
+
+#[tokio::test]
+async fn acknowledged_handoffs_are_a_problem_until_the_release() {
+    let (_daemon, desk) = isolated(json!({"commitBoundary": "pending_effect"})).await;
+    let (own, job) = order(&desk, "handed").await;
+    desk.take(&job, "handoff", json!({"reference": "row-1"})).await;
+    assert!(own.ack(&job, "completed").await.success);
+    declare(&desk).await;
+    assert!(problems::expect(&desk.lane.api, "work_held").await.to_string().contains("handoffs"));
+    release(&desk).await;
+    wait::until(async || !get(&desk, "problems").await.to_string().contains("work_held")).await;
+    assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], true);
+    assert!(desk.taken(job.id(), "claim", &json!({})).await["lookupFirst"].is_object());
 }
 
 #[tokio::test]

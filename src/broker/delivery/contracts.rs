@@ -175,6 +175,9 @@ impl Dispatcher {
             (Some(known), None) => cx.admit_group(known, group, true),
             (Some(_), Some(_)) => Ok(()),
         };
+        let after_loss = waiting::start_after_loss(cx.view(), keeper)
+            .filter(|_| known.is_some() && id.is_none() && start == Start::New);
+        let held_until = after_loss.map(|_| cx.state.last_stamp);
         let is_first_group = known.is_some_and(|known| known.groups.is_empty());
         if let Err(error) = admitted.and_then(|()| cx.admit_contract(stored + names, is_first_group)) {
             return Ok(Err(error));
@@ -187,7 +190,7 @@ impl Dispatcher {
                 // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
                 let since =
                     cx.state.queues.get(&queue).and_then(|queue| cx.state.subscribed_since(group, queue));
-                let since = since.unwrap_or_else(|| cx.stamp());
+                let since = since.into_iter().chain(after_loss).min().unwrap_or_else(|| cx.stamp());
                 self.register_at(cx, keeper, queue, group, StartPolicy::From(since))?
             }
         };
@@ -209,7 +212,7 @@ impl Dispatcher {
             cx.set_attribute(ContractVersion::key(queue, def.changed), more.clone());
         }
         if !was_covered {
-            waiting::mark_new_contract(cx, id);
+            waiting::mark_new_contract(cx, id, held_until);
         }
         // Deletions read this gauge, so it has to be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);

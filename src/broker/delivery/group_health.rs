@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::evidence::lost_interval::waiting::undelivered;
+use crate::broker::evidence::lost_interval::waiting::{has_handoffs_in_doubt, undelivered};
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
@@ -30,6 +30,8 @@ pub(crate) struct GroupHealth {
     pub(crate) held: u64,
     /// Messages and timers that will be held when they are delivered.
     pub(crate) undelivered_in_doubt: u64,
+    /// Acknowledged handoffs will be held when a relay claims them. They cannot be counted before.
+    pub(crate) has_handoffs_in_doubt: bool,
     /// Operations that await their local commit.
     pub(crate) uncommitted: u64,
     /// Operations that await their failure step.
@@ -73,6 +75,7 @@ impl ListGroupHealth {
                 indeterminate: 0,
                 held: 0,
                 undelivered_in_doubt: 0,
+                has_handoffs_in_doubt: has_handoffs_in_doubt(cx.state, *id),
                 uncommitted: 0,
                 unconcluded: 0,
                 overdue: 0,

@@ -27,7 +27,7 @@ use super::create::{Asked, another, new_operation};
 use super::details::MessageDetails;
 use super::judge::window;
 use super::keeper::EvidenceKeeper;
-use super::lost_interval::period::seconds_since_restore;
+use super::lost_interval::period::{self, seconds_since_restore};
 use super::lost_interval::waiting::{self, doubt_if_restored};
 use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
 use super::owners::{holds, owner_lives};
@@ -183,6 +183,12 @@ impl EvidenceKeeper {
                 )?
             {
                 seen.is_owner = None;
+            }
+            if waiting::outlives_period(cx.view(), &operation, message, details.is_pushed_again)? {
+                if cx.journal.fits(0, bytes + DELTA_BYTES) != Fit::Now {
+                    return Err(Wait::Room);
+                }
+                period::extend(cx);
             }
             if !details.schema_version.is_empty() && !note::SCHEMA_VERSION.is_on(&operation) {
                 note::SCHEMA_VERSION.set(Arc::make_mut(&mut operation), &details.schema_version, WallTime(0));

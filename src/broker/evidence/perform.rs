@@ -98,9 +98,10 @@ impl EvidenceKeeper {
         let known = cx.state.ledger.operations.get(&known.id).cloned().unwrap_or(known);
         let mut taken = self.take_step(cx, &known, request);
         if let Some(changed) = taken.operation {
-            let ends_hold = held::is_held(&known) && !held::is_held(&changed);
-            ledger_room(cx, step_bytes(&changed) + u64::from(ends_hold) * DELTA_BYTES)?;
-            if ends_hold {
+            let needs_lookups = (held::is_held(&known) && !held::is_held(&changed))
+                || (takes_ownership(request) && period::outlives(cx.view(), &known));
+            ledger_room(cx, step_bytes(&changed) + u64::from(needs_lookups) * DELTA_BYTES)?;
+            if needs_lookups {
                 period::extend(cx);
             }
             if changed.attempts > known.attempts
@@ -151,17 +152,19 @@ fn leases_to_check(state: &State, operation: &Operation) -> SmallVec<[CursorKey;
     held.into_iter().flatten().copied().filter(|(_, group)| *group == operation.group).collect()
 }
 
+fn takes_ownership(request: &AnyStep) -> bool {
+    matches!(request.action, Action::Transition(Taking::Claim { .. } | Taking::Reserve { .. }))
+}
+
 /// What is answered to a step that was taken.
 pub(in crate::broker) fn step_verdict(
     cx: &Staging<'_, impl Journal>,
     operation: &Arc<Operation>,
     request: &AnyStep,
 ) -> StepVerdict {
-    let is_owner =
-        matches!(request.action, Action::Transition(Taking::Claim { .. } | Taking::Reserve { .. }));
     StepVerdict {
         view: Some(Box::new(view_of(cx, operation))),
-        token: is_owner.then(|| owner_token(cx.state.log(), operation.id, operation.fence)),
+        token: takes_ownership(request).then(|| owner_token(cx.state.log(), operation.id, operation.fence)),
         refusal: None,
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::period;
-use super::lost_interval::waiting::{lost_since, undelivered};
+use super::lost_interval::waiting::{has_handoffs_in_doubt, lost_since, undelivered};
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use super::{privacy, relay};
@@ -17,7 +17,6 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
-use crate::format::contract::Boundary;
 use crate::format::ledger::{Place, Settlement};
 use crate::format::note::{Event, EventKind};
 use crate::types::GroupId;
@@ -92,8 +91,8 @@ impl Task for Release {
         ledger_room(cx, 3 * DELTA_BYTES)?;
         let mark = LostInterval::key(group.queue, &group.name);
         // Acknowledged handoffs are not counted, and an older release did not count the undelivered messages.
-        let is_uncounted = (def.contract.boundary == Boundary::Handoff || period::latest(cx.state).is_none())
-            && lost_since(cx.state, self.group).is_some();
+        let is_uncounted = has_handoffs_in_doubt(cx.state, self.group)
+            || (period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some());
         if is_uncounted || undelivered(cx.state, self.group) > 0 {
             period::extend(cx);
         }

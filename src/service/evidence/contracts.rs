@@ -2,16 +2,14 @@
 
 use super::contract;
 use super::model::{ContractGap, VersionedContract};
-use crate::broker::delivery::contracts::{PutContract, Start};
+use crate::broker::delivery::contracts::PutContract;
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
-use crate::broker::evidence::lost_interval::report::ShowLoss;
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::broker::shards::CheckContract;
 use crate::broker::state::ledger::versions::Additions;
 pub(crate) use crate::broker::state::ledger::versions::RetainedVersion;
-use crate::service::json::wire_time;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
 
@@ -42,33 +40,8 @@ impl Service {
             tracing::warn!(queue = ?view.queue, group = ?view.group, messages = history, "{text}");
         }
         let mut warnings = Vec::from_iter(warning);
-        if view.version == 1 {
-            warnings.extend(self.warning_after_restore(&view, start).await);
-        }
+        warnings.extend(self.warning_after_restore(&view, start).await);
         Ok((view, warnings))
-    }
-
-    /// The same contract may have existed in the lost interval, under another name or with an earlier start.
-    async fn warning_after_restore(&self, view: &ContractView, start: Start) -> Option<String> {
-        let (queue, group) = (&view.queue, &view.group);
-        let query = ContractQuery { queue: Some(queue.to_string()), group: Some(group.to_string()) };
-        let report = self.run(ShowLoss::new(query, false)).await.ok()?;
-        let since = report.period.filter(|period| !period.may_be_move && period.since < view.changed)?.since;
-        let text = match report.groups.first().and_then(|held| held.predecessor.as_ref()) {
-            Some(former) => format!(
-                "the data was restored, and group {former:?} has no workers yet. Until it has, all work of {group:?} is held, \
-                 because no lookup would find an effect from before a lost rename; see docs/RESTORE.md"
-            ),
-            None if start != Start::All => format!(
-                "the data was restored, and group {group:?} skips the messages that were stored since then. If it existed in \
-                 the lost interval, stop its workers, run `combctl groups seek` with --to-time {}, and then \
-                 `combctl contracts declare-restore`",
-                wire_time(since)
-            ),
-            None => return None,
-        };
-        tracing::warn!(?queue, ?group, "{text}");
-        Some(text)
     }
 
     /// Validates a document, and returns the contract as `put_contract` would store it.

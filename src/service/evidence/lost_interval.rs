@@ -1,12 +1,14 @@
 //! Shows, declares and releases a lost interval, and ends its lookup period.
 
 use super::steps;
+use crate::broker::delivery::contracts::Start;
 use crate::broker::evidence::lost_interval::period::{EndPeriod, Loss, ReportLoss};
-use crate::broker::evidence::lost_interval::report::ShowLoss;
+use crate::broker::evidence::lost_interval::report::{HeldGroup, ShowLoss};
 pub(crate) use crate::broker::evidence::lost_interval::{period::LossCause, report::LossReport};
 use crate::broker::evidence::release::Release;
 pub(crate) use crate::broker::evidence::release::Released;
-use crate::broker::protocol::evidence::ContractQuery;
+use crate::broker::protocol::evidence::{ContractQuery, ContractView};
+use crate::service::json::wire_time;
 use crate::service::{Error, Service};
 
 impl Service {
@@ -38,6 +40,37 @@ impl Service {
         Ok(has_ended)
     }
 
+    /// The same contract may have existed in the lost interval, under another name, with an earlier start or with another key.
+    pub(super) async fn warning_after_restore(&self, view: &ContractView, start: Start) -> Option<String> {
+        let (queue, group) = (&view.queue, &view.group);
+        let LossReport { period, groups } = self.run(ShowLoss::new(query_for(view), false)).await.ok()?;
+        let period = period.filter(|period| !period.may_be_move && period.since < view.changed)?;
+        let (held, starts_at_new) = (groups.first(), view.version == 1 && start == Start::New);
+        let text = match held.and_then(|held| held.predecessor.as_ref()) {
+            Some(former) => format!(
+                "the data was restored, and group {former:?} has no workers yet. Until it has, all work of {group:?} is held, \
+                 because no lookup would find an effect from before a lost rename; see docs/RESTORE.md"
+            ),
+            None if held.is_some_and(|held| held.has_changed_key) => format!(
+                "the data was restored, and the key or scope of group {group:?} has changed since. No lookup finds an effect \
+                 under the earlier key, so compare held and resent work with the provider's records; see docs/RESTORE.md"
+            ),
+            None if starts_at_new && held.is_some_and(|held| held.undelivered > 0) => format!(
+                "the data was restored, and group {group:?} may have existed in the lost interval, so it receives the messages \
+                 since then as held work. If the group is really new, skip them with `combctl groups seek` before you release it"
+            ),
+            None if starts_at_new && !period.is_fresh => format!(
+                "the data was restored, and group {group:?} skips the messages that were stored since then. If it existed in \
+                 the lost interval, stop its workers, run `combctl groups seek` with --to-time {}, and then \
+                 `combctl contracts declare-restore`",
+                wire_time(period.since)
+            ),
+            None => return None,
+        };
+        tracing::warn!(?queue, ?group, "{text}");
+        Some(text)
+    }
+
     /// Lets the held work of a group run.
     pub(crate) async fn release_lost_interval(
         &self,
@@ -49,10 +82,35 @@ impl Service {
         let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
         let view = self.contract(queue, group).await?;
         self.check_reconciler(&view.contract.reconciler)?;
+        let report = self.lost_interval(query_for(&view)).await?;
+        report.groups.first().map_or(Ok(()), check_provider_keys)?;
         let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
         let released = self.run(task).await?;
         let released = released.map_err(|refusal| steps::rejected(refusal.into()))?;
         tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released = released.operations, "the lost interval of a restore was released");
         Ok(released)
     }
+}
+
+fn query_for(view: &ContractView) -> ContractQuery {
+    ContractQuery { queue: Some(view.queue.to_string()), group: Some(view.group.to_string()) }
+}
+
+/// Rejects a release after which lookups would ask for the wrong keys.
+fn check_provider_keys(held: &HeldGroup) -> Result<(), Error> {
+    let group = &held.group;
+    let text = match &held.predecessor {
+        Some(former) => format!(
+            "group {former:?} has had no worker since the restore. If it was renamed to {group:?} in the lost interval, this release \
+             would repeat its effects: stop the workers, delete {group:?}, and repeat the rename. Otherwise start the workers of \
+             {former:?} or release it first"
+        ),
+        None if held.has_changed_key && held.operations + held.undelivered > 0 => format!(
+            "the key or scope of group {group:?} has changed since the restore, so this release would repeat the effects that \
+             happened under the earlier key. Compare the held operations with the provider's records, and reconcile each. If \
+             none of the rest has happened, run `combctl contracts declare-restore` and release again"
+        ),
+        None => return Ok(()),
+    };
+    Err(Error::conflict("provider_keys_changed", text))
 }

@@ -80,21 +80,16 @@ impl ImportGuard {
         let Some(held) = self.held_queues.as_ref().filter(|_| !self.is_all_contracted) else { return };
         let (queue, is_held) = (&item.queue, held.contains(&item.queue));
         if !is_held && self.is_contracted(queue) {
+            item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
             self.warn(format!(
-                "queue {queue:?} is released after a restore, so these messages run even if their work was cancelled in the lost \
-                 interval; to hold them, stop the workers before the import and run `combctl contracts declare-restore` after it"
+                "queue {queue:?} is released after a restore, so only a group with a failure step holds these messages; to hold \
+                 them for all groups, stop the workers before the import and run `combctl contracts declare-restore` after it"
             ));
         } else if is_held || self.is_source_contracted {
             item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
             self.warn(format!(
                 "queue {queue:?} was restored, so these messages are held too, under each contract that is not released yet"
             ));
-            if !is_held {
-                self.warn(format!(
-                    "queue {queue:?} has lost its contract; one that starts at \"new\" skips these messages unless it is \
-                     created before them, or you move its group back with `combctl groups seek`"
-                ));
-            }
         } else {
             self.warn(format!(
                 "queue {queue:?} was restored; if it has a contract that is released or yet to be created, run \

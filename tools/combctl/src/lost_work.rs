@@ -79,8 +79,9 @@ impl LostWork {
              on the new one after it has stopped.\n\
              The lookups of your workers find what has happened. Terminate what was cancelled meanwhile, then run:\n  \
              combctl contracts release QUEUE GROUP --reason TEXT\n\
-             Bring lost pushes back with `combctl replay` before that, so that they are held too. A push that a producer\n\
-             sends again is looked up, but it runs even if its work was cancelled.\n",
+             Bring lost pushes back with `combctl replay` before that, so that they are held too. If producers\n\
+             send them again, keep the workers stopped until they have, and then run `combctl contracts declare-restore`.\n\
+             Otherwise such a push counts as new work, which is looked up, but runs even if it was cancelled.\n",
             Table::of(&columns, &self.rows()).text()
         )
     }

@@ -12,7 +12,7 @@
 
 pub(in crate::broker) mod holding;
 pub(crate) mod period;
-mod renames;
+mod provider_keys;
 pub(crate) mod report;
 pub(crate) mod runs;
 pub(in crate::broker) mod waiting;

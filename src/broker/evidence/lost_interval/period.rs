@@ -1,8 +1,11 @@
 //! The lookup period: its beginning, its length and its end.
 
 use super::runs::forget_earlier_runs;
+use super::waiting::is_contracted_after;
+use crate::broker::evidence::admit::may_be_attempted;
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
+use crate::broker::operation::failure_step;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::staging::{Staging, View};
@@ -11,10 +14,10 @@ use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
 pub(crate) use crate::format::attribute::lost_interval::LossCause;
 use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase, RUNS_BYTES, SINCE_FORMAT};
-use crate::format::ledger::Operation;
-use crate::types::{LogTime, WallTime};
+use crate::format::ledger::{Effect, Operation};
+use crate::types::{GroupId, LogTime, WallTime};
 
-const DAY_US: u64 = 86_400 * 1_000_000;
+pub(super) const DAY_US: u64 = 86_400 * 1_000_000;
 
 /// The minimum length of the period.
 const LENGTH_US: u64 = 7 * DAY_US;
@@ -39,6 +42,34 @@ pub(super) fn current(cx: View<'_>) -> Option<LookupPeriod> {
 /// The period, even if an operator has ended it early. That ends the lookups, but not the doubt about earlier work.
 pub(super) fn unexpired(cx: View<'_>) -> Option<LookupPeriod> {
     latest(cx.state).filter(|period| period.phase.is_unfinished() || cx.now < period.ends)
+}
+
+/// A certain loss whose period is over, although a group from that time may still have work from before it.
+#[inline]
+pub(super) fn lapsed(cx: View<'_>, group: GroupId) -> Option<LookupPeriod> {
+    let period = latest(cx.state).filter(|period| period.is_certain && current(cx).is_none())?;
+    let ended = WallTime(period.began_at.0 + period.ends.0.saturating_sub(period.began.0));
+    (!is_contracted_after(cx.state, group, ended)).then_some(period)
+}
+
+/// Whether an operation from before the loss would now run without a lookup.
+pub(in crate::broker::evidence) fn outlives(cx: View<'_>, operation: &Operation) -> bool {
+    lapsed(cx, operation.group)
+        .is_some_and(|period| operation.times.received <= period.began_at && may_run(operation))
+}
+
+/// Whether a worker that receives the operation may call the provider or its failure step.
+pub(super) fn may_run(operation: &Operation) -> bool {
+    let awaits_relay = operation.handoff.is_some() && operation.effect == Effect::Pending;
+    may_be_attempted(operation) || awaits_relay || failure_step::is_awaited(operation)
+}
+
+/// The period during its first day, if the loss is certain. By the end of that day, the workers have created their contracts again.
+pub(super) fn fresh(cx: View<'_>) -> Option<LookupPeriod> {
+    let is_fresh = |period: &LookupPeriod| {
+        period.phase == PeriodPhase::Recorded || cx.now < period.began.plus_us(DAY_US)
+    };
+    latest(cx.state).filter(|period| period.is_certain && is_fresh(period))
 }
 
 /// Whether a result that a lookup finds may be from the lost interval, and not from an attempt since then.
@@ -88,7 +119,8 @@ pub(super) fn begin(
     let held = match (cx.state.ledger.contracts.is_empty(), period.is_certain) {
         (true, _) => "",
         (false, true) => {
-            "; earlier work under a contract is held, but a push that a producer sends again runs even if it was cancelled"
+            "; earlier work under a contract is held. If producers send lost pushes again, run `combctl contracts declare-restore` after \
+             that and before you start the workers, or cancelled work can run"
         }
         (false, false) if period.cause == LossCause::Worker => {
             "; its token is limited to some queues, so nothing is held. If work was lost, run `combctl contracts declare-restore`"
@@ -126,7 +158,7 @@ pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
     if period.phase.is_unfinished() || !cx.allows_format(SINCE_FORMAT) {
         return;
     }
-    if period.phase == PeriodPhase::Ended {
+    if current(cx.view()).is_none() {
         tracing::warn!("a lookup period begins again, because work from a lost interval may continue");
     } else if period.ends >= cx.now.plus_us(LENGTH_US - DAY_US) {
         return;

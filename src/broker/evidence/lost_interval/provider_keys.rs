@@ -1,7 +1,8 @@
-//! Recognizes a group that may have been renamed in the lost interval.
+//! Recognizes a group whose provider keys may differ from those of the lost interval, so that no lookup finds an earlier effect.
 //!
-//! Its workers create it again under the new name. Its provider keys then differ from the original ones, so no lookup finds an
-//! earlier effect. The sign is a contract from after the loss, beside one from before it whose group nobody reads.
+//! - The group may have been renamed in that interval, and its workers have created it again under the new name. The sign is a contract
+//!   from after the loss, beside one from before it whose group nobody reads.
+//! - The key or the scope of its contract may have changed in that interval. The sign is the same change after the loss.
 
 use super::waiting::{is_contracted_after, lost_since};
 use crate::broker::evidence::keeper::EvidenceKeeper;
@@ -13,6 +14,17 @@ use crate::types::GroupId;
 fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
     let since = state.ledger.contract(group).and_then(|_| lost_since(state, group))?;
     Some(is_contracted_after(state, group, since))
+}
+
+/// Whether the key or the scope of an unreleased group has changed since the loss.
+pub(super) fn has_changed_key(state: &State, group: GroupId) -> bool {
+    let Some((since, bound)) = lost_since(state, group).zip(state.ledger.contract(group)) else {
+        return false;
+    };
+    let at_loss = bound.versions.values().rfind(|def| def.changed <= since);
+    at_loss.zip(bound.current()).is_some_and(|(then, now)| {
+        (&then.contract.key, &then.contract.scope) != (&now.contract.key, &now.contract.scope)
+    })
 }
 
 impl EvidenceKeeper {

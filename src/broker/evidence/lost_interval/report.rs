@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::period::{self, LossCause};
+use super::provider_keys::has_changed_key;
 use super::waiting::{lost_since, undelivered};
 use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::held::is_held;
@@ -19,6 +20,8 @@ use crate::types::{GroupId, OperationId, WallTime};
 pub(crate) struct PeriodView {
     pub(crate) cause: LossCause,
     pub(crate) may_be_move: bool,
+    /// See `period::fresh`.
+    pub(crate) is_fresh: bool,
     pub(crate) since: WallTime,
     pub(crate) began: WallTime,
     pub(crate) ends: WallTime,
@@ -32,8 +35,9 @@ pub(crate) struct HeldGroup {
     pub(crate) since: WallTime,
     pub(crate) operations: u64,
     pub(crate) undelivered: u64,
-    /// The group of which it may be the successor; see `renames`.
+    /// The group of which it may be the successor; see `provider_keys`.
     pub(crate) predecessor: Option<Arc<str>>,
+    pub(crate) has_changed_key: bool,
 }
 
 #[derive(Default)]
@@ -78,6 +82,7 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
                 operations: 0,
                 undelivered: 0,
                 predecessor: None,
+                has_changed_key: has_changed_key(state, *id),
             }
         })
     };
@@ -123,6 +128,7 @@ impl Task for ShowLoss {
         *period = current.map(|period| PeriodView {
             cause: period.cause,
             may_be_move: period.cause == LossCause::Copy && !period.is_certain,
+            is_fresh: period::fresh(cx.view()).is_some(),
             since: period.since,
             began: period.began_at,
             ends: cx.wall_of(period.ends),

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::holding::{has_failure_step, holds_group};
-use super::period;
+use super::period::{self, DAY_US};
+use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
@@ -21,6 +22,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{
     LookupPeriod, LostInterval, RestoredTimers, SINCE_FORMAT, Undelivered,
 };
+use crate::format::contract::Boundary;
 use crate::format::delta::StartPolicy;
 use crate::format::ledger::{Effect, Operation};
 use crate::format::row::Space;
@@ -61,8 +63,27 @@ pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: Group
     period::unexpired(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
 }
 
+/// Where a new group with `"start": "new"` begins just after a loss, instead of now.
+///
+/// The same group may have existed in the lost interval. It must not skip what was pushed between the restore and the start of its workers.
+pub(in crate::broker) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper) -> Option<WallTime> {
+    let period = period::fresh(cx)?;
+    // A loss can be noticed or declared some time after the start on the old data.
+    let restart = keeper.run.map(|run| run.started).filter(|start| start.0 + DAY_US > period.since.0);
+    Some(WallTime(period.since.0 + 1).min(restart.unwrap_or(WallTime(u64::MAX))))
+}
+
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
-pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, id: GroupId) {
+///
+/// `held_until` is given for a group that began at `start_after_loss`. If it is really new, the messages until then are not its work.
+pub(in crate::broker) fn mark_new_contract(
+    cx: &mut Staging<'_, impl Journal>,
+    id: GroupId,
+    held_until: Option<WallTime>,
+) {
+    if let Some(time) = held_until {
+        return mark_group(cx, id, time);
+    }
     let Some((period, group)) = period::unexpired(cx.view()).zip(cx.state.groups.get(&id)) else { return };
     let Some(queue) = cx.state.queues.get(&group.queue) else { return };
     let starts_later = matches!(group.start, StartPolicy::From(start) if start > period.since);
@@ -74,7 +95,9 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_, impl Journal>, i
     if !is_covered(cx, id) {
         return;
     }
-    if (queue.created <= period.since && !starts_later) || has_timers() {
+    // The mark also shows a lost rename; see `provider_keys`.
+    let has_marked_group = || queue.groups.values().any(|other| lost_since(cx.state, *other).is_some());
+    if (queue.created <= period.since && (!starts_later || has_marked_group())) || has_timers() {
         mark_group(cx, id, period.since);
     }
 }
@@ -110,6 +133,12 @@ pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> 
     }
     let group = state.groups.get(&group)?;
     state.attributes.get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
+}
+
+/// Whether an unreleased group hands its work to a relay.
+pub(in crate::broker) fn has_handoffs_in_doubt(state: &State, group: GroupId) -> bool {
+    let contract = lost_since(state, group).and_then(|_| state.ledger.contract(group)?.current());
+    contract.is_some_and(|def| def.contract.boundary == Boundary::Handoff)
 }
 
 /// Whether a group got its first contract after this time.
@@ -218,6 +247,21 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
         held::hold(Arc::make_mut(operation), cx.moment());
     }
     Ok(is_in_doubt)
+}
+
+/// Whether a message that may have run in the lost interval would now run without a lookup, because the period is over.
+#[inline]
+pub(in crate::broker::evidence) fn outlives_period(
+    cx: View<'_>,
+    operation: &Operation,
+    message: &Admission,
+    is_pushed_again: bool,
+) -> Result<bool, Wait> {
+    let Some(period) = period::lapsed(cx, operation.group) else { return Ok(false) };
+    Ok(period::may_run(operation)
+        && (is_pushed_again
+            || period::outlives(cx, operation)
+            || was_waiting(cx.state, message, period.since)?))
 }
 
 /// An operation that was given up before a lost interval may have been reopened and run during it.

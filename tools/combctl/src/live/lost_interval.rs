@@ -20,10 +20,6 @@ fn route() -> Route {
     Route::api(&["lost-interval"])
 }
 
-fn has_work(group: &Value) -> bool {
-    number(&group["heldOperations"]) + number(&group["undeliveredInDoubt"]) > 0
-}
-
 /// The lookup period, or null. An older daemon has none.
 pub(super) fn period(client: &Client) -> Value {
     client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
@@ -97,13 +93,8 @@ pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> 
     let affected: Value = client.get(&route())?;
     let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed from now on";
     let (period, held) = (&affected["lookupPeriod"], print::table(HELD, rows(&affected["groups"])));
-    if rows(&affected["groups"]).iter().any(has_work) {
-        warn("work is still held; the period begins again when that work continues");
-    }
     if !period.is_null() {
-        warn(
-            "released work that has not run yet will not be looked up either; check with `combctl groups lag` that there is none",
-        );
+        warn("the period begins again if work from before the restore has yet to run");
     }
     let (details, confirm) = (print::sections(&[describe(period), held]), confirm.only_if(!period.is_null()));
     confirm.run(session, Plan { action: action.into(), details, affected }, || {
@@ -133,14 +124,6 @@ pub(super) fn release(
         count(undelivered, "undelivered message")
     );
     let report = client.get::<Value>(&route()).unwrap_or_default();
-    let own = rows(&report["groups"]).iter().find(|row| row["queue"] == queue && row["group"] == group);
-    if let Some(former) = own.and_then(|row| row["mayBeRenamedFrom"].as_str()) {
-        return Err(Failure::Plain(format!(
-            "group {former:?} has had no worker since the restore. If it was renamed to {group:?} in the lost interval, this release \
-             would repeat its effects: stop the workers, delete {group:?}, and repeat the rename. Otherwise start the workers of \
-             {former:?} or release it first"
-        )));
-    }
     if held > 0 && undelivered > 0 {
         warn(
             "some messages in doubt are not listed yet, such as those behind a held one in an ordered partition, and they run even \
@@ -160,7 +143,7 @@ pub(super) fn release(
     let details = format!(
         "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first.\n\
          That includes delayed messages and timers, which are not listed before they are due; cancel those again.\n\
-         Replay the lost pushes first: after the release, they are no longer held."
+         Bring the lost pushes back first: those that producers send after the release are not held."
     );
     confirm.run(session, Plan { action, details, affected }, || {
         let response =

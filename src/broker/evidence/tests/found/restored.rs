@@ -142,6 +142,17 @@ fn the_lookup_period_ends_after_a_week_and_a_late_release_extends_it() {
 }
 
 #[test]
+fn released_work_that_waits_beyond_the_period_begins_it_again() {
+    let mut world = backup();
+    restore(&mut world, Vec::new());
+    release(&mut world);
+    world.pass(8 * 86_400);
+    assert_eq!(seconds_since_restore(world.bench.core.view()), None);
+    assert_eq!(delivered_states(&mut world, 1), [Standing::Reserved]);
+    assert!(seconds_since_restore(world.bench.core.view()).is_some());
+}
+
+#[test]
 fn work_that_an_older_release_has_held_begins_a_period_when_it_continues() {
     let mut world = backup();
     restore(&mut world, Vec::new());

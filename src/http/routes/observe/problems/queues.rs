@@ -36,9 +36,15 @@ fn of_group(health: &GroupHealth, now: LogTime, add: &mut impl FnMut(Problem)) {
         );
         add(Code::SinglePartition.because(cause).partition(DEFAULT_PARTITION).count(count));
     }
-    if let count @ 1.. = health.held + health.undelivered_in_doubt {
+    let count = health.held + health.undelivered_in_doubt;
+    if count > 0 || health.has_handoffs_in_doubt {
+        let handoffs = if health.has_handoffs_in_doubt {
+            ", besides the handoffs that no relay has claimed yet"
+        } else {
+            ""
+        };
         let cause = format!(
-            "group {group:?} of queue {queue:?} has {} and up to {} in doubt after a restore",
+            "group {group:?} of queue {queue:?} has {} and up to {} in doubt after a restore{handoffs}",
             plural(health.held, "held operation"),
             plural(health.undelivered_in_doubt, "undelivered message")
         );
