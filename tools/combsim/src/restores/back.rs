@@ -89,6 +89,14 @@ impl History {
             other.is_same_log &= is_rollback && backup.is_same_log;
         }
         self.active_at = self.site.now();
+        let has_lost_cancelled =
+            self.orders_with(Status::Cancelled).iter().any(|it| !self.pushed.contains(it));
+        if self.random.one_in(if has_lost_cancelled { 2 } else { 10 }) {
+            if has_lost_cancelled {
+                self.count("resent pushes of cancelled orders");
+            }
+            self.resend_and_declare()?;
+        }
         if way != Way::Position && self.random.one_in(3) && self.release()? {
             let mut waiting = backup.pushed.iter().filter(|order| !backup.decided.contains(order));
             if waiting.any(|order| self.orders.get(*order).is_some_and(|it| it.has(Effect::Charge))) {

@@ -188,6 +188,7 @@ pub fn run_with(seed: u64, flaw: Option<Flaw>) -> Result<Counts, Failure> {
         if history.backups.is_empty() || history.random.one_in(4) {
             history.back_up()?;
         }
+        history.sometimes(6, &[Step::Order, Step::Order, Step::Settle, Step::Wait, Step::Settle]);
         history.sometimes(2, &[Step::Settle]);
         history.work(5)?;
         if !history.has_gone_back || round > 0 || history.random.one_in(4) {
@@ -320,8 +321,13 @@ impl History {
 
     /// Pushes these orders, except for those that the shop has cancelled.
     fn push(&mut self, orders: impl Iterator<Item = usize>) -> Result<(), Failure> {
-        let (cancelled, mut items) = (self.orders_with(Status::Cancelled), Vec::new());
-        for order in orders.filter(|order| !cancelled.contains(order)) {
+        let cancelled = self.orders_with(Status::Cancelled);
+        self.send(orders.filter(|order| !cancelled.contains(order)))
+    }
+
+    fn send(&mut self, orders: impl Iterator<Item = usize>) -> Result<(), Failure> {
+        let mut items = Vec::new();
+        for order in orders {
             // A worker whose batch is from before a rollback could still cancel it.
             if self.batches.iter().any(Batch::will_cancel)
                 && self.order(order)?.operations.contains_key(&Effect::Charge)

@@ -6,7 +6,7 @@ use super::shop::{Effect, Status};
 use super::worker::Batch;
 use super::{Flaw, History};
 use crate::effects::workers::{did_not_happen, is_indeterminate, merged};
-use crate::failure::Failure;
+use crate::failure::{Failure, Invariant, check};
 use crate::oracle::state::at;
 use crate::state::{rows, text};
 
@@ -52,6 +52,13 @@ impl History {
 
     pub(super) fn declare_restore(&mut self) -> Result<(), Failure> {
         self.call("POST /api/v1/lost-interval", &decision()).map(drop)
+    }
+
+    /// The producer resends every push, also those of cancelled orders, and the operator has them held before a worker runs.
+    pub(super) fn resend_and_declare(&mut self) -> Result<(), Failure> {
+        self.stop_workers();
+        self.send(0..self.orders.len())?;
+        self.declare_restore()
     }
 
     /// Terminates the held charges of cancelled orders. Returns whether none can be left in doubt.
@@ -115,8 +122,14 @@ impl History {
                 }
             }
             let (queue, group) = effect.names();
+            let response =
+                self.request(&format!("POST /api/v1/contracts/{queue}/{group}/release"), "", &decision())?;
+            if at(&response.body, "/code") == "provider_keys_changed" {
+                self.count("releases that wait for an older group");
+                continue;
+            }
+            check(response.status == 200, Invariant::Progress, || format!("a release fails: {response:?}"))?;
             self.count("releases");
-            self.call(&format!("POST /api/v1/contracts/{queue}/{group}/release"), &decision())?;
             has_charges |= effect == Effect::Charge;
         }
         Ok(has_charges)

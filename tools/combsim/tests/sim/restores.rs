@@ -42,6 +42,7 @@ const EVENTS: &[&str] = &[
     "reopened orders",
     "repeated restores",
     "resent pushes",
+    "resent pushes of cancelled orders",
     "restores from a backup or the archive",
     "restores from the recovery window",
     "restores of a member",
