@@ -19,4 +19,5 @@ git -C "$root" archive "$commit" | tar --extract --touch -C "$directory/source"
 export CARGO_BUILD_BUILD_DIR="${CARGO_TARGET_DIR:-$root/target}" CARGO_TARGET_DIR="$directory" CARGO_INCREMENTAL=0
 export CARGO_PROFILE_DEV_LTO=off
 cd "$directory/source"
-"${CARGO:-cargo}" build --locked --workspace --example embedded "${programs[@]/#/--bin=}"
+# From 0.4.0 on, the profile `dev` optimizes the library, which takes several times as long.
+"${CARGO:-cargo}" build --locked --config profile.dev.package.comb.opt-level=0 --workspace --example embedded "${programs[@]/#/--bin=}"
