@@ -41,10 +41,10 @@ async def find_charges(key: str) -> list[str]:
 async def mark_paid(message: Message, charge_id: str) -> None:
     order = message.data | {"charge": charge_id}
     async with await psycopg.AsyncConnection.connect(DATABASE) as db:
-        new = await db.execute("UPDATE orders SET paid = true, charge = %(charge)s WHERE id=%(id)s AND NOT paid", order)
-        if new.rowcount:
-            await outbox.add(db, "receipts", order, partition=order["email"], transaction_id=order["id"])
-            await outbox.add(db, "receipts", order | {"reminder": True}, delay=REMINDER_SECONDS)
+        await db.execute("UPDATE orders SET paid = true, charge = %(charge)s WHERE id=%(id)s", order)
+        await outbox.add(db, "receipts", order, partition=order["email"], transaction_id=order["id"])
+        reminder = order | {"reminder": True}
+        await outbox.add(db, "receipts", reminder, transaction_id=f"remind/{order['id']}", delay=REMINDER_SECONDS)
 
 @worker.effect("receipts", group="mail", start="all", timeout=2, grace=4, lease=3)
 async def send_mail(order: dict[str, Any], key: str) -> str:
