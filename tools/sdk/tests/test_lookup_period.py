@@ -266,3 +266,20 @@ async def test_a_call_that_outlasts_a_rollback_does_not_stop_its_worker(shop: Sh
     await push(shop, "ab")
     await shop.reaches("b")
     assert (shop.provider.calls, worker.poll()) == (list("ab"), None)
+
+
+async def test_a_running_worker_stops_if_a_rollback_has_undone_its_provider_keys(shop: Shop) -> None:
+    first = shop.worker(**QUICK)
+    await until(lambda: has_contract(shop))
+    await stop(first)
+    files = await snapshot(shop)
+    contract = (await shop.client.request("GET", CONTRACT))["contract"]
+    await shop.client.request("PUT", CONTRACT, contract | {"operationScope": "second"})
+    worker = shop.worker(**QUICK)
+    await push(shop, "a")
+    await shop.drained()
+    await roll_back(shop, files)
+    await until(lambda: period(shop))
+    await push(shop, "a")
+    assert await exit_status(worker) != 0
+    assert shop.provider.calls == ["a"] and "a restore has undone the operationScope" in shop.log()

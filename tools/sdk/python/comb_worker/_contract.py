@@ -92,6 +92,19 @@ class Terms:
         return min(remaining, self.timeout) if remaining > self.timeout * scale / 2 else None
 
 
+async def check_provider_keys(session: Session, options: Options, terms: Terms) -> None:
+    """Raises if a restore has undone a change of the contract's key or scope, under which this worker has run."""
+    stored = await _read(session, _path(options))
+    if not stored or stored["version"] > terms.version:
+        return
+    for field in ("operationKey", "operationScope"):
+        if stored["contract"][field] != terms.contract[field]:
+            raise ConfigurationError(
+                f"a restore has undone the {field} {terms.contract[field]!r} of the group {options.group!r}, "
+                "so lookups would miss its effects; set it again, and see docs/RESTORE.md"
+            )
+
+
 @dataclass(frozen=True)
 class Requirements:
     """What an effect needs from its contract."""

@@ -10,7 +10,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from ._breaker import Breaker
 from ._calls import Call, Overdue, is_async, late_result, require_function, takes_message
-from ._contract import Requirements, Terms
+from ._contract import Requirements, Terms, check_provider_keys
 from ._errors import ConfigurationError, Failure, NoEffect, Rejected
 from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
@@ -124,6 +124,7 @@ class EffectRunner(Subscription):
         self._breaker, self._pause_after = Breaker(options.queue, pause_after), pause_after
         self._reconciler: Reconciler | None = None
         self._may_extend = False
+        self._keys_checked_at = time.monotonic()
         self._has_warned = asyncio.Event()
         """About a missing lookup. The copies for other shards share it."""
 
@@ -273,6 +274,9 @@ class EffectRunner(Subscription):
         if not (reconciler := self._reconciler):
             self._warn_without_lookup()
             return None
+        if period and (now := time.monotonic()) - self._keys_checked_at >= period["secondsSinceRestore"]:
+            await check_provider_keys(session, self.options, self._terms)
+            self._keys_checked_at = now
         # A crash in the lookup must neither lose the previous result nor count against its message.
         if batch.steps and not all(result["success"] for result in await _flush(session, batch)):
             batch.hand_back(message, CONTENTION_SECONDS)

@@ -16,6 +16,9 @@ use crate::transport::segment;
 
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
+/// The fields of a contract on which provider keys depend.
+const KEY_FIELDS: [&str; 2] = ["operationKey", "operationScope"];
+
 #[derive(Deserialize)]
 struct Stored {
     contract: Value,
@@ -247,6 +250,8 @@ impl Requirements {
             grace: self.grace().min(spare),
             spare,
             version: stored.version,
+            key_fields: KEY_FIELDS
+                .map(|field| contract.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()),
             attempt_seconds: self.window(self.grace().min(spare)).min(window),
             retries_within_window: flag("/retryWithinProviderWindow"),
             requires_attempt: text("/attempt") == "required",
@@ -283,6 +288,8 @@ pub(crate) struct Terms {
     /// What the contract's window leaves after the timeout.
     spare: Duration,
     pub(crate) version: u64,
+    /// The values of `KEY_FIELDS`.
+    key_fields: [String; 2],
     /// The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract.
     pub(crate) attempt_seconds: u64,
     pub(crate) retries_within_window: bool,
@@ -304,6 +311,27 @@ impl Terms {
         }
         check_result_id(&result_id)?;
         Ok(Evidence { result_id, source: self.source.clone() })
+    }
+
+    /// Fails if a restore has undone a change of the contract's key or scope, under which this worker has run.
+    pub(crate) async fn check_provider_keys(
+        &self,
+        session: &Session,
+        subscription: &Subscription,
+    ) -> Result<(), Error> {
+        let stored: Stored = match session.request(Method::GET, &contract_path(subscription)?, ()).await {
+            Err(error) if error.status() == Some(404) => return Ok(()),
+            stored => stored?,
+        };
+        let mut fields = KEY_FIELDS.into_iter().zip(&self.key_fields);
+        match fields.find(|(field, own)| stored.contract.get(field).is_some_and(|value| value != *own)) {
+            Some((field, own)) if stored.version <= self.version => Err(Error::Configuration(format!(
+                "a restore has undone the {field} {own:?} of the group {:?}, so lookups would miss its effects; set it again, \
+                 and see docs/RESTORE.md",
+                subscription.group
+            ))),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn reason(&self, text: &str) -> String {

@@ -38,6 +38,7 @@ pub(crate) struct EffectRunner {
     lookup_id: String,
     unknown_recorded: Notify,
     next_held_warning: Mutex<Instant>,
+    keys_checked_at: tokio::sync::Mutex<Instant>,
     /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
     late: mpsc::UnboundedSender<Batch>,
 }
@@ -102,6 +103,7 @@ impl EffectRunner {
             lookup_id,
             unknown_recorded,
             next_held_warning: Mutex::new(Instant::now()),
+            keys_checked_at: Instant::now().into(),
             late,
         });
         Ok((Arc::clone(&runner), Box::pin(runner.maintain(session, results))))
@@ -160,6 +162,13 @@ impl EffectRunner {
             self.warn_without_lookup();
             return Ok(None);
         };
+        if let Some(period) = period {
+            let (mut checked_at, now) = (self.keys_checked_at.lock().await, Instant::now());
+            if now - *checked_at >= Duration::from_secs(period.seconds_since_restore) {
+                self.terms.check_provider_keys(session, self.subscription()).await?;
+                *checked_at = now;
+            }
+        }
         // A crash in the lookup must neither lose the previous result nor count against its message.
         if !batch.steps.is_empty() && !batch.flush(session).await?.iter().all(|result| result.success) {
             return Ok(Some(batch.end_with(later(message))));

@@ -97,6 +97,19 @@ export async function wasDeleted(session: Session, queue: string, group: string)
   return Boolean(await read(session, `${path}?version=1`)) && !(await read(session, path));
 }
 
+/** Throws if a restore has undone a change of the contract's key or scope, under which this worker has run. */
+export async function checkProviderKeys(session: Session, queue: string, group: string, terms: Terms): Promise<void> {
+  const stored = await read(session, contractPath(queue, group));
+  if (!stored || stored.version > terms.version) return;
+  for (const field of ["operationKey", "operationScope"] as const) {
+    if (stored.contract[field] === terms.contract[field]) continue;
+    throw new ConfigurationError(
+      `a restore has undone the ${field} ${show(terms.contract[field])} of the group ${show(group)}, ` +
+        "so lookups would miss its effects; set it again, and see docs/RESTORE.md",
+    );
+  }
+}
+
 function checkOlderDaemon(options: EffectOptions, log: Logger): void {
   if (options.confirmed) throw new ConfigurationError(`the confirmed step ${UPGRADE}`);
   for (const [field, value] of Object.entries(explicit(options))) {

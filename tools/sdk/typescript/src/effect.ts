@@ -3,7 +3,7 @@
 import { type Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
-import { establish } from "./contract.js";
+import { checkProviderKeys, establish } from "./contract.js";
 import { runInDoubt } from "./doubt.js";
 import { ConfigurationError, Failure, hasCode, NoEffect } from "./errors.js";
 import { type Json } from "./json.js";
@@ -38,6 +38,7 @@ function retry(batch: Batch, message: Message, delay: number): false {
 export class Effect extends Subscription<EffectOptions> {
   readonly reconciler: Reconciler | undefined;
   readonly #startedAt = now();
+  #keysCheckedAt = now();
 
   /** All shards of the queue have the same `breaker`. */
   static async prepare(source: Source, options: EffectOptions, breaker: Breaker): Promise<Effect> {
@@ -174,6 +175,11 @@ export class Effect extends Subscription<EffectOptions> {
     if (!reconciler) {
       this.#warnWithoutLookup();
       return undefined;
+    }
+    const checkedAt = now();
+    if (period && checkedAt - this.#keysCheckedAt >= period.secondsSinceRestore) {
+      await checkProviderKeys(session, this.queue, this.options.group, terms);
+      this.#keysCheckedAt = checkedAt;
     }
     // A crash in the lookup must neither lose the previous result nor count against its message.
     if (batch.steps.length && !(await batch.flush(session)).every(({ success }) => success))

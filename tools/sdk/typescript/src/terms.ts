@@ -6,6 +6,8 @@ import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
 
 export type Contract = {
+  operationKey: string;
+  operationScope: string;
   attempt: string;
   attemptMaxSeconds: number;
   providerDedupSeconds: number;
