@@ -544,6 +544,10 @@ impl History {
             let open = history.open_operations()?;
             if !open.is_empty() {
                 history.release()?;
+                // A lost replay leaves its operation open, even if the order has finished.
+                if history.orders.iter().any(|order| order.was_reopened) {
+                    history.replay()?;
+                }
             }
             let is_done = unfinished.is_empty() && open.is_empty();
             Ok((!is_done).then(|| format!("never finished: {unfinished:?} {}", Value::from(open))))

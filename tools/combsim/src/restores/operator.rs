@@ -152,7 +152,7 @@ impl History {
         self.replay()
     }
 
-    fn replay(&mut self) -> Result<(), Failure> {
+    pub(super) fn replay(&mut self) -> Result<(), Failure> {
         self.call("POST /api/v1/dlq/replay?queue=orders", &json!({"scope": "group"})).map(drop)
     }
 
