@@ -39,6 +39,15 @@ pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};
 }
 
+/// The name from which the provider keys of a contracted group are derived. A rename does not change it.
+#[must_use]
+pub fn provider_group(
+    state: &crate::broker::state::State,
+    group: crate::types::GroupId,
+) -> Option<std::sync::Arc<str>> {
+    state.provider_group(group)
+}
+
 /// The size of a span's runs, if a [`Tally`] has measured it.
 #[must_use]
 pub fn span_bytes(span: &crate::index::spans::Span) -> Option<u64> {

@@ -358,5 +358,5 @@ impl Comb {
 pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
     let report = comb.executor.run(comb.service.lost_interval(Default::default()))?;
     let queues: Vec<_> = report.groups.iter().map(|group| group.queue.to_string()).collect();
-    Ok((!queues.is_empty() || report.period.is_some()).then_some(queues))
+    Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
 }

@@ -12,6 +12,7 @@ use super::json::put_text;
 use super::json::schema::inline_schema;
 use super::read::Message;
 use super::{Error, ErrorKind, original_id};
+use crate::broker::evidence::details::PushedAgain;
 
 const HEADERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
@@ -73,12 +74,14 @@ fn fits_without_original_id(headers: &[u8]) -> bool {
         && original_id::split(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
 }
 
-/// Whether compact headers mark their message as a possible repeat of one from a lost interval.
+/// What has pushed a message, if its compact headers mark it as a possible repeat of one from a lost interval.
 #[inline]
-pub(crate) fn is_pushed_again(headers: &[u8]) -> bool {
-    !headers.is_empty()
-        && str::from_utf8(headers).is_ok_and(|text| text.contains(IN_DOUBT))
-        && serde_json::from_slice::<serde_json::Value>(headers).is_ok_and(|all| all.get(IN_DOUBT).is_some())
+pub(crate) fn pushed_again(headers: &[u8]) -> Option<PushedAgain> {
+    if headers.is_empty() || !str::from_utf8(headers).is_ok_and(|text| text.contains(IN_DOUBT)) {
+        return None;
+    }
+    let all: serde_json::Value = serde_json::from_slice(headers).ok()?;
+    Some(if all.get(IN_DOUBT)? == "import" { PushedAgain::ByImport } else { PushedAgain::ByStep })
 }
 
 /// A string that is borrowed unless it has escapes.

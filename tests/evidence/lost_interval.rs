@@ -73,7 +73,7 @@ async fn new_and_released_work_is_looked_up_first_until_the_period_is_ended() {
     for was_running in [true, false] {
         assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], was_running);
     }
-    assert_eq!(get(&desk, "lost-interval").await, json!({"groups": []}));
+    assert_eq!(get(&desk, "lost-interval").await, json!({"lookupsEnded": true, "groups": []}));
     assert_eq!(order(&desk, "after").await.1.operation["lookupFirst"], Value::Null);
 }
 
@@ -310,6 +310,7 @@ async fn new_work_is_held_while_its_group_may_be_the_result_of_a_lost_rename() {
         assert!(response["warnings"].to_string().contains("lost rename"), "{response}");
         assert_eq!(order(&renamed, "resent").await.1.operation["state"], "effect_indeterminate");
         assert_eq!(get(&desk, "lost-interval").await["groups"][1]["mayBeRenamedFrom"], desk.lane.group);
+        declare(&desk).await;
         assert_eq!(ask_for_release(&renamed).await["code"], "provider_keys_changed");
         desk.partition("resent").reserve().await;
         assert!(order(&renamed, "new").await.1.is_owned());
@@ -326,10 +327,12 @@ async fn a_release_is_rejected_while_held_work_may_have_run_under_another_key_or
         let response = desk.put_contract(&contract(change)).await.json();
         assert!(response["warnings"].to_string().contains("earlier key"), "{response}");
         assert_eq!(ask_for_release(&desk).await["code"], "provider_keys_changed");
-        assert_eq!(desk.reserve().await.state(), "effect_indeterminate");
-        assert_eq!(ask_for_release(&desk).await["code"], "provider_keys_changed");
+        assert!(response["warnings"].to_string().contains("Make a new backup"), "{response}");
+        let held = desk.reserve().await;
         declare(&desk).await;
-        assert_eq!(release(&desk).await, 1);
+        assert_eq!(ask_for_release(&desk).await["code"], "provider_keys_changed");
+        desk.taken(held.id(), "reconcile", &absence(None)).await;
+        assert_eq!(release(&desk).await, 0);
     }
 }
 

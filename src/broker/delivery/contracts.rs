@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Dispatcher;
 use crate::broker::evidence::catalog::contract_bytes;
 use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
-use crate::broker::evidence::details::same_fingerprint;
+use crate::broker::evidence::details::{same_fingerprint, same_provider_keys};
 use crate::broker::evidence::lost_interval::waiting;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::evidence::{EvidenceKeeper, catalog};
@@ -45,7 +45,7 @@ pub(crate) enum Start {
 
 /// Whether two contracts recognise the same operations.
 fn recognise_alike(one: &Contract, other: &Contract) -> bool {
-    one.scope == other.scope && one.key == other.key && same_fingerprint(one, other)
+    same_provider_keys(one, other) && same_fingerprint(one, other)
 }
 
 /// Rejects a contract whose operation ids would be those of another group. Only a rename leads there.
@@ -232,9 +232,16 @@ pub(crate) struct PutContract {
     pub(crate) start: Start,
 }
 
+/// What the caller has to be warned of.
+#[derive(Debug, Default)]
+pub(crate) struct Consequences {
+    /// The number of retained messages that a newly contracted group begins with.
+    pub(crate) history: u64,
+    pub(crate) changes_provider_keys: bool,
+}
+
 impl Task for PutContract {
-    /// With the number of retained messages that a newly contracted group begins with.
-    type Output = Result<(ContractView, u64), ContractRefusal>;
+    type Output = Result<(ContractView, Consequences), ContractRefusal>;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
 
     fn step(
@@ -244,11 +251,14 @@ impl Task for PutContract {
     ) -> Result<Self::Output, Interrupt> {
         let PutContract { queue, group, contract, additions, start } = &*self;
         let id = cx.state.queue_named(queue).and_then(|queue| queue.groups.get(group.as_str()));
-        let is_first = id.is_none_or(|id| cx.state.ledger.contract(*id).is_none());
+        let before = id.and_then(|id| cx.state.ledger.contract(*id)?.current());
+        let is_first = before.is_none();
+        let changes_provider_keys =
+            before.is_some_and(|before| !same_provider_keys(&before.contract, contract));
         let outcome = dispatcher.put_contract(cx, keeper, (queue, group), contract, additions, *start)??;
         Ok(outcome.map(|view| {
             let history = if is_first { history_of(cx.state, view.ids.1) } else { 0 };
-            (*view, history)
+            (*view, Consequences { history, changes_provider_keys })
         }))
     }
 }

@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 
 use super::archive::{UNREADABLE, may_be_archived};
 use super::create::{Asked, another, new_operation};
-use super::details::MessageDetails;
+use super::details::{MessageDetails, PushedAgain};
 use super::judge::window;
 use super::keeper::EvidenceKeeper;
 use super::lost_interval::period::{self, seconds_since_restore};
@@ -173,18 +173,14 @@ impl EvidenceKeeper {
             let is_counted = place.is_none_or(|place| place == Place::Passed)
                 && waiting::is_counted(cx.state, group, message)?;
             // A listed message can be in doubt too, if a new version of the contract has put its group in doubt.
+            let may_be_renamed = || self.possible_predecessor(cx.state, group).map(|_| PushedAgain::ByStep);
+            let repeat = if at.is_none() { details.pushed_again.or_else(may_be_renamed) } else { None };
             if (at.is_none() && check_unlisted(cx, &mut operation, message))
-                || doubt_if_restored(
-                    cx,
-                    &mut operation,
-                    message,
-                    at.is_none()
-                        && (details.is_pushed_again || self.possible_predecessor(cx.state, group).is_some()),
-                )?
+                || doubt_if_restored(cx, &mut operation, message, repeat)?
             {
                 seen.is_owner = None;
             }
-            if waiting::outlives_period(cx.view(), &operation, message, details.is_pushed_again)? {
+            if waiting::outlives_period(cx.view(), &operation, message, details.pushed_again.is_some())? {
                 if cx.journal.fits(0, bytes + DELTA_BYTES) != Fit::Now {
                     return Err(Wait::Room);
                 }

@@ -21,7 +21,20 @@ pub(crate) struct MessageDetails {
     /// Its fingerprints under earlier versions of the contract that define the fingerprint differently.
     pub(crate) former: Vec<(Arc<Contract>, [u8; 32])>,
     /// A header marks it as a possible repeat of a message from a lost interval.
-    pub(crate) is_pushed_again: bool,
+    pub(crate) pushed_again: Option<PushedAgain>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PushedAgain {
+    /// By a repeated `confirmed` step.
+    ByStep,
+    /// By `combctl import` or `replay`.
+    ByImport,
+}
+
+/// Whether two contracts of a group give a message the same operation id, and thus the same provider key.
+pub(crate) fn same_provider_keys(one: &Contract, other: &Contract) -> bool {
+    one.scope == other.scope && one.key == other.key
 }
 
 /// Whether two contracts give a payload the same fingerprint.
@@ -49,6 +62,6 @@ impl MessageDetails {
     pub(super) fn admits_alike(&self, other: &MessageDetails) -> bool {
         self.schema_version == other.schema_version
             && self.is_unsupported == other.is_unsupported
-            && self.is_pushed_again == other.is_pushed_again
+            && self.pushed_again == other.pushed_again
     }
 }

@@ -76,7 +76,7 @@ impl EvidenceKeeper {
             let mut operation = self.operation_of_letter(cx, group.id, before)?;
             if places::search(&operation, before.partition, before.offset).is_none() {
                 check_unlisted(cx, &mut operation, before);
-                doubt_if_restored(cx, &mut operation, before, false)?;
+                doubt_if_restored(cx, &mut operation, before, None)?;
             }
             let is_home = destination == Some(group.queue);
             // The key of a conflicting message has to keep leading to the operation that used it first.

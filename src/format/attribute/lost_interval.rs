@@ -123,9 +123,11 @@ pub(crate) struct LookupPeriod {
     pub(crate) ends: LogTime,
     /// The hash of the URL of the last archive that showed a loss, or 0.
     pub(crate) archive: u64,
+    /// The `since` of the first of several losses within a day of each other, such as a restore that is declared again.
+    pub(crate) first_since: WallTime,
 }
 
-attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive });
+attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive, first_since });
 
 /// Maximum number of listed runs.
 pub(crate) const RUNS_MAX: usize = 32;

@@ -215,8 +215,8 @@ fn admissions(
                 let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
                 let (intent, mut details) =
                     reader.read(&Asking { partition, offset, transaction_id, payload });
-                if headers::is_pushed_again(entry.headers) {
-                    details.get_or_insert_default().is_pushed_again = true;
+                if let Some(origin) = headers::pushed_again(entry.headers) {
+                    details.get_or_insert_default().pushed_again = Some(origin);
                 }
                 if let Some(details) = details {
                     all_details.resize_with(admissions.len(), MessageDetails::default);

@@ -2,7 +2,7 @@
 
 use super::contract;
 use super::model::{ContractGap, VersionedContract};
-use crate::broker::delivery::contracts::PutContract;
+use crate::broker::delivery::contracts::{Consequences, PutContract};
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
@@ -26,7 +26,8 @@ impl Service {
         let (contract, additions, start) = contract::read(document, limits.json_depth)?;
         self.check_contract_change(&queue, &group, (&contract, &additions)).await?;
         let task = PutContract { queue, group, contract, additions, start };
-        let (view, history) = self.run(task).await?.map_err(refused)?;
+        let (view, Consequences { history, changes_provider_keys }) =
+            self.run(task).await?.map_err(refused)?;
         let warning = (history > 0).then(|| {
             format!(
                 "the group {:?} begins with the history of queue {:?}: it will receive at least {history} retained \
@@ -40,6 +41,13 @@ impl Service {
             tracing::warn!(queue = ?view.queue, group = ?view.group, messages = history, "{text}");
         }
         let mut warnings = Vec::from_iter(warning);
+        if changes_provider_keys {
+            warnings.push(format!(
+                "the provider keys of group {:?} have changed. Make a new backup: after a restore to an earlier time, lookups \
+                 miss the effects under one of the two keys",
+                view.group
+            ));
+        }
         warnings.extend(self.warning_after_restore(&view, start).await);
         Ok((view, warnings))
     }

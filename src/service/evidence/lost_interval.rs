@@ -43,8 +43,8 @@ impl Service {
     /// The same contract may have existed in the lost interval, under another name, with an earlier start or with another key.
     pub(super) async fn warning_after_restore(&self, view: &ContractView, start: Start) -> Option<String> {
         let (queue, group) = (&view.queue, &view.group);
-        let LossReport { period, groups } = self.run(ShowLoss::new(query_for(view), false)).await.ok()?;
-        let period = period.filter(|period| !period.may_be_move && period.since < view.changed)?;
+        let LossReport { period, groups, .. } = self.run(ShowLoss::new(query_for(view), false)).await.ok()?;
+        let period = period.filter(|period| !period.may_be_move && period.first_since < view.changed)?;
         let (held, starts_at_new) = (groups.first(), view.version == 1 && start == Start::New);
         let text = match held.and_then(|held| held.predecessor.as_ref()) {
             Some(former) => format!(
@@ -63,7 +63,7 @@ impl Service {
                 "the data was restored, and group {group:?} skips the messages that were stored since then. If it existed in \
                  the lost interval, stop its workers, run `combctl groups seek` with --to-time {}, and then \
                  `combctl contracts declare-restore`",
-                wire_time(period.since)
+                wire_time(period.first_since)
             ),
             None => return None,
         };
@@ -102,13 +102,13 @@ fn check_provider_keys(held: &HeldGroup) -> Result<(), Error> {
     let text = match &held.predecessor {
         Some(former) => format!(
             "group {former:?} has had no worker since the restore. If it was renamed to {group:?} in the lost interval, this release \
-             would repeat its effects: stop the workers, delete {group:?}, and repeat the rename. Otherwise start the workers of \
-             {former:?} or release it first"
+             would repeat its effects: stop the workers, remove {group:?} with `combctl groups delete --force`, and repeat the rename. \
+             Otherwise start the workers of {former:?} or release it first"
         ),
         None if held.has_changed_key && held.operations + held.undelivered > 0 => format!(
             "the key or scope of group {group:?} has changed since the restore, so this release would repeat the effects that \
-             happened under the earlier key. Compare the held operations with the provider's records, and reconcile each. If \
-             none of the rest has happened, run `combctl contracts declare-restore` and release again"
+             happened under the earlier key. Compare the held operations with the provider's records, and run `combctl operations \
+             reconcile` for each"
         ),
         None => return Ok(()),
     };

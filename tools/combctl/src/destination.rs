@@ -15,6 +15,7 @@ use crate::inside::{Inside, explain};
 use crate::live::deployment::spread;
 use crate::live::{Client, Route};
 use crate::output::warn;
+use crate::pending_timers::Delay;
 
 /// Attempts of one request, and the pause between them, while the daemon restarts, is full or is overloaded.
 const ATTEMPTS: u32 = 60;
@@ -33,6 +34,8 @@ pub(crate) struct Item {
     pub(crate) is_ambiguous: bool,
     /// The value of `--skip` or `--after` that resumes after this item.
     pub(crate) place: String,
+    /// Only a running daemon takes such an item, and not in one request with the others.
+    pub(crate) delay: Option<Delay>,
 }
 
 impl Item {
@@ -67,7 +70,9 @@ impl Item {
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Status {
+    #[serde(alias = "scheduled")]
     Queued,
+    #[serde(alias = "rescheduled")]
     Duplicate,
 }
 
@@ -96,6 +101,15 @@ pub(crate) enum Rejection {
 }
 
 impl Rejection {
+    pub(crate) fn cause(&self) -> &str {
+        let (Rejection::TooLarge(cause)
+        | Rejection::Misdirected(cause)
+        | Rejection::NoQueue(cause)
+        | Rejection::Temporary(cause)
+        | Rejection::Final(cause)) = self;
+        cause
+    }
+
     /// Classifies a rejection for which the daemon advises a retry.
     fn temporary(cause: String, code: &str, oversized: Option<bool>, items: usize) -> Rejection {
         match (code, oversized) {
@@ -169,6 +183,11 @@ fn create_queues(client: &Client, items: &[Item], cause: &str) -> Result<(), Rej
 fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     let (route, body) = match items {
         [item @ Item { repeat_id: Some(_), .. }] => ("import", item.to_json()),
+        [Item { delay: Some(_), .. }, ..] => {
+            let operations: Vec<_> =
+                items.iter().filter_map(|item| Some(item.delay.as_ref()?.operation(item))).collect();
+            ("timers", format!("{{\"operations\":[{}]}}", operations.join(",")))
+        }
         _ => (
             "push",
             format!("{{\"items\":[{}]}}", items.iter().map(Item::to_json).collect::<Vec<_>>().join(",")),
@@ -182,8 +201,7 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     let status = response.status().as_u16();
     let cause = || client.label(&format!("answered {status}: {}", String::from_utf8_lossy(response.body())));
     match status {
-        201 => serde_json::from_slice(response.body())
-            .ok()
+        200 | 201 => verdicts(response.body(), route == "timers")
             .filter(|verdicts: &Vec<Verdict>| verdicts.len() == items.len())
             .ok_or_else(|| {
                 Rejection::Final("the response does not confirm every message of the request".into())
@@ -205,6 +223,17 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
             ))
         }
         _ => Err(Rejection::Final(cause())),
+    }
+}
+
+fn verdicts(response: &[u8], is_for_timers: bool) -> Option<Vec<Verdict>> {
+    #[derive(Deserialize)]
+    struct Timers {
+        results: Vec<Verdict>,
+    }
+    match is_for_timers {
+        true => serde_json::from_slice(response).ok().map(|timers: Timers| timers.results),
+        false => serde_json::from_slice(response).ok(),
     }
 }
 

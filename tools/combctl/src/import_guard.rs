@@ -7,6 +7,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use comb::broker::state::State;
+use serde_json::Value;
+
 use crate::destination::{Destination, Item};
 use crate::failure::Failure;
 use crate::import_line::Line;
@@ -65,6 +68,35 @@ impl ImportGuard {
         }
     }
 
+    /// Rejects a replay into a restored daemon that has lost a change of a contract's key or scope, and warns of a rename.
+    pub(crate) fn check_provider_keys(&self, source: &State, queue: &str) -> Result<(), Failure> {
+        for (group, id) in source.queue_named(queue).into_iter().flat_map(|queue| &queue.groups) {
+            let Some(def) = source.ledger.contract(*id).and_then(|bound| bound.current()) else { continue };
+            if let Some(first) = comb::unstable::provider_group(source, *id).filter(|first| first != group) {
+                warn(&format!(
+                    "the provider keys of group {group:?} depend on its former name {first:?}; unless the target's data has that \
+                     rename, create the contract there under {first:?} and rename the group, or lookups miss its effects"
+                ));
+            }
+            let Some(client) = self.client.as_ref().filter(|_| self.held_queues.is_some()) else { continue };
+            let (key, scope) = (def.contract.key.as_deref().unwrap_or("transactionId"), &def.contract.scope);
+            let differs =
+                |target: &Value, field, own: &str| target.pointer(field).is_some_and(|it| it != own);
+            let is_outdated = |target: &Value| {
+                target["version"].as_u64() <= Some(def.version.into())
+                    && (differs(target, "/contract/operationKey", key)
+                        || differs(target, "/contract/operationScope", scope))
+            };
+            if contracts::matching(client, Some(queue), Some(group))?.iter().any(is_outdated) {
+                return Err(Failure::Plain(format!(
+                    "in the source, group {group:?} has the operationKey {key:?} and the operationScope {scope:?}, so the target's \
+                     lookups would miss its effects; first set them with `combctl contracts set`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn prepare(&mut self, line: &Line<'_>, item: &mut Item) {
         if item.transaction_id.starts_with(REPLAY_PREFIX) && item.headers.contains_key(ORIGINAL_ID) {
             self.restore_id(line, item);
@@ -79,20 +111,14 @@ impl ImportGuard {
         // A salvage holds its messages itself.
         let Some(held) = self.held_queues.as_ref().filter(|_| !self.is_all_contracted) else { return };
         let (queue, is_held) = (&item.queue, held.contains(&item.queue));
-        if !is_held && self.is_contracted(queue) {
+        if is_held || self.is_source_contracted || self.is_contracted(queue) {
             item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
             self.warn(format!(
-                "queue {queue:?} is released after a restore, so only a group with a failure step holds these messages; to hold \
-                 them for all groups, stop the workers before the import and run `combctl contracts declare-restore` after it"
-            ));
-        } else if is_held || self.is_source_contracted {
-            item.headers.insert(IN_DOUBT.to_owned(), "import".to_owned());
-            self.warn(format!(
-                "queue {queue:?} was restored, so these messages are held too, under each contract that is not released yet"
+                "queue {queue:?} was restored, so these messages are held too under a contract, until `combctl contracts release`"
             ));
         } else {
             self.warn(format!(
-                "queue {queue:?} was restored; if it has a contract that is released or yet to be created, run \
+                "queue {queue:?} was restored; if its contract is yet to be created, run \
                  `combctl contracts declare-restore` before you start its workers, or cancelled work can run"
             ));
         }

@@ -48,6 +48,7 @@ mod messages;
 mod ndjson;
 mod output;
 mod partitions;
+mod pending_timers;
 mod progress;
 mod push;
 mod range;
@@ -309,6 +310,8 @@ Examples:
         target: push::Target,
     },
     /// Export and import in one step.
+    ///
+    /// It also copies the queue's pending timers and delayed messages, unless you select by offset or seq.
     ///
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
     /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.

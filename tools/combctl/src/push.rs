@@ -32,12 +32,16 @@ use crate::keys::{KeySource, decrypt_field};
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
-use crate::output::Output;
+use crate::output::{Output, warn};
+use crate::pending_timers::{self, Delay};
 use crate::progress::Progress;
 use crate::repeats::Repeats;
 
 /// Maximum size of a request with more than one message, until the target rejects one as too large.
 const REQUEST_BYTES: usize = 4 << 20;
+
+/// The daemon's limit.
+const TIMERS_PER_REQUEST: usize = 256;
 
 /// Where messages go, and how fast.
 #[derive(Clone, Debug, Args)]
@@ -154,7 +158,7 @@ impl<'a> Pusher<'a> {
         if self.decrypted_into.insert(queue.to_owned()) {
             match &self.destination {
                 Destination::Offline(inside) => inside.encrypt(queue)?,
-                Destination::Running(_) => crate::output::warn(&format!(
+                Destination::Running(_) => warn(&format!(
                     "decrypting messages for queue {queue:?}; the daemon encrypts them again only if that queue is encrypted"
                 )),
             }
@@ -162,9 +166,8 @@ impl<'a> Pusher<'a> {
         Ok(payload)
     }
 
-    /// Adds a message. `is_repeat`: a different one had its transaction id. `place` is the value of `--skip` or `--after`
-    /// that resumes after it.
-    fn add(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<(), Failure> {
+    /// `is_repeat`: a different message had its transaction id. `place` is the value of `--skip` or `--after` that resumes after it.
+    fn item(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<Item, Failure> {
         let (queue, unit) = (self.target.into.as_ref().unwrap_or(&line.queue), self.unit);
         let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
         let (headers, payload) =
@@ -178,8 +181,15 @@ impl<'a> Pusher<'a> {
             repeat_id: keeps_id.then(|| line.identity()),
             is_ambiguous: is_repeat && !keeps_id,
             place,
+            delay: None,
         };
         self.guard.prepare(line, &mut item);
+        Ok(item)
+    }
+
+    /// Adds a message, and sends the batch if it is full.
+    fn add(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<(), Failure> {
+        let mut item = self.item(line, is_repeat, place)?;
         let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
             self.read_place = Some(item.place);
@@ -226,13 +236,8 @@ impl<'a> Pusher<'a> {
                 {
                     continue;
                 }
-                Err(
-                    Rejection::TooLarge(cause)
-                    | Rejection::Misdirected(cause)
-                    | Rejection::NoQueue(cause)
-                    | Rejection::Temporary(cause)
-                    | Rejection::Final(cause),
-                ) => {
+                Err(rejection) => {
+                    let cause = rejection.cause();
                     let Pusher { unit, name, stored, .. } = &*self;
                     let more = if count > 1 { format!(" and the next {}", count - 1) } else { String::new() };
                     return Err(Failure::Plain(format!(
@@ -265,6 +270,57 @@ impl<'a> Pusher<'a> {
                 thread::sleep(due.saturating_sub(self.began.elapsed()));
             }
         }
+        Ok(())
+    }
+
+    /// Creates timers, and returns whether the destination takes them. They have no place, so a resumed replay sends them all again.
+    fn add_timers(
+        &mut self,
+        timers: impl Iterator<Item = Result<(String, Delay), Failure>>,
+    ) -> Result<bool, Failure> {
+        if self.destination.client().is_none() {
+            let count = timers.count();
+            if count > 0 {
+                warn(&format!(
+                    "pending timers and delayed messages are not copied ({count}); start a daemon on the target, and repeat this with --to"
+                ));
+            }
+            return Ok(count == 0);
+        }
+        let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
+        for timer in timers {
+            let (line, delay) = timer?;
+            let line = Line::parse(&line)?;
+            let item = self.item(&line, false, format!("with the id {:?}", line.transaction_id))?;
+            let mut item = Item { delay: Some(delay), repeat_id: None, ..item };
+            let owner = self.destination.route(&mut item);
+            if owner != shard
+                || batch.len() == TIMERS_PER_REQUEST
+                || bytes + item.bytes() > self.request_bytes / 4
+            {
+                self.send_timers(shard, &std::mem::take(&mut batch))?;
+                (bytes, shard) = (0, owner);
+            }
+            bytes += item.bytes();
+            batch.push(item);
+        }
+        self.send_timers(shard, &batch).map(|()| true)
+    }
+
+    fn send_timers(&mut self, shard: u8, timers: &[Item]) -> Result<(), Failure> {
+        if timers.is_empty() {
+            return Ok(());
+        }
+        let verdicts = self.destination.store(shard, timers).map_err(|rejection| {
+            Failure::Plain(format!(
+                "the messages are stored, but not all timers: {}: {}",
+                self.name,
+                rejection.cause()
+            ))
+        })?;
+        self.stored += timers.len() as u64;
+        self.duplicates +=
+            verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
         Ok(())
     }
 
@@ -394,6 +450,9 @@ pub(crate) fn replay(
     let target = &Target { batch: target.batch.or(target.rate.is_none().then_some(1000)), ..target.clone() };
     let (mut pusher, mut selection) = (Pusher::new(target, connection, keys, "message")?, selection.clone());
     pusher.guard.is_source_contracted = crate::salvage::has_contract(directory, &selection.queue);
+    if target.into.as_ref().is_none_or(|into| *into == selection.queue) {
+        pusher.guard.check_provider_keys(&directory.state, &selection.queue)?;
+    }
     if let Some(path) = progress_file {
         let Selection { queue, partition, .. } = &selection;
         let partition = partition.as_ref().map(|name| format!(", partition {name},")).unwrap_or_default();
@@ -412,16 +471,25 @@ pub(crate) fn replay(
         pusher.progress_file = Some(file);
     }
     let progress = Progress::new("replaying");
-    let pushed = each_message(directory, &selection, Order::Partition, None, &progress, |message| {
-        let line = Line::parse(message.line)?;
-        pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
+    // A timer creates its queue only when it fires.
+    let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
+        && directory.state.queue_named(&selection.queue).is_none();
+    let pushed = match has_only_timers {
+        true => Ok(0),
+        false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
+            let line = Line::parse(message.line)?;
+            pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
+        }),
+    };
+    let pushed = pushed.and_then(|lost| {
+        pusher.send()?;
+        Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))? && lost == 0)
     });
-    let pushed = pushed.and_then(|lost| pusher.send().map(|()| lost));
     // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());
     let start = start.map(|after| format!("{}:{}", after.partition, after.offset.0));
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
-    let lost = pushed.map_err(|error| pusher.interrupted(error, resume))?;
+    let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
-    Ok(pusher.end(output)? && lost == 0)
+    Ok(pusher.end(output)? && is_whole)
 }

@@ -89,6 +89,9 @@ pub(in crate::broker) fn seconds_since_restore(cx: View<'_>) -> Option<u64> {
 
 /// A period that begins with the broker's next step.
 pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> LookupPeriod {
+    let is_recent = |earlier: &LookupPeriod| {
+        earlier.phase == PeriodPhase::Recorded || state.last_stamp.0 < earlier.began_at.0 + DAY_US
+    };
     LookupPeriod {
         phase: PeriodPhase::Recorded,
         cause: loss.cause,
@@ -98,6 +101,7 @@ pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> Lookup
         began_at: WallTime(0),
         ends: LogTime(0),
         archive: latest(state).map_or(0, |earlier| earlier.archive),
+        first_since: latest(state).filter(is_recent).map_or(state.last_stamp, |earlier| earlier.first_since),
     }
 }
 

@@ -4,8 +4,11 @@
 //!   from after the loss, beside one from before it whose group nobody reads.
 //! - The key or the scope of its contract may have changed in that interval. The sign is the same change after the loss.
 
+use super::period;
 use super::waiting::{is_contracted_after, lost_since};
+use crate::broker::evidence::details::same_provider_keys;
 use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::staging::View;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::lost_interval::LostInterval;
 use crate::types::GroupId;
@@ -13,18 +16,25 @@ use crate::types::GroupId;
 /// Whether an unreleased group got its contract after the loss. `None` for any other group.
 fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
     let since = state.ledger.contract(group).and_then(|_| lost_since(state, group))?;
-    Some(is_contracted_after(state, group, since))
+    let first = period::latest(state).map_or(since, |period| period.first_since);
+    Some(is_contracted_after(state, group, since.min(first)))
 }
 
-/// Whether the key or the scope of an unreleased group has changed since the loss.
-pub(super) fn has_changed_key(state: &State, group: GroupId) -> bool {
-    let Some((since, bound)) = lost_since(state, group).zip(state.ledger.contract(group)) else {
-        return false;
-    };
+/// Whether a group got its contract after the loss. Its effects may then have happened without one, or under another name.
+pub(super) fn has_new_contract(state: &State, group: GroupId) -> bool {
+    period::latest(state).is_some_and(|period| is_contracted_after(state, group, period.first_since))
+}
+
+/// Whether the key or the scope of a group has changed since the loss.
+pub(super) fn has_changed_key(cx: View<'_>, group: GroupId) -> bool {
+    let since = period::unexpired(cx)
+        .map(|period| period.first_since)
+        .into_iter()
+        .chain(lost_since(cx.state, group))
+        .min();
+    let Some((since, bound)) = since.zip(cx.state.ledger.contract(group)) else { return false };
     let at_loss = bound.versions.values().rfind(|def| def.changed <= since);
-    at_loss.zip(bound.current()).is_some_and(|(then, now)| {
-        (&then.contract.key, &then.contract.scope) != (&now.contract.key, &now.contract.scope)
-    })
+    at_loss.zip(bound.current()).is_some_and(|(then, now)| !same_provider_keys(&then.contract, &now.contract))
 }
 
 impl EvidenceKeeper {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::period::{self, LossCause};
-use super::provider_keys::has_changed_key;
+use super::provider_keys::{has_changed_key, has_new_contract};
 use super::waiting::{lost_since, undelivered};
 use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::held::is_held;
@@ -23,6 +23,7 @@ pub(crate) struct PeriodView {
     /// See `period::fresh`.
     pub(crate) is_fresh: bool,
     pub(crate) since: WallTime,
+    pub(crate) first_since: WallTime,
     pub(crate) began: WallTime,
     pub(crate) ends: WallTime,
 }
@@ -38,11 +39,14 @@ pub(crate) struct HeldGroup {
     /// The group of which it may be the successor; see `provider_keys`.
     pub(crate) predecessor: Option<Arc<str>>,
     pub(crate) has_changed_key: bool,
+    pub(crate) has_new_contract: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct LossReport {
     pub(crate) period: Option<PeriodView>,
+    /// An operator has ended the period before its time.
+    pub(crate) was_ended: bool,
     /// Ordered by id.
     pub(crate) groups: Vec<HeldGroup>,
 }
@@ -82,7 +86,8 @@ fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<Hel
                 operations: 0,
                 undelivered: 0,
                 predecessor: None,
-                has_changed_key: has_changed_key(state, *id),
+                has_changed_key: has_changed_key(cx.view(), *id),
+                has_new_contract: has_new_contract(state, *id),
             }
         })
     };
@@ -101,7 +106,7 @@ impl Task for ShowLoss {
         cx: &mut Staging<'_, impl Journal>,
         keeper: Self::Uses<'_>,
     ) -> Result<LossReport, Interrupt> {
-        let LossReport { period, groups } = &mut self.report;
+        let LossReport { period, was_ended, groups } = &mut self.report;
         if let Some(query) = self.query.take() {
             *groups = held_groups(cx, &query);
             for group in groups.iter_mut() {
@@ -125,11 +130,14 @@ impl Task for ShowLoss {
         }
         groups.retain(|group| group.operations > 0 || lost_since(cx.state, group.id).is_some());
         let current = period::current(cx.view()).filter(|period| period.phase != PeriodPhase::Recorded);
+        *was_ended =
+            period::unexpired(cx.view()).is_some_and(|it| it.is_certain && it.phase == PeriodPhase::Ended);
         *period = current.map(|period| PeriodView {
             cause: period.cause,
             may_be_move: period.cause == LossCause::Copy && !period.is_certain,
             is_fresh: period::fresh(cx.view()).is_some(),
             since: period.since,
+            first_since: period.first_since,
             began: period.began_at,
             ends: cx.wall_of(period.ends),
         });

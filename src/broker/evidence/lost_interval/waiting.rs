@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::holding::{has_failure_step, holds_group};
 use super::period::{self, DAY_US};
+use crate::broker::evidence::details::PushedAgain;
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
@@ -69,8 +70,8 @@ pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: Group
 pub(in crate::broker) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper) -> Option<WallTime> {
     let period = period::fresh(cx)?;
     // A loss can be noticed or declared some time after the start on the old data.
-    let restart = keeper.run.map(|run| run.started).filter(|start| start.0 + DAY_US > period.since.0);
-    Some(WallTime(period.since.0 + 1).min(restart.unwrap_or(WallTime(u64::MAX))))
+    let restart = keeper.run.map(|run| run.started).filter(|start| start.0 + DAY_US > period.first_since.0);
+    Some(WallTime(period.first_since.0 + 1).min(restart.unwrap_or(WallTime(u64::MAX))))
 }
 
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
@@ -226,14 +227,16 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
     cx: &Staging<'_, impl Journal>,
     operation: &mut Arc<Operation>,
     message: &Admission,
-    is_pushed_again: bool,
+    pushed_again: Option<PushedAgain>,
 ) -> Result<bool, Wait> {
-    // The operator has not seen work that is pushed again after a release, or under a contract that was never marked. A released
-    // group without a failure step cancels nothing by itself, so lookups suffice for it.
-    let group = operation.group;
+    // The operator has not seen work that is pushed again after a release, or under a contract that was never marked. Steps push
+    // when no operator is present, so a released group that cancels nothing by itself relies on lookups for their work.
+    let (group, is_pushed_again) = (operation.group, pushed_again.is_some());
     let may_be_cancelled = |period: &LookupPeriod| {
         holds_group(cx.state, period, group)
-            && (has_failure_step(cx.state, group) || is_contracted_after(cx.state, group, period.since))
+            && (pushed_again == Some(PushedAgain::ByImport)
+                || has_failure_step(cx.state, group)
+                || is_contracted_after(cx.state, group, period.since))
     };
     let released = || period::unexpired(cx.view()).filter(may_be_cancelled);
     let since =

@@ -84,7 +84,7 @@ impl Handle {
             MessageWork => Command::Message(task.partition, task.hash), Reply::Message(out) => out.map(|found| *found);
             PutContract where task.additions == Default::default() && task.start == Default::default()
                 => Command::Ledger(LedgerCall::PutContract { queue: task.queue, group: task.group, contract: task.contract.into() }),
-                Reply::Ledger(LedgerReply::Contract(out)) => out.map(|view| (*view, 0));
+                Reply::Ledger(LedgerReply::Contract(out)) => out.map(|view| (*view, Default::default()));
             ContractQuery => Command::Ledger(LedgerCall::Contracts(task)), Reply::Ledger(LedgerReply::Contracts(out)) => out;
             DeleteContract => Command::Ledger(LedgerCall::DeleteContract { queue: task.queue, group: task.group }),
                 Reply::Ledger(LedgerReply::ContractDeleted(out)) => out;

@@ -57,6 +57,12 @@ impl State {
             .unwrap_or_else(|| IdOrigin { queue: Some(version.queue_id), group: Arc::clone(&version.group) })
     }
 
+    /// The name of the group in its provider keys.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn provider_group(&self, group: GroupId) -> Option<Arc<str>> {
+        Some(self.id_origin(self.current_version(group)?).group)
+    }
+
     /// Adds what is stored beside a version.
     pub(in crate::broker) fn retained(&self, version: &ContractVersion) -> RetainedVersion {
         let options = self.options_at(version.queue_id, version.def.changed).clone();

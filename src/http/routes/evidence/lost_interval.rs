@@ -53,6 +53,9 @@ struct LostIntervalReport {
     /// Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     lookup_period: Option<LookupPeriod>,
+    /// Present if the period was ended early. It begins again when work from the lost interval is delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lookups_ended: Option<bool>,
     /// The consumer groups that have not been released.
     groups: Vec<HeldWork>,
 }
@@ -87,6 +90,8 @@ struct HeldWork {
     /// An older group of the queue that no worker reads. If the lost interval renamed it to this one, the provider keys are wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     may_be_renamed_from: Option<String>,
+    /// The contract is newer than the loss. No lookup finds what a plain consumer or a group of another name did before it.
+    is_new_contract: bool,
 }
 
 /// The result of ending the lookup period.
@@ -127,13 +132,14 @@ impl ReleaseRequest<'_> {
 }
 
 async fn report(app: &App) -> Reply {
-    let LossReport { period, groups } = app.lost_interval(ContractQuery::default()).await?;
+    let LossReport { period, was_ended, groups } = app.lost_interval(ContractQuery::default()).await?;
     let groups = groups.iter().map(|held| HeldWork {
         queue: held.queue.to_string(),
         group: held.group.to_string(),
         held_operations: held.operations,
         undelivered_in_doubt: held.undelivered,
         may_be_renamed_from: held.predecessor.as_deref().map(str::to_owned),
+        is_new_contract: held.has_new_contract,
     });
     let lookup_period = period.map(|period| LookupPeriod {
         cause: period.cause.name(),
@@ -142,7 +148,11 @@ async fn report(app: &App) -> Reply {
         began_at: Timestamp(period.began),
         ends_at: Timestamp(period.ends),
     });
-    Ok(json_value(&LostIntervalReport { lookup_period, groups: groups.collect() }))
+    Ok(json_value(&LostIntervalReport {
+        lookup_period,
+        lookups_ended: was_ended.then_some(true),
+        groups: groups.collect(),
+    }))
 }
 
 async fn show(request: &mut Request) -> Reply {

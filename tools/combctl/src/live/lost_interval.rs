@@ -1,11 +1,13 @@
 //! The commands of `combctl contracts` that follow a restore, and what other commands show of one.
 
+use std::collections::VecDeque;
+
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
-use super::print::{self, Column, count, number, plain, rows};
-use super::{Client, Route, Session};
+use super::print::{self, Column, count, number, plain, rows, short};
+use super::{Client, Route, Session, operations};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -16,6 +18,10 @@ const HELD: &[Column] = &[
     (">UNDELIVERED IN DOUBT", "/undeliveredInDoubt", plain),
 ];
 
+const PREVIEW: &[Column] =
+    &[("ID", "/id", plain), ("KEY", "/key", short), ("RECEIVED", "/receivedAt", plain)];
+const PREVIEW_ROWS: usize = 20;
+
 fn route() -> Route {
     Route::api(&["lost-interval"])
 }
@@ -25,12 +31,14 @@ pub(super) fn period(client: &Client) -> Value {
     client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
 }
 
-/// The queues with a group that is not released, if there are any or a lookup period runs.
+/// The queues with a group that is not released, if there are any or the daemon was restored lately.
 pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failure> {
     let report: Value = client.get(&route())?;
     let queues: Vec<_> =
         rows(&report["groups"]).iter().map(|row| print::text(&row["queue"]).to_owned()).collect();
-    Ok((!queues.is_empty() || !report["lookupPeriod"].is_null()).then_some(queues))
+    let was_restored =
+        !queues.is_empty() || !report["lookupPeriod"].is_null() || report["lookupsEnded"] == true;
+    Ok(was_restored.then_some(queues))
 }
 
 /// A sentence about a lookup period, or nothing for null.
@@ -105,6 +113,25 @@ pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> 
     })
 }
 
+/// The operations that were held last, which an earlier list is most likely to have lacked.
+fn held_operations(client: &Client, queue: &str, group: &str) -> Result<String, Failure> {
+    let route = Route::api(&["operations"]).with("queue", queue).with("group", group);
+    let (route, mut newest) =
+        (route.with("state", "effect_indeterminate").with("keys", true), VecDeque::new());
+    operations::scan(client, &route, false, |operation| {
+        if operation["held"] == true {
+            newest.truncate(PREVIEW_ROWS - 1);
+            newest.push_front(operation.clone());
+        }
+        Ok(true)
+    })?;
+    Ok(format!(
+        "The last {} to be held:\n{}\n",
+        count(newest.len() as u64, "operation"),
+        print::table(PREVIEW, newest.make_contiguous())
+    ))
+}
+
 /// `affected` is the contract of the group.
 pub(super) fn release(
     session: &Session,
@@ -124,6 +151,14 @@ pub(super) fn release(
         count(undelivered, "undelivered message")
     );
     let report = client.get::<Value>(&route()).unwrap_or_default();
+    let is_own = |row: &Value| row["queue"] == queue && row["group"] == group;
+    let groups = rows(&report["groups"]);
+    if held + undelivered > 0 && groups.iter().any(|row| is_own(row) && row["isNewContract"] == true) {
+        warn(
+            "this contract is newer than the restored data. If a plain consumer or a group of another name did this work in the lost \
+             interval, no lookup finds it and the release repeats it; reconcile that work first",
+        );
+    }
     if held > 0 && undelivered > 0 {
         warn(
             "some messages in doubt are not listed yet, such as those behind a held one in an ordered partition, and they run even \
@@ -140,9 +175,12 @@ pub(super) fn release(
              that was not reconciled."
         }
     };
+    let listed =
+        if held > 0 && confirm.previews() { held_operations(client, queue, group)? } else { String::new() };
     let details = format!(
-        "{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first.\n\
-         That includes delayed messages and timers, which are not listed before they are due; cancel those again.\n\
+        "{listed}{repeats}\nWork that your application cancelled in the lost interval will run, unless you terminate it first.\n\
+         Repeated steps can add held work after you have listed it, so list it again once the groups that push it have finished.\n\
+         Delayed messages and timers are not listed before they are due; cancel those again.\n\
          Bring the lost pushes back first: those that producers send after the release are not held."
     );
     confirm.run(session, Plan { action, details, affected }, || {

@@ -243,7 +243,7 @@ impl Filter {
 
 /// Pages through a list until `proceed` returns false, and returns the daemon's warning, if any.
 /// `is_search`: the route has filters that older daemons ignore.
-fn scan(
+pub(super) fn scan(
     client: &Client,
     route: &Route,
     is_search: bool,

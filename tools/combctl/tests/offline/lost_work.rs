@@ -185,19 +185,92 @@ async fn held_work_shows_its_key_although_its_contract_version_is_lost() {
 
 #[tokio::test]
 async fn lost_pushes_that_are_replayed_before_the_release_are_held() {
+    let (desk, _guard, restored) = lose(async |desk| desk.push("order-1", json!(1)).await).await;
+    assert!(replay(&desk, &desk.lane.queue, &restored).error.contains("held too"));
+    assert_eq!(unowned(&restored).await["held"], true);
+    let cli = Cli::of(&restored.lane);
+    assert!(cli.text("contracts release Q G --reason checked --by on-call --dry-run").contains("order-1"));
+}
+
+#[tokio::test]
+async fn a_replay_is_held_even_after_the_release_and_the_end_of_the_lookups() {
+    let (desk, _guard, restored) = lose(async |desk| desk.push("order-1", json!(1)).await).await;
+    let cli = Cli::of(&restored.lane);
+    cli.text("contracts release Q G --reason checked --by on-call --yes");
+    cli.text("contracts end-lookups --yes");
+    assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
+    assert_eq!(unowned(&restored).await["held"], true);
+}
+
+#[tokio::test]
+async fn a_replay_is_rejected_until_a_lost_change_of_the_key_is_repeated() {
+    let changed = contract(json!({"operationKey": "/order"}));
+    let (desk, _guard, restored) = lose(async |desk| {
+        assert_eq!(desk.put_contract(&changed).await.status, 200);
+        desk.push("order-1", json!({"order": 1})).await;
+    })
+    .await;
+    let rejected = replay(&desk, &desk.lane.queue, &restored);
+    assert!(rejected.status == 2 && rejected.error.contains("operationKey \"/order\""), "{rejected:?}");
+    assert_eq!(restored.put_contract(&changed).await.status, 200);
+    assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
+}
+
+#[tokio::test]
+async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
+    let timers = async |desk: &Desk, queue: &str| {
+        let list = desk.lane.api.get(&format!("/api/v1/timers/{queue}")).await.json();
+        let row = |row: &Value| {
+            let due = row["deliverAt"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+            (json!([row["timerKey"], row["partition"], row["txn"]]), due.as_second())
+        };
+        list["rows"].as_array().unwrap().iter().map(row).collect::<Vec<_>>()
+    };
+    let mut before = Vec::new();
+    let (desk, _guard, restored) = lose(async |desk| {
+        let delayed = |id: usize| json!({"op": "push", "queue": "absent", "txn": format!("a:{id}"), "data": id, "delayMs": 3_600_000});
+        let others = json!([
+            {"op": "push", "queue": "absent", "partition": "p", "txn": "b", "data": 1, "delayMs": 7_200_000},
+            {"op": "schedule", "queue": "absent", "timerKey": "c", "txn": "c", "payload": "MQ==", "delayMs": 600_000},
+            {"op": "push", "queue": desk.lane.queue, "partition": desk.lane.partition, "txn": "soon", "data": 1, "delayMs": 3000},
+        ]);
+        for operations in [(0..256).map(delayed).collect(), others] {
+            assert_eq!(desk.lane.api.post("/api/v1/timers", &operations).await.status, 200);
+        }
+        before = timers(desk, "absent?limit=1000").await;
+    })
+    .await;
+    assert_eq!(replay(&desk, "absent", &restored).out, "stored: 258, there already: 0\n");
+    assert_eq!(replay(&desk, "absent", &restored).out, "stored: 0, there already: 258\n");
+    let after = timers(&restored, "absent?limit=1000").await;
+    assert_eq!(after.len(), 258);
+    for (before, after) in before.iter().zip(&after) {
+        assert!(before.0 == after.0 && (after.1 - before.1).abs() < 60, "{before:?} {after:?}");
+    }
+    assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
+    testkit::wait::until(async || timers(&restored, &desk.lane.queue).await.is_empty()).await;
+    assert_eq!(unowned(&restored).await["held"], true);
+
+    let (_offline, path) = target();
+    let skipped =
+        ctl(&desk.lane.api.daemon.data(), &["replay", "absent", "--to-data", path.to_str().unwrap()]);
+    assert!(skipped.status == 1 && skipped.error.contains("not copied (258)"), "{skipped:?}");
+}
+
+/// Makes a backup, lets `interval` run, and starts another daemon on the backup. The first is stopped.
+async fn lose(interval: impl AsyncFnOnce(&Desk)) -> (Desk, tempfile::TempDir, Desk) {
     let (daemon, _) = small("unused");
     let desk = Desk::on(daemon.clone(), "resent", json!({})).await;
-    let (_guard, copy) = target();
+    let (guard, copy) = target();
     assert_eq!(ctl(&daemon.data(), &["backup", copy.to_str().unwrap()]).status, 0);
-    desk.push("order-1", json!(1)).await;
+    interval(&desk).await;
     daemon.kill();
     let restored = start_on(&copy, &desk);
-    let replay =
-        || ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to", &restored.lane.api.daemon.url()]);
-    assert!(replay().error.contains("held too"));
-    assert_eq!(unowned(&restored).await["held"], true);
-    Cli::of(&restored.lane).text("contracts release Q G --reason checked --by on-call --yes");
-    assert!(replay().error.contains("declare-restore"));
+    (desk, guard, restored)
+}
+
+fn replay(source: &Desk, queue: &str, target: &Desk) -> crate::ctl::Said {
+    ctl(&source.lane.api.daemon.data(), &["replay", queue, "--to", &target.lane.api.daemon.url()])
 }
 
 #[tokio::test]
@@ -216,6 +289,19 @@ async fn an_offline_replay_is_held_under_a_contract_that_is_newer_than_the_backu
     let desk = start_on(&copy, &desk);
     assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
     assert_eq!(unowned(&desk).await["held"], true);
+    let preview =
+        Cli::of(&desk.lane).feed("contracts release Q G --reason checked --by on-call --dry-run", "", 0);
+    assert!(format!("{preview:?}").contains("newer than the restored data"), "{preview:?}");
+}
+
+#[tokio::test]
+async fn a_replay_names_the_former_name_on_which_provider_keys_depend() {
+    let (desk, _guard, restored) = lose(async |desk| {
+        Cli::of(&desk.lane).text("groups rename G renamed --yes");
+    })
+    .await;
+    let warning = format!("former name {:?}", desk.lane.group);
+    assert!(replay(&desk, &desk.lane.queue, &restored).error.contains(&warning));
 }
 
 #[tokio::test]
