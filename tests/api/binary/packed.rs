@@ -42,7 +42,7 @@ fn stored_at(daemon: &Daemon, bytes: &[u8]) -> Option<(PathBuf, usize)> {
     folders.into_iter().flatten().find_map(|file| {
         let path = file.unwrap().path();
         let contents = std::fs::read(&path).ok()?;
-        let at = contents.windows(bytes.len()).position(|window| window == bytes)?;
+        let at = memchr::memmem::find(&contents, bytes)?;
         Some((path, at))
     })
 }

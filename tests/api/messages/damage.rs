@@ -18,7 +18,7 @@ async fn damage(data: &Path, text: &str) {
     // A later no-op frame shows that the daemon has written the message and reads it from the file.
     let at = testkit::wait::eventually(async || {
         let bytes = std::fs::read(&path).unwrap();
-        let at = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
+        let at = memchr::memmem::find(&bytes, text.as_bytes())?;
         let blocks = bytes.chunks(BLOCK_BYTES).skip(at / BLOCK_BYTES);
         let mut headers = blocks.filter_map(|block| FrameHeader::decode(block, FileNumber(1)).ok());
         headers.any(|header| header.kind == FrameKind::Noop).then_some(at)

@@ -260,7 +260,7 @@ pub(super) fn names(route: &Route) -> Vec<Case> {
 fn replace(text: &[u8], mark: &[u8], by: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = text;
-    while let Some(at) = rest.windows(mark.len()).position(|window| window == mark) {
+    while let Some(at) = memchr::memmem::find(rest, mark) {
         out.extend_from_slice(&rest[..at]);
         out.extend_from_slice(by);
         rest = &rest[at + mark.len()..];
