@@ -34,7 +34,7 @@ use super::owners::{holds, owner_lives};
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
 use super::view::{record_bytes, view_of};
-use crate::broker::operation::steps::{Standing, Step as Taking, give_up};
+use crate::broker::operation::steps::{Standing, Step as Taking, give_up, may_be_attempted};
 use crate::broker::operation::{failure_step, history, stale_commit, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::Wait;
@@ -464,12 +464,6 @@ fn has_past(operation: &Operation) -> bool {
         || operation.evidence.is_some()
         || !operation.reason.is_empty()
         || operation.settlement == Settlement::Terminal
-}
-
-/// Whether somebody may cause the effect of an operation, now or as soon as an open attempt is denied.
-pub(super) fn may_be_attempted(operation: &Operation) -> bool {
-    use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
-    matches!(Standing::of(operation), Received | Reserved | PendingEffect | AttemptOpen)
 }
 
 /// A group that was deleted and created again, alone or with its queue, finds its operations by name. They belong to the new

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::admit::{check_unlisted, lose_evidence, may_be_attempted};
+use super::admit::{check_unlisted, lose_evidence};
 use super::archive::{Archived, encode_archived, stage_archived};
 use super::details::MessageDetails;
 use super::keeper::EvidenceKeeper;
@@ -13,6 +13,7 @@ use super::lost_interval::waiting::doubt_if_restored;
 use super::stage::{Ahead, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::history;
+use crate::broker::operation::steps::may_be_attempted;
 use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::{Interrupt, Wait};

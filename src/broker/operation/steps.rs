@@ -708,3 +708,9 @@ pub(super) fn reconcile(
     Arc::make_mut(operation).decided_by = by.into();
     Ok(())
 }
+
+/// Whether a worker may cause the effect of an operation, now or as soon as an open attempt is denied.
+pub(in crate::broker) fn may_be_attempted(operation: &Operation) -> bool {
+    use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
+    matches!(Standing::of(operation), Received | Reserved | PendingEffect | AttemptOpen)
+}

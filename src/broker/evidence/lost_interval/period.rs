@@ -2,10 +2,10 @@
 
 use super::runs::forget_earlier_runs;
 use super::waiting::is_contracted_after;
-use crate::broker::evidence::admit::may_be_attempted;
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::operation::failure_step;
+use crate::broker::operation::steps::may_be_attempted;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::staging::{Staging, View};
