@@ -172,7 +172,7 @@ impl<'a> Pusher<'a> {
         let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
         let (headers, payload) =
             self.payload(line, queue).map_err(|error| Failure::Plain(format!("{unit} {place}: {error}")))?;
-        let mut item = Item {
+        Ok(Item {
             queue: queue.clone(),
             partition: line.partition().to_owned(),
             transaction_id: line.transaction_id.clone(),
@@ -182,14 +182,13 @@ impl<'a> Pusher<'a> {
             is_ambiguous: is_repeat && !keeps_id,
             place,
             delay: None,
-        };
-        self.guard.prepare(line, &mut item);
-        Ok(item)
+        })
     }
 
     /// Adds a message, and sends the batch if it is full.
     fn add(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<(), Failure> {
         let mut item = self.item(line, is_repeat, place)?;
+        self.guard.prepare(line, &mut item);
         let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
             self.read_place = Some(item.place);
@@ -274,6 +273,8 @@ impl<'a> Pusher<'a> {
     }
 
     /// Creates timers, and returns whether the destination takes them. They have no place, so a resumed replay sends them all again.
+    ///
+    /// They are not marked as in doubt: the source shows that they have neither fired nor been cancelled.
     fn add_timers(
         &mut self,
         timers: impl Iterator<Item = Result<(String, Delay), Failure>>,

@@ -232,7 +232,7 @@ async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
         let others = json!([
             {"op": "push", "queue": "absent", "partition": "p", "txn": "b", "data": 1, "delayMs": 7_200_000},
             {"op": "schedule", "queue": "absent", "timerKey": "c", "txn": "c", "payload": "MQ==", "delayMs": 600_000},
-            {"op": "push", "queue": desk.lane.queue, "partition": desk.lane.partition, "txn": "soon", "data": 1, "delayMs": 3000},
+            {"op": "push", "queue": desk.lane.queue, "partition": "p", "txn": "d", "data": 1, "delayMs": 600_000},
         ]);
         for operations in [(0..256).map(delayed).collect(), others] {
             assert_eq!(desk.lane.api.post("/api/v1/timers", &operations).await.status, 200);
@@ -248,8 +248,8 @@ async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
         assert!(before.0 == after.0 && (after.1 - before.1).abs() < 60, "{before:?} {after:?}");
     }
     assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
-    testkit::wait::until(async || timers(&restored, &desk.lane.queue).await.is_empty()).await;
-    assert_eq!(unowned(&restored).await["held"], true);
+    let copied = restored.lane.api.get(&format!("/api/v1/timers/{}/push:d:p", desk.lane.queue)).await.json();
+    assert!(copied["txn"] == "d" && !copied.to_string().contains("comb-in-doubt"), "{copied}");
 
     let (_offline, path) = target();
     let skipped =
