@@ -8,12 +8,13 @@ use comb::format::row::Space;
 use comb::format::timer::Timer;
 use comb::http::wire_time;
 use comb::types::{Offset, WallTime};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::destination::Item;
 use crate::export::{Message, Selection, with_raw};
 use crate::failure::Failure;
 use crate::headers;
+use crate::live::{Client, Route};
 
 /// Follows the name of the queue in the row of a timer, but not in that of a schedule.
 const SEPARATOR: u8 = 0xFF;
@@ -29,7 +30,17 @@ pub(crate) struct Delay {
 }
 
 impl Delay {
-    /// The operation that creates the timer. Repeating it changes nothing.
+    /// The transaction id of the target's timer that `operation` would replace. A delayed push replaces none.
+    pub(crate) fn replaced(&self, target: &Client, queue: &str) -> Result<Option<String>, Failure> {
+        if self.key.starts_with(PUSH_PREFIX) {
+            return Ok(None);
+        }
+        let timer: Value = target.get(&Route::api(&["timers", queue, &self.key]))?;
+        let is_found = timer.get("found").is_some_and(|found| found == true);
+        Ok(is_found.then(|| timer.get("txn").and_then(Value::as_str).unwrap_or_default().to_owned()))
+    }
+
+    /// The operation that creates the timer.
     pub(crate) fn operation(&self, item: &Item) -> String {
         let mut operation = json!({"queue": item.queue, "txn": item.transaction_id});
         headers::add(&mut operation, &item.headers);

@@ -288,13 +288,27 @@ impl<'a> Pusher<'a> {
             }
             return Ok(count == 0);
         }
-        let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
+        let (mut batch, mut bytes, mut shard, mut is_whole) = (Vec::new(), 0, 0, true);
         for timer in timers {
             let (line, delay) = timer?;
             let line = Line::parse(&line)?;
             let item = self.item(&line, false, format!("with the id {:?}", line.transaction_id))?;
             let mut item = Item { delay: Some(delay), repeat_id: None, ..item };
             let owner = self.destination.route(&mut item);
+            if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())
+                && let Some(other) = delay.replaced(&client.shard(owner), &item.queue)?
+            {
+                if other == item.transaction_id {
+                    (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+                } else {
+                    warn(&format!(
+                        "the timer {} is not copied, because the target's timer {other:?} has its key",
+                        item.place
+                    ));
+                    is_whole = false;
+                }
+                continue;
+            }
             if owner != shard
                 || batch.len() == TIMERS_PER_REQUEST
                 || bytes + item.bytes() > self.request_bytes / 4
@@ -305,7 +319,7 @@ impl<'a> Pusher<'a> {
             bytes += item.bytes();
             batch.push(item);
         }
-        self.send_timers(shard, &batch).map(|()| true)
+        self.send_timers(shard, &batch).map(|()| is_whole)
     }
 
     fn send_timers(&mut self, shard: u8, timers: &[Item]) -> Result<(), Failure> {

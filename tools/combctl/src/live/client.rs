@@ -206,7 +206,7 @@ impl Client {
         }
     }
 
-    pub(super) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, route: &Route) -> Result<T, Failure> {
         self.call(&Method::GET, route, Bytes::new(), false)
     }
 

@@ -251,6 +251,11 @@ async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
     let copied = restored.lane.api.get(&format!("/api/v1/timers/{}/push:d:p", desk.lane.queue)).await.json();
     assert!(copied["txn"] == "d" && !copied.to_string().contains("comb-in-doubt"), "{copied}");
 
+    let newer = json!([{"op": "schedule", "queue": "absent", "timerKey": "c", "txn": "newer", "payload": "Mg==", "delayMs": 600_000}]);
+    assert_eq!(restored.lane.api.post("/api/v1/timers", &newer).await.status, 200);
+    assert_eq!(replay(&desk, "absent", &restored).status, 1);
+    assert_eq!(restored.lane.api.get("/api/v1/timers/absent/c").await.json()["txn"], "newer");
+
     let (_offline, path) = target();
     let skipped =
         ctl(&desk.lane.api.daemon.data(), &["replay", "absent", "--to-data", path.to_str().unwrap()]);
