@@ -8,8 +8,8 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from functools import partial
@@ -54,19 +54,24 @@ class _BlockingTransport(Transport):
         time.sleep(seconds)
 
     async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
-        def run(work: Coroutine[Any, Any, T], future: Future[T]) -> None:
+        return [future.result() for future in [self.start(work) for work in works]]
+
+    def start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        def run() -> None:
             try:
                 future.set_result(_complete(work))
             except BaseException as error:
                 future.set_exception(error)
 
-        futures = [Future[T]() for _ in works]
-        for work, future in zip(works, futures, strict=True):
-            try:
-                threading.Thread(target=copy_context().run, args=[run, work, future], daemon=True).start()
-            except RuntimeError:  # no thread can start, for example at exit
-                run(work, future)
-        return [future.result() for future in futures]
+        (future := Future[T]()).set_running_or_notify_cancel()
+        try:
+            threading.Thread(target=copy_context().run, args=[run], daemon=True).start()
+        except RuntimeError:  # no thread can start, for example at exit
+            run()
+        return future
+
+    async def wait(self, jobs: Collection[Any], seconds: float | None) -> None:
+        wait(jobs, seconds, FIRST_COMPLETED)
 
     async def _exchange(
         self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float

@@ -98,7 +98,7 @@ class Client:
     def url(self) -> str:
         """The URL in use. In a cluster it follows the leader."""
         deployment = self._transport.deployment
-        return deployment.nodes(deployment.map, deployment.home).current
+        return deployment.nodes(known := deployment.map, known.addressee(deployment.home)).current
 
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""

@@ -1,18 +1,20 @@
 """Delayed messages, which the daemon keeps as timers until they are due."""
 
+import contextlib
 import math
 from datetime import datetime, timedelta
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
 from ._messages import GeneratedId, Json, Push, PushResult
-from ._shards import Route, ShardMap
-from ._spread import search
-from ._transport import Transport, encode
+from ._shards import MapChanged, Route
+from ._spread import ask_shards, failure, responses
+from ._transport import Transport, encode, segment
 
 TIMERS_PATH = "/api/v1/timers"
 MAX_OPERATIONS = 256
 # The daemon rejects far shorter delays. This only prevents an overflow.
 MAX_DELAY_SECONDS = 1e12
+AMBIGUOUS = "several partitions have a delayed message with this txn"
 
 
 def is_delayed(push: Push) -> bool:
@@ -46,6 +48,29 @@ def explain(error: CombError) -> CombError:
     return Rejected(error.status, code, detail) if error.code == "error" and detail and code.isidentifier() else error
 
 
+def key_prefix(name: str) -> str:
+    """The start of the timer keys of the delayed messages with this transaction id, encoded for a URL."""
+    return segment(f"push:{name.replace('%', '%25').replace(':', '%3A')}:")
+
+
+async def _holders(transport: Transport, retry_for: float, routes: list[Route], queue: str, name: str) -> list[Route]:
+    """The one shard that has the message pending, or none. A token that may not read gets all shards."""
+    path = f"{TIMERS_PATH}/{segment(queue)}?mode=count&prefix={key_prefix(name)}"
+
+    async def count(route: Route, seconds: float) -> int:
+        return int((await transport.request("GET", path, None, retry_for=seconds, route=route))["count"])
+
+    counts = await ask_shards(transport, routes, count, lambda known: any(known.values()), retry_for)
+    holders, error = [route for route, count in responses(counts).items() if count], failure(transport, counts)
+    if isinstance(error, Rejected) and error.status == 403:
+        return routes
+    if len(holders) > 1:
+        raise Rejected(400, "timers_bad_request", f"{AMBIGUOUS}, so none was cancelled; name the partition")
+    if error and not (holders and transport.may_resend(error)):
+        raise explain(error) from None
+    return holders
+
+
 async def withdraw(transport: Transport, retry_for: float, queue: str, name: str, partition: str | None) -> bool:
     if not (isinstance(name, str) and name):
         raise ConfigurationError(f"the transaction id is {name!r}; pass the string that the message was pushed with")
@@ -53,18 +78,25 @@ async def withdraw(transport: Transport, retry_for: float, queue: str, name: str
     operation = dict(op="withdraw", queue=queue, txn=name) | ({} if partition is None else {"partition": partition})
     body, unanswered = encode({"operations": [operation]}).encode(), list[CombError]()
 
-    def routes(plan: ShardMap) -> list[Route]:
-        rule = plan.rule(queue)
-        return [Route(n, plan, (queue,)) for n in (rule.shards if partition is None else [rule.owner(partition, name)])]
-
     async def ask(route: Route, seconds: float) -> bool:
         sent = transport.send("POST", TIMERS_PATH, body, retry_for=seconds, route=route, on_doubt=unanswered.append)
         return bool((await sent)["results"][0]["status"] == "cancelled")
 
-    try:
-        cancelled = bool(await search(transport, routes, ask, retry_for, asks_all=True))
-    except Rejected as error:
+    while True:
+        rule = (plan := transport.map).rule(queue)
+        shards = rule.shards if partition is None else [rule.owner(partition, name)]
+        routes = [Route(shard, plan, (queue,)) for shard in shards]
+        with contextlib.suppress(MapChanged):
+            if len(routes) > 1:
+                routes = await _holders(transport, retry_for, routes, queue, name)
+            outcomes = await ask_shards(transport, routes, ask, lambda known: any(known.values()), retry_for)
+            break
+    cancelled = [route.shard for route, is_cancelled in responses(outcomes).items() if is_cancelled]
+    if (error := failure(transport, outcomes)) and not (cancelled and transport.may_resend(error)):
+        if cancelled and AMBIGUOUS in str(error):
+            text = f"{AMBIGUOUS}, and only that on shard {cancelled[0]} is known to be cancelled; name the partition"
+            raise Rejected(400, "timers_bad_request", text)
         raise explain(error) from None
     if unanswered and not cancelled:
         raise Unavailable(f"{name!r} is not pending, but a request without a response may have cancelled it")
-    return cancelled
+    return bool(cancelled)

@@ -18,6 +18,7 @@ from typing import Any
 
 from ._intake import POLL_SECONDS
 from ._messages import Json, Message
+from ._pops import RETURN_SECONDS
 from ._shards import MapChanged
 from ._source import Source, Steps, sources_of
 from ._subscription import (
@@ -42,9 +43,7 @@ ACK_SECONDS = 0.05
 # A request to one of several shards stops holding capacity after this time.
 STALL_SECONDS = 2
 # The start of a worker waits this long for all shards to be prepared.
-PREPARE_SECONDS = 5
-# With a delay, a returned delivery does not count towards `maxDeliveries`.
-RETURN_SECONDS = 0.001
+PREPARE_SECONDS = 2
 
 
 def _divide(messages: list[Message]) -> list[list[Message]]:

@@ -8,13 +8,16 @@ from typing import Any
 from urllib.parse import urlencode
 
 from ._errors import CombError
+from ._messages import Message, ack_item
 from ._shards import MapChanged, Route
-from ._spread import Registration
-from ._transport import Transport, segment
+from ._spread import Registration, skip
+from ._transport import RESPONSE_SECONDS, Job, Transport, segment
 
 # The time in which a waiting pop visits all shards.
 ROUND_SECONDS = 0.25
 MAX_GROUPS = 1024
+# With a delay, a returned delivery does not count towards `maxDeliveries`.
+RETURN_SECONDS = 0.001
 
 
 def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, start: str = "all") -> str:
@@ -38,9 +41,13 @@ class Pops:
     def __init__(self, transport: Transport, retry_for: float) -> None:
         self._transport, self._retry_for = transport, retry_for
         self._registration = lru_cache(MAX_GROUPS)(lambda path: Registration(transport, path, "all"))
+        self._skipped_until: dict[int | None, float] = {}
+        """The shards that have yet to respond to an earlier pop."""
+        self._latency: dict[int | None, float] = {}
+        """The time that a shard took for its latest messages. The next pop allows for it, or none would get them."""
 
     async def pop(self, queue: str, group: str, batch: int, wait: float, lease: int, reserve: bool) -> Any:
-        """Skips a shard that is unavailable, unless all are."""
+        """Skips a shard that is slow or unavailable, unless all are."""
         transport, started, rounds = self._transport, time.monotonic(), 0
 
         async def ask(route: Route, seconds: float, retry_for: float) -> Any:
@@ -53,25 +60,61 @@ class Pops:
         routes = [Route(shard, plan, (queue,)) for shard in rule.shards]
         if registration := self._registration(group_path(queue, group)) if group else None:
             await registration.agree(routes, self._retry_for)
-        pause = 0.0
-        while True:
-            errors = list[CombError]()
-            for route in sorted(routes, key=lambda it: (it.shard in transport.deployment.failing, random.random())):
-                try:
-                    if registration:
-                        await registration.register(route, 0)
-                    if (response := await ask(route, pause, 0)) and response["messages"]:
-                        return response
-                except CombError as error:
-                    if not transport.may_resend(error):
-                        raise
-                    transport.warn(error, route.shard)
-                    errors.append(error)
-            if len(errors) == len(routes):
-                if time.monotonic() >= started + self._retry_for:
-                    raise errors[0]
+
+        async def visit(route: Route, pause: float) -> Any:
+            sent = time.monotonic()
+            if registration:
+                await registration.register(route, 0)
+            response = await ask(route, pause, 0)
+            response = response if response and response["messages"] else None
+            self._latency[route.shard] = max(0, time.monotonic() - sent - pause) if response else 0
+            return response
+
+        pause, has_response = 0.0, True
+        pending: dict[Route, Job[Any]] = {}
+        errors: dict[Route, CombError] = {}
+        try:
+            while True:
+                may_skip, has_response = has_response, False
+                for route in random.sample(routes, len(routes)):
+                    if not (job := pending.get(route)):
+                        if may_skip and time.monotonic() < self._skipped_until.get(route.shard, 0):
+                            continue
+                        job = pending[route] = transport.start(visit(route, pause))
+                        limit = transport.deployment.skip_after(route.shard) + self._latency.get(route.shard, 0)
+                        await transport.wait([job], pause + limit)
+                    if not job.done():
+                        skip(transport, route)
+                        continue
+                    try:
+                        errors.pop(route, None)
+                        if response := pending.pop(route).result():
+                            return response
+                        has_response = True
+                    except CombError as error:
+                        if not transport.may_resend(error):
+                            raise
+                        transport.warn(error, route.shard)
+                        errors[route] = error
+                if has_response:
+                    if (left := started + wait - time.monotonic()) <= 0:
+                        return None
+                    pause = max(min(left, ROUND_SECONDS) / len(routes), 0.001)
+                    continue
+                if len(errors) == len(routes) and time.monotonic() >= started + self._retry_for:
+                    raise next(iter(errors.values()))
                 await transport.back_off(rounds := rounds + 1)
-            elif (left := started + wait - time.monotonic()) <= 0:
-                return None
-            else:
-                pause = max(min(left, ROUND_SECONDS) / len(routes), 0.001)
+        finally:
+            for route, job in pending.items():
+                self._skipped_until[route.shard] = time.monotonic() + RESPONSE_SECONDS
+                transport.start(self._give_back(queue, route, job))
+
+    async def _give_back(self, queue: str, route: Route, job: Job[Any]) -> None:
+        """Returns the messages of a pop that its caller has left. If that fails, their lease expires."""
+        try:
+            await self._transport.wait([job], None)
+            for first in Message.parse_all(job.result(), queue)[:1]:
+                body = {"consumerGroup": first.group, **ack_item(first, "retry", delay=RETURN_SECONDS)}
+                await self._transport.request("POST", "/api/v1/ack", body, retry_for=0, route=route)
+        finally:
+            self._skipped_until.pop(route.shard, None)

@@ -144,7 +144,8 @@ class Producer(ABC):
                 self._schedule.offer(entry)
             else:
                 self._schedule.remove(entry)
-                self._notify(entry, Unavailable(f"no response from {', '.join(urls)}: timed out"))
+                shard = f"shard {entry.shard}: " if entry.plan.rules else ""
+                self._notify(entry, Unavailable(f"{shard}no response from {', '.join(urls)}: timed out"))
 
     async def _send(self, channel: Channel) -> None:
         with self._lock:

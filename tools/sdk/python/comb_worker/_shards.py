@@ -18,6 +18,8 @@ SLOTS = 1024
 PARTITION_BITS = 48
 # While a shard is unavailable, so many other nodes are asked for the map at this interval.
 REFRESH_NODES, REFRESH_SECONDS = 4, 2
+# A call that can do without a shard waits this long for it, and less if the shard is already failing.
+SKIP_SECONDS, SKIP_FAILING_SECONDS = 2, 0.5
 
 
 def routing_key(name: str, untagged: str | None = None) -> str:
@@ -72,7 +74,12 @@ class ShardMap:
         self.document = document
         self.deployment, self.version = str(document["deployment"]), int(document["version"])
         self.ids = [str(shard["id"]) for shard in document["shards"]]
-        self.urls = [tuple(map(str, shard["urls"])) for shard in document["shards"]]
+        self.urls = {
+            number: tuple(map(str, shard["urls"]))
+            for number, shard in enumerate(document["shards"])
+            if not self.ids[number].startswith("removed-")
+        }
+        """By shard. A removed shard keeps its position in `ids`, but must not be contacted."""
         self.rules = {
             str(rule["prefix"]): Rule(tuple(rule["shards"]), rule.get("autoPartitions", False))
             for rule in document["rules"]
@@ -80,6 +87,14 @@ class ShardMap:
 
     def rule(self, name: str) -> Rule:
         return next((rule for prefix, rule in self.rules.items() if str(name).startswith(prefix)), Rule())
+
+    def in_use(self) -> list[int]:
+        """The shards that can hold data."""
+        return sorted({0}.union(*(rule.shards for rule in self.rules.values())))
+
+    def addressee(self, shard: int) -> int:
+        """Shard 0 stands in for one that this map lacks, and responds with a newer map if there is one."""
+        return shard if shard in self.urls else 0
 
     def header(self, shard: int) -> str:
         return f"{self.ids[shard]}/{self.version}" if self.version else "none"
@@ -135,20 +150,32 @@ class Deployment:
         self.home = 0
         """The shard at the configured URLs."""
         self.failing: set[int] = set()
-        """The shards whose latest request failed at all of their nodes."""
+        """The shards whose latest request failed at all of their nodes, or was skipped for its slowness."""
         self.positions = defaultdict[int, Position](Position)
         self._nodes: dict[tuple[str, ...], Nodes] = {}
         self._refresh_at = 0.0
+        self._original = ""
+        """The id of shard 0 in the first map."""
 
     def close(self) -> None:
         for nodes in (self.configured, *self._nodes.values()):
             nodes.close()
 
+    def skip_after(self, shard: int | None) -> float:
+        return SKIP_FAILING_SECONDS if shard in self.failing else SKIP_SECONDS
+
+    def permitted(self, urls: Collection[str]) -> list[str]:
+        scheme = "https://" if all(url.startswith("https://") for url in self.configured.urls) else "http"
+        return [url for url in urls if url.startswith(scheme)]
+
     def nodes(self, known: ShardMap, shard: int) -> Nodes:
+        urls = known.urls[shard]
         # Without rules, the map's URLs may be unreachable for a client that has worked so far.
         if known is NO_MAP or not (known.rules or shard or self.home):
-            return self.configured
-        if (nodes := self._nodes.get(urls := known.urls[shard])) is None:
+            if known is NO_MAP or known.ids[0] == self._original:
+                return self.configured
+            urls = (*self.permitted(urls), *self.configured.urls)
+        if (nodes := self._nodes.get(urls)) is None:
             plain = [url for url in urls if not url.startswith("https://")]
             if plain and all(url.startswith("https://") for url in self.configured.urls):
                 raise ConfigurationError(
@@ -165,8 +192,9 @@ class Deployment:
             return
         is_newer = offered.version > known.version and (known is NO_MAP or offered.deployment == known.deployment)
         if is_newer and response.get("active", True):
-            self.home = shard if known is NO_MAP else self.home
-            self._nodes = {urls: nodes for urls, nodes in self._nodes.copy().items() if urls in offered.urls}
+            if known is NO_MAP:
+                self.home, self._original = shard, offered.ids[0]
+            self._nodes = {urls: nodes for urls, nodes in self._nodes.copy().items() if urls in offered.urls.values()}
             self.map = offered
 
     def informants(self, shard: int) -> list[str]:
@@ -174,7 +202,6 @@ class Deployment:
         if (known := self.map) is NO_MAP or time.monotonic() < self._refresh_at:
             return []
         self._refresh_at = time.monotonic() + REFRESH_SECONDS
-        urls = {url for each in (self.configured.urls, *known.urls) for url in each} - set(known.urls[shard])
-        scheme = "https://" if all(url.startswith("https://") for url in self.configured.urls) else "http"
-        allowed = [url for url in urls if url.startswith(scheme)]
+        urls = {url for each in (self.configured.urls, *known.urls.values()) for url in each}
+        allowed = self.permitted(urls - set(known.urls.get(shard, ())))
         return random.sample(allowed, min(len(allowed), REFRESH_NODES))

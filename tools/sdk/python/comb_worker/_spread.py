@@ -1,94 +1,123 @@
 """Requests that involve several shards: creating a queue, registering a group, and searching."""
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._errors import CombError, Rejected, Unavailable
 from ._messages import Json
-from ._shards import MapChanged, Route, ShardMap
+from ._shards import MapChanged, Route
 
 if TYPE_CHECKING:
     from ._transport import Transport
 
 T = TypeVar("T")
+Outcomes = Mapping[Route, T | CombError]
+
+# The interval at which a call checks whether it can skip the shards that have not responded.
+CHECK_SECONDS = 0.05
 
 
-async def _ask_all(
-    transport: "Transport", routes: Sequence[Route], path: str, body: Json, token: str | None = None
-) -> dict[int | None, Json]:
-    """The responses of the shards that are available."""
-    requests = [transport.request("POST", path, body, retry_for=0, route=route, token=token) for route in routes]
-    responses = {}
-    for route, outcome in zip(routes, await transport.gather(requests), strict=True):
-        if not isinstance(outcome, CombError):
-            responses[route.shard] = outcome
-        elif not transport.may_resend(outcome):
-            raise outcome
-    return responses
+def skip(transport: "Transport", route: Route) -> Unavailable:
+    transport.deployment.failing.add(route.shard or 0)
+    transport.warn(error := Unavailable(f"shard {route.shard}: no response in time"), route.shard)
+    return error
 
 
-async def create_queue(transport: "Transport", queue: str, token: str | None) -> None:
-    """Gives a spread queue to the available shards that lack it, with the options that it has elsewhere.
+def responses(outcomes: Outcomes[T]) -> dict[Route, T]:
+    return {route: outcome for route, outcome in outcomes.items() if not isinstance(outcome, CombError)}
+
+
+def failure(transport: "Transport", outcomes: Outcomes[T]) -> CombError | None:
+    """The first error that a resend cannot fix, or else the first outage."""
+    return min((it for it in outcomes.values() if isinstance(it, CombError)), key=transport.may_resend, default=None)
+
+
+async def ask_shards(
+    transport: "Transport",
+    routes: Sequence[Route],
+    ask: Callable[[Route, float], Awaitable[T]],
+    is_enough: Callable[[dict[Route, T]], bool],
+    retry_for: float = 0,
+) -> Outcomes[T]:
+    """Asks shards concurrently, and returns the outcome of each. `ask` receives the time for its own resends.
+
+    Slow and failing shards are skipped only if the responses so far are enough, or one is a final rejection. Otherwise
+    the call depends on them, and they get their full time.
+    """
+    outcomes: dict[Route, T | CombError] = {}
+    started, has_ended = time.monotonic(), False
+
+    async def persist(route: Route) -> None:
+        rounds = 0
+        # The resends are made here, because a thread must not send any after the call has returned.
+        while not has_ended:
+            try:
+                outcomes[route] = await ask(route, retry_for if len(routes) == 1 else 0)
+                return
+            except CombError as error:
+                outcomes[route] = error
+                if len(routes) == 1 or not transport.may_resend(error) or time.monotonic() >= started + retry_for:
+                    return
+                transport.warn(error, route.shard)
+            await transport.back_off(rounds := rounds + 1)
+
+    def may_end(known: Outcomes[T]) -> bool:
+        error, waited = failure(transport, known), time.monotonic() - started
+        is_decided = is_enough(responses(known)) or bool(error and not transport.may_resend(error))
+        return is_decided and all(it in known or waited >= transport.deployment.skip_after(it.shard) for it in routes)
+
+    if len(routes) == 1:
+        await persist(routes[0])
+        return outcomes
+    jobs = [transport.start(persist(route)) for route in routes]
+    try:
+        while (running := [job for job in jobs if not job.done()]) and not may_end(outcomes.copy()):
+            await transport.wait(running, CHECK_SECONDS)
+        for job in jobs:
+            if job.done():
+                job.result()
+        return {route: outcomes[route] if route in outcomes else skip(transport, route) for route in routes}
+    finally:
+        has_ended = True
+        for job in jobs:
+            job.cancel()
+
+
+async def create_queue(transport: "Transport", queue: str, shard: int | None, token: str | None) -> None:
+    """Gives a spread queue to `shard` and the available others that lack it, with the options that it has elsewhere.
 
     Every client configures the rule's first shard first. So defaults are safe only if that shard lacks the queue.
     """
     if not (rule := transport.map.rule(queue)).is_spread:
         return
-    routes, first = [Route(shard, is_brief=True) for shard in rule.shards], rule.shards[0]
-    previews = await _ask_all(transport, routes, "/api/v1/configure/preview", {"queue": queue}, token)
+    routes = {number: Route(number, is_brief=True) for number in rule.shards}
+    first, own = routes[rule.shards[0]], routes.get(shard or 0)
+
+    async def post(to: list[Route], path: str, is_enough: Callable[[dict[Route, Json]], bool]) -> dict[Route, Json]:
+        async def ask(route: Route, _: float) -> Any:
+            return await transport.request("POST", path, body, retry_for=0, route=route, token=token)
+
+        outcomes = await ask_shards(transport, to, ask, lambda it: (own in it or own not in to) and is_enough(it))
+        if (error := failure(transport, outcomes)) and not transport.may_resend(error):
+            raise error
+        return responses(outcomes)
+
+    def has_options(previews: dict[Route, Json]) -> bool:
+        return first in previews or any(preview["exists"] for preview in previews.values())
+
     body: Json = {"queue": queue}
-    lacking = [route for route in routes if route.shard in previews and not previews[route.shard]["exists"]]
+    previews = await post(list(routes.values()), "/api/v1/configure/preview", has_options)
+    lacking = [route for route, preview in previews.items() if not preview["exists"]]
     if existing := [preview for preview in previews.values() if preview["exists"]]:
         # `own` always has a `retryDelay`, which would be enforced if it were sent alone.
         body["options"] = {"retryDelayEnforced": False} | existing[0]["own"]
     elif first in previews:
         await transport.request("POST", "/api/v1/configure", body, retry_for=0, route=lacking.pop(0), token=token)
     else:
-        raise Unavailable(f"cannot create the queue {queue!r} while shard {first} is unavailable")
-    await _ask_all(transport, lacking, "/api/v1/configure", body, token)
-
-
-async def search(
-    transport: "Transport",
-    routes: Callable[[ShardMap], Sequence[Route]],
-    ask: Callable[[Route, float], Awaitable[T | None]],
-    retry_for: float,
-    *,
-    asks_all: bool = False,
-) -> T | None:
-    """The first result that a shard has. None means that every shard has responded without one.
-
-    `ask` receives the time for its resends. That is 0 if there are several shards, so that none delays the others.
-    """
-    deadline, rounds, found = time.monotonic() + retry_for, 0, None
-    left = list(routes(transport.map))
-    while True:
-        failed: dict[Route, CombError] = {}
-        try:
-            if len(left) == 1 and not rounds:
-                return await ask(left[0], retry_for)
-            for route in sorted(left, key=lambda route: route.shard in transport.deployment.failing):
-                try:
-                    found = await ask(route, 0) or found
-                except CombError as error:
-                    if not transport.may_resend(error):
-                        raise
-                    failed[route] = error
-                if found and not asks_all:
-                    break
-        except MapChanged:
-            left = list(routes(transport.map))
-            continue
-        if found or not failed:
-            return found
-        left, rounds = list(failed), rounds + 1
-        if time.monotonic() >= deadline:
-            raise failed[left[0]]
-        transport.warn(failed[left[0]])
-        await transport.back_off(rounds)
+        raise Unavailable(f"cannot create the queue {queue!r} while shard {first.shard} is unavailable")
+    await post(lacking, "/api/v1/configure", lambda _: True)
 
 
 async def find_operation(
@@ -97,18 +126,26 @@ async def find_operation(
     """Sends a request for an operation, whose id does not reveal its shard."""
     missing: list[Rejected] = []
 
-    async def ask(route: Route, seconds: float) -> tuple[Route, Json] | None:
+    async def ask(route: Route, seconds: float) -> Any:
         try:
-            return Route(route.shard), await transport.request(method, path, body, retry_for=seconds, route=route)
+            return await transport.request(method, path, body, retry_for=seconds, route=route)
+        except MapChanged:  # another shard may have applied the request, so its response is awaited
+            return None
         except Rejected as error:
             if error.code != "no_such_operation":
                 raise
             missing.append(error)
             return None
 
-    if found := await search(transport, lambda plan: [Route(n, plan) for n in range(len(plan.ids))], ask, retry_for):
-        return found
-    raise missing[-1]
+    while True:
+        plan = transport.map
+        routes = [Route(shard, plan) for shard in plan.in_use()]
+        outcomes = await ask_shards(transport, routes, ask, lambda found: any(found.values()), retry_for)
+        for route, response in responses(outcomes).items():
+            if response:
+                return Route(route.shard), response
+        if not routes[0].is_outdated(transport.map):
+            raise failure(transport, outcomes) or missing[-1]
 
 
 class Registration:
@@ -122,19 +159,34 @@ class Registration:
 
     async def agree(self, routes: Sequence[Route], retry_for: float) -> None:
         """Takes the earliest start that a shard has stored, or stores one at the first available shard."""
-
-        async def ask(route: Route, seconds: float) -> str:
-            stored = await _ask_all(self._transport, [replace(it, is_brief=True) for it in routes], self._path, {})
+        transport, deadline, rounds = self._transport, time.monotonic() + retry_for, 0
+        while not self._start:
+            outcomes = await ask_shards(transport, routes, self._read, bool, deadline - time.monotonic())
+            stored, error = responses(outcomes), failure(transport, outcomes)
+            if error and not (stored and transport.may_resend(error)):
+                raise error
             if starts := [each["start"] for each in stored.values() if each["start"]]:
-                return "all" if "all" in starts else str(min(starts, key=datetime.fromisoformat))
-            return str((await self._put(route, self._wanted, seconds))["start"])
-
-        self._start = self._start or await search(self._transport, lambda _: routes, ask, retry_for)
+                self._start = "all" if "all" in starts else min(starts, key=datetime.fromisoformat)
+                return
+            for route in stored:
+                try:
+                    self._start = (await self._put(route, self._wanted, 0))["start"]
+                    return
+                except CombError as cause:
+                    if not transport.may_resend(error := cause):
+                        raise
+                    transport.warn(cause, route.shard)
+            if error and time.monotonic() >= deadline:
+                raise error
+            await transport.back_off(rounds := rounds + 1)
 
     async def register(self, route: Route, retry_for: float) -> None:
         if (shard := self._transport.map.ids[route.shard or 0]) not in self._registered:
             await self._put(route, self._start, retry_for)
             self._registered.add(shard)
+
+    async def _read(self, route: Route, retry_for: float) -> Any:
+        return await self._transport.request("POST", self._path, {}, retry_for=retry_for, route=route)
 
     async def _put(self, route: Route, start: str | None, retry_for: float) -> Any:
         return await self._transport.request("POST", self._path, {"start": start}, retry_for=retry_for, route=route)

@@ -1,6 +1,7 @@
 """HTTP requests with tokens, TLS, failover and resends."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import copy
 import inspect
@@ -11,7 +12,7 @@ import random
 import ssl
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any, ClassVar, TypeVar
@@ -32,6 +33,7 @@ T = TypeVar("T")
 Headers = dict[str, str]
 Response = tuple[int, bytes, str | None]
 """The status, the body and the position."""
+Job = asyncio.Future[T] | concurrent.futures.Future[T]
 Token = str | Callable[[], str | Awaitable[str]]
 
 # The daemon responds within 25 seconds, even if its storage stalls.
@@ -124,6 +126,20 @@ def is_outage(error: CombError) -> bool:
     return error.status >= 500 or bool(error._redirection) if isinstance(error, Rejected) else True
 
 
+class _TokenRejected(Unavailable):
+    """One shard rejects a token that others may accept."""
+
+
+def _may_be_committed(error: CombError) -> bool:
+    if isinstance(error, Rejected):
+        return error.status >= 500 and error.code != "shard_inactive"
+    return not isinstance(error, _TokenRejected)
+
+
+def _rejects_token(outcome: object) -> bool:
+    return isinstance(outcome, Rejected) and outcome.status in (401, 403)
+
+
 async def outcome_of(work: Awaitable[T]) -> T | CombError:
     try:
         return await work
@@ -175,6 +191,14 @@ class Transport(ABC):
     @abstractmethod
     async def _concurrently(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]: ...
 
+    @abstractmethod
+    def start(self, work: Coroutine[Any, Any, T]) -> Job[T]:
+        """Runs requests in the background. Cancelling the job does not stop a thread."""
+
+    @abstractmethod
+    async def wait(self, jobs: Collection[Any], seconds: float | None) -> None:
+        """Returns when one of the jobs is done, or the time has passed."""
+
     async def gather(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T | CombError]:
         """Runs requests independently, and returns the result or the error of each."""
         if len(works) == 1:
@@ -224,8 +248,7 @@ class Transport(ABC):
                 raise MapChanged
             if route.prepare:
                 await route.prepare()
-            shard = deployment.home if route.shard is None else route.shard
-            shard = shard if shard < len(known.ids) else 0  # it responds with a newer map
+            shard = known.addressee(deployment.home if route.shard is None else route.shard)
             nodes = deployment.nodes(known, shard)
             while not nodes.is_chosen:
                 nodes.watch()
@@ -236,6 +259,7 @@ class Transport(ABC):
                 headers, position = {}, None
             try:
                 send = partial(self._send, method, nodes, base, path, data, headers, timeout, token, position)
+                send = partial(self._at_shard, send, deployment, shard, base, token)
                 response = await self._with_queues(send, route, token)
                 deployment.failing.discard(shard)
                 return response
@@ -249,7 +273,7 @@ class Transport(ABC):
                         raise
                 if is_outage(error):
                     nodes.failed(base)
-                    if on_doubt and not redirection:
+                    if on_doubt and _may_be_committed(error):
                         on_doubt(error)
                 tried.add(base)
                 if tried.issuperset(nodes.urls):
@@ -266,6 +290,41 @@ class Transport(ABC):
             if not tried:
                 await self.back_off(rounds)
 
+    async def _at_shard(
+        self, send: Callable[[], Awaitable[T]], deployment: Deployment, shard: int, base: str, token: str | None
+    ) -> T:
+        """Names the shard in an outage, and counts it as down if the token is not rejected everywhere."""
+        try:
+            return await send()
+        except Unavailable as error:
+            if len(deployment.map.urls) > 1:
+                error.args = (f"shard {shard}: {error}",)
+            raise
+        except Rejected as error:
+            if _rejects_token(error) and await self._is_misconfigured(deployment, base, error, token):
+                remedy = "not all shards reject this token, so compare their auth settings"
+                raise _TokenRejected(f"shard {shard}: {base} responds with: {error}; {remedy}") from None
+            raise
+
+    async def _is_misconfigured(self, deployment: Deployment, base: str, error: Rejected, token: str | None) -> bool:
+        """Whether `base` rejects the token itself, while some shard does not. Every role may read the map."""
+        read = partial(self._read_map, token=token, timeout=CONFIRM_SECONDS)
+        if len(deployment.configured.urls if deployment.map is NO_MAP else deployment.map.urls) < 2:
+            return False
+        if error.status == 403 and not _rejects_token(await outcome_of(read(base))):
+            return False
+        if deployment.map is NO_MAP:
+            for response in await self.gather([read(url) for url in deployment.configured.urls if url != base]):
+                if isinstance(response, dict):
+                    await self._adopt(deployment, response, token)
+            return len(deployment.map.urls) > 1
+        for urls in map(deployment.permitted, deployment.map.urls.values()):
+            if urls and urls != [base]:
+                outcomes = await self.gather([read(url) for url in urls])
+                if any(isinstance(each, dict) for each in outcomes) or not any(map(_rejects_token, outcomes)):
+                    return True
+        return False
+
     async def _with_queues(self, send: Callable[[], Awaitable[T]], route: Route, token: str | None) -> T:
         """Creates the spread queues that the shard lacks."""
         try:
@@ -275,7 +334,7 @@ class Transport(ABC):
                 raise
             try:
                 for queue in route.queues:
-                    await create_queue(self, queue, token)
+                    await create_queue(self, queue, route.shard, token)
             except Rejected as refusal:
                 raise (error if refusal.status == 403 else refusal) from None
         try:
@@ -289,7 +348,7 @@ class Transport(ABC):
         """Confirms the first map before any request uses it, because a shard that was replaced serves an old one."""
         if deployment.map is NO_MAP:
             (trial := copy.copy(deployment)).adopt(response)
-            if len(trial.map.ids) > 1:
+            if len(trial.map.urls) > 1:
                 await self._refresh(trial, trial.home, token, CONFIRM_SECONDS)
             response = response | {"map": trial.map.document}
         deployment.adopt(response)
@@ -298,14 +357,20 @@ class Transport(ABC):
         """Asks the nodes of other shards for the map, because this shard may have moved."""
 
         async def ask(url: str) -> None:
-            deployment.adopt(await self._send("GET", Nodes([url], None), url, MAP_PATH, None, {}, timeout, token))
+            deployment.adopt(await self._read_map(url, token, timeout))
 
-        await self.gather([ask(url) for url in deployment.informants(shard)])
+        urls = deployment.informants(shard)
+        failed = {url for url, error in zip(urls, await self.gather([ask(url) for url in urls]), strict=True) if error}
+        deployment.failing.update(other for other, own in deployment.map.urls.items() if failed.issuperset(own))
+
+    async def _read_map(self, url: str, token: str | None, timeout: float) -> Any:
+        return await self._send("GET", Nodes([url], None), url, MAP_PATH, None, {}, timeout, token)
 
     def warn(self, error: CombError, shard: int | None = None) -> None:
         if time.monotonic() >= self._next_warning:
             self._next_warning = time.monotonic() + 5
-            log.warning("%s%s; retrying", f"shard {shard}: " if self.map.rules and shard is not None else "", error)
+            label = f"shard {shard}: " if self.map.rules and shard is not None else ""
+            log.warning("%s%s; retrying", label, str(error).removeprefix(label))
 
     async def back_off(self, rounds: int) -> None:
         await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
@@ -385,6 +450,7 @@ class AsyncTransport(Transport):
         self._tls = tls
         # Connections belong to the event loop that opened them.
         self._pools: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[object, None]]] = {}
+        self._jobs: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
         await super().close()
@@ -422,6 +488,15 @@ class AsyncTransport(Transport):
         finally:
             for task in tasks:
                 task.cancel()
+
+    def start(self, work: Coroutine[Any, Any, T]) -> Job[T]:
+        self._jobs.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._jobs.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # it may never be awaited
+        return task
+
+    async def wait(self, jobs: Collection[Any], seconds: float | None) -> None:
+        await asyncio.wait(jobs, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
 
     async def _with_timeout(self, token: Awaitable[str]) -> str:
         """A push that waits for its token delays the later ones for its partition."""

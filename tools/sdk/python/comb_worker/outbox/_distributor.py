@@ -100,7 +100,7 @@ class Distributor:
 
     async def _step(self, plan: ShardMap) -> bool:
         if plan is not self._plan:
-            shards = sorted({0}.union(*(rule.shards for rule in plan.rules.values())))
+            shards = plan.in_use()
             await self.close()
             self._plan, self.outages = plan, {}
             self._publishers = {

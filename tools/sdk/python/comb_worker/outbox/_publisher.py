@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
+from .._delays import key_prefix
 from .._errors import Rejected, Unavailable
 from .._messages import Json
 from .._producer import may_concern_headers
@@ -184,7 +185,7 @@ class Publisher:
 
         The application has already committed, so it cannot be asked. The row stays until its last page.
         """
-        prefix = segment(f"push:{row.transaction_id.replace('%', '%25').replace(':', '%3A')}:")
+        prefix = key_prefix(row.transaction_id)
         limit = 1 + PAGE_BYTES // (len(prefix) + 256)
         page = await self._request("GET", f"timers/{segment(row.queue)}?limit={limit}&prefix={prefix}")
         operations = ({"op": "withdraw", "partition": timer["partition"]} for timer in page["rows"])
