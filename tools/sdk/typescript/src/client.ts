@@ -14,7 +14,7 @@ import { ackItem } from "./messages.js";
 import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Push, PushResult } from "./messages.js";
 import { Popper } from "./popper.js";
 import { type Encoded, Producer } from "./producer.js";
-import { type KnownMap, shardOfId } from "./shards.js";
+import { shardOfId, shardsInUse } from "./shards.js";
 import { search } from "./spread.js";
 import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
@@ -212,9 +212,8 @@ export class Client {
   /** The key of an operation does not reveal its shard, so the request goes to all. */
   async #toOperation<T>(method: string, path: string, body: unknown, options: Abortable = {}): Promise<T> {
     checkOptions(options, { signal: is.signal });
-    const all = (map: KnownMap) => [...(map?.shards.keys() ?? [0])];
     let absence: unknown;
-    const found = await search(this.transport, all, options.signal, (target) =>
+    const found = await search(this.transport, shardsInUse, options.signal, (target) =>
       this.transport
         .request<T>(method, `/api/v1/operations/${path}`, body, { ...target, retryFor: this.#retryFor })
         .catch((error: unknown) => {

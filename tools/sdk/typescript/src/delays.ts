@@ -1,17 +1,19 @@
 /** Delayed messages, which the daemon keeps as timers until they are due. */
 
-import { hasCode, Rejected, Unavailable } from "./errors.js";
+import { segment } from "./checks.js";
+import { hasCode, Rejected, Rerouted, Unavailable } from "./errors.js";
 import { type Json } from "./json.js";
-import { show } from "./log.js";
+import { show, textOf } from "./log.js";
 import type { Push, PushResult } from "./messages.js";
 import { type KnownMap, ownerOfMessage, shardsOf } from "./shards.js";
-import { search } from "./spread.js";
-import { type Transport } from "./transport.js";
+import { askShards, oneOf } from "./spread.js";
+import { type Target, type Transport } from "./transport.js";
 
 export const TIMERS_PATH = "/api/v1/timers";
 export const MAX_OPERATIONS = 256;
 // The daemon rejects far shorter delays. This only prevents an overflow.
 const MAX_DELAY_SECONDS = 1e12;
+const AMBIGUOUS = "several partitions have a delayed message with this txn";
 
 export type TimerResult = { status: string; txn: string; messageId?: string; deliverAt?: string };
 
@@ -46,6 +48,16 @@ export function explain(error: unknown): never {
   throw code && detail ? new Rejected(error.status, code, detail) : error;
 }
 
+/** The start of the timer keys of the delayed messages with this transaction id, encoded for a URL. */
+export function keyPrefix(transactionId: string): string {
+  return segment(`push:${transactionId.replace(/[%:]/g, encodeURIComponent)}:`);
+}
+
+function ambiguous(outcome: string): Rejected {
+  return new Rejected(400, "timers_bad_request", `${AMBIGUOUS}, ${outcome}; name the partition`);
+}
+
+/** With several shards, it first reads which of them has the message. A token that may not read cancels on all. */
 export async function withdraw(
   transport: Transport,
   message: { queue: string; txn: string; partition?: string },
@@ -57,15 +69,51 @@ export async function withdraw(
   let isInDoubt = false;
   const onDoubt = () => (isInDoubt = true);
   const body = { operations: [{ op: "withdraw", ...message }] };
-  const cancelled = await search(transport, select, limits.signal, (target) =>
-    transport.request<{ results: [TimerResult] }>("POST", TIMERS_PATH, body, { ...limits, ...target, onDoubt }).then(
-      ({ results }) => results[0].status === "cancelled" || undefined,
-      (error: unknown) => (hasCode(error, "queue_not_configured") ? undefined : explain(error)),
-    ),
-  );
-  if (isInDoubt && !cancelled)
+  const { map } = transport.deployment;
+  /** Returns the shards for which `ask` is true. An outage is an error only if there are none. */
+  const find = async (shards: number[], ask: (target: Target & typeof limits) => Promise<boolean>) => {
+    const { responses, errors } = await askShards(
+      transport,
+      shards,
+      (shard, signal) =>
+        ask({ ...limits, route: oneOf(select, map, shard), signal }).catch((error: unknown) =>
+          hasCode(error, "queue_not_configured") ? false : explain(error),
+        ),
+      (known) => [...known.values()].includes(true),
+      limits.signal,
+    );
+    const found = shards.filter((shard) => responses.get(shard));
+    return {
+      found,
+      error: found.length && transport.mayResend(errors[0]) ? undefined : (errors[0] as Error | undefined),
+    };
+  };
+  let shards = select(map);
+  if (shards.length > 1) {
+    const path = `${TIMERS_PATH}/${segment(queue)}?mode=count&prefix=${keyPrefix(transactionId)}`;
+    const { found, error } = await find(
+      shards,
+      async (target) => (await transport.request<{ count: number }>("GET", path, null, target)).count > 0,
+    );
+    if (!(error instanceof Rejected && error.status === 403)) {
+      if (found.length > 1) throw ambiguous("so none was cancelled");
+      if (error) throw error;
+      shards = found;
+    }
+  }
+  const { found, error } = await find(shards, async (target) => {
+    const sent = transport.request<{ results: [TimerResult] }>("POST", TIMERS_PATH, body, { ...target, onDoubt });
+    return (await sent).results[0].status === "cancelled";
+  });
+  if (error instanceof Rerouted) {
+    if (await withdraw(transport, message, limits)) return true;
+  } else if (error) {
+    if (!found.length || !textOf(error).includes(AMBIGUOUS)) throw error;
+    throw ambiguous(`and only that on shard ${found[0]} is known to be cancelled`);
+  }
+  if (isInDoubt && !found.length)
     throw new Unavailable(
       `${show(message.txn)} is not pending, but a request without a response may have cancelled it`,
     );
-  return cancelled ?? false;
+  return found.length > 0;
 }

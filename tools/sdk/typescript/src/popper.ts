@@ -4,16 +4,21 @@ import { segment } from "./checks.js";
 import type { PopOptions } from "./client.js";
 import { MAP_PATH } from "./deployment.js";
 import { Rerouted } from "./errors.js";
-import { type Message, parseMessages, type Pop, query } from "./messages.js";
+import { ackItem, type Message, parseMessages, type Pop, query } from "./messages.js";
 import { isSpread, shardsOf } from "./shards.js";
-import { agreeOnStart, oneOf, registerPath } from "./spread.js";
-import { now } from "./time.js";
+import { agreeOnStart, oneOf, registerPath, skip } from "./spread.js";
+import { Job, now } from "./time.js";
 import { backOff, type Transport } from "./transport.js";
 
 /** How long a pop waits at one shard before it tries the next. */
 const TURN_SECONDS = 0.1;
 const PROBE_SECONDS = 1;
 const MAX_GROUPS = 4096;
+/** With a delay, a returned delivery does not count towards `maxDeliveries`. */
+const RETURN_SECONDS = 0.001;
+
+/** The start of a group, and the shards that have it. */
+type Group = { path: string; start: string; shards: Set<number> };
 
 export function popQuery(
   { group = "", batch = 1, waitSeconds, leaseSeconds = 0, reserve = false }: PopOptions,
@@ -24,8 +29,9 @@ export function popQuery(
 }
 
 export class Popper {
-  /** The start of each group, and the shards that have it. */
-  readonly #groups = new Map<string, { start: string; shards: Set<number> }>();
+  readonly #groups = new Map<string, Group>();
+  /** The time that a shard took for its latest messages. The next pop allows for it, or none would get them. */
+  readonly #latency = new Map<number, number>();
   #nextProbe = 0;
 
   constructor(
@@ -36,31 +42,49 @@ export class Popper {
   async pop(queue: string, options: PopOptions): Promise<Message[]> {
     segment(queue);
     const { map } = this.transport.deployment;
-    if (isSpread(map, queue)) return this.#popAny(queue, options);
+    if (isSpread(map, queue)) {
+      const pending = new Map<number, Job<Message[]>>();
+      return this.#popAny(queue, options, pending).finally(() => {
+        for (const [shard, job] of pending) this.#giveBack(shard, job).catch(() => {});
+      });
+    }
     return this.#popAt(queue, shardsOf(map, queue)[0]!, options, this.retryFor).catch((error: unknown) => {
       if (error instanceof Rerouted) return this.pop(queue, options);
       throw error;
     });
   }
 
-  async #popAt(queue: string, shard: number, options: PopOptions, retryFor: number): Promise<Message[]> {
+  async #group(queue: string, name: string): Promise<Group> {
+    const path = registerPath(queue, name);
+    if (this.#groups.size > MAX_GROUPS) this.#groups.clear();
+    const group = this.#groups.get(path) ?? {
+      path,
+      start: await agreeOnStart(this.transport, queue, name, "all"),
+      shards: new Set(),
+    };
+    this.#groups.set(path, group);
+    return group;
+  }
+
+  async #popAt(queue: string, shard: number, options: PopOptions, retryFor: number, group?: Group): Promise<Message[]> {
     const { transport } = this;
     const route = oneOf((map) => shardsOf(map, queue), transport.deployment.map, shard);
     const limits = { retryFor, route, queues: [queue], wait: options.waitSeconds, signal: options.signal };
-    const { group } = options;
-    if (group && isSpread(transport.deployment.map, queue)) {
-      const path = registerPath(queue, group);
-      if (this.#groups.size > MAX_GROUPS) this.#groups.clear();
-      const known = this.#groups.get(path) ?? {
-        start: await agreeOnStart(transport, queue, group, "all"),
-        shards: new Set(),
-      };
-      this.#groups.set(path, known);
-      if (!known.shards.has(shard)) await transport.request("POST", path, { start: known.start }, limits);
-      known.shards.add(shard);
-    }
+    const due = now() + (options.waitSeconds ?? 0);
+    if (group && !group.shards.has(shard)) await transport.request("POST", group.path, { start: group.start }, limits);
+    group?.shards.add(shard);
     const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}`;
-    return parseMessages(await transport.request<Pop>("GET", path, null, limits), queue);
+    const messages = parseMessages(await transport.request<Pop>("GET", path, null, limits), queue);
+    this.#latency.set(shard, messages.length && Math.max(0, now() - due));
+    return messages;
+  }
+
+  /** Returns the messages of a pop that its caller has left. If that fails, their lease expires. */
+  async #giveBack(shard: number, job: Job<Message[]>): Promise<void> {
+    const [first] = await job.result;
+    if (!first) return;
+    const body = { consumerGroup: first.group, ...ackItem(first, "retry", undefined, RETURN_SECONDS) };
+    await this.transport.request("POST", "/api/v1/ack", body, { retryFor: 0, route: () => shard });
   }
 
   /** Leaves out the shards that have failed, and probes them in the background, because a pop may take long to fail. */
@@ -76,32 +100,47 @@ export class Popper {
     return shards.filter((shard) => !failing.has(shard));
   }
 
-  /** Returns the messages of the first shard that has some. Fails only if no shard responds. */
-  async #popAny(queue: string, options: PopOptions): Promise<Message[]> {
+  /** Returns the messages of the first shard that has some. Fails only if all shards do. `pending` has the slow pops. */
+  async #popAny(queue: string, options: PopOptions, pending: Map<number, Job<Message[]>>): Promise<Message[]> {
     const { transport } = this;
     const { map } = transport.deployment;
     const [waitUntil, retryUntil] = [now() + (options.waitSeconds ?? 0), now() + this.retryFor];
     const shards = shardsOf(map, queue);
+    const failed = new Set<number>();
     for (let round = 0; ; round++) {
       const healthy = this.#healthy(shards);
-      const remaining = healthy.length ? healthy : [...shards];
+      const remaining = [...new Set([...(healthy.length ? healthy : shards), ...pending.keys()])];
       const errors: unknown[] = [];
-      const { length } = remaining;
+      let hasResponse = false;
       while (remaining.length) {
-        const [shard] = remaining.splice(Math.floor(Math.random() * remaining.length), 1);
+        const shard = remaining.splice(Math.floor(Math.random() * remaining.length), 1)[0]!;
         const waitSeconds = round && Math.max(0, Math.min(TURN_SECONDS, waitUntil - now()));
         try {
-          const messages = await this.#popAt(queue, shard!, { ...options, waitSeconds }, 0);
+          let job = pending.get(shard);
+          if (!job) {
+            const group = options.group ? await this.#group(queue, options.group) : undefined;
+            pending.set(shard, (job = new Job(() => this.#popAt(queue, shard, { ...options, waitSeconds }, 0, group))));
+            await job.ended.wait(waitSeconds + transport.deployment.skipAfter(shard) + (this.#latency.get(shard) ?? 0));
+          }
+          if (!job.ended.isSet) {
+            skip(transport, shard);
+            continue;
+          }
+          pending.delete(shard);
+          const messages = await job.result;
           if (messages.length) return messages;
+          hasResponse = true;
         } catch (error) {
           if (!transport.mayResend(error)) throw error;
           transport.warn(error);
           errors.push(error);
+          failed.add(shard);
         }
       }
-      if (errors.length < length) {
+      if (hasResponse) {
         if (now() >= waitUntil) return [];
-      } else if (now() >= retryUntil) throw errors[0];
+      } else if (errors.length && now() >= retryUntil && [...pending.keys()].every((shard) => failed.has(shard)))
+        throw errors[0];
       else await backOff(round + 1, options.signal);
     }
   }

@@ -167,7 +167,9 @@ export class Producer {
 
   #withdraw(entry: Entry, cause: string): void {
     this.#schedule.remove(entry);
-    this.#waiting.get(entry)?.resolve(new Unavailable(`no response from ${entry.destination.nodes.current}: ${cause}`));
+    const { map, shard, nodes } = entry.destination;
+    const label = map?.rules.length ? `shard ${shard}: ` : "";
+    this.#waiting.get(entry)?.resolve(new Unavailable(`${label}no response from ${nodes.current}: ${cause}`));
   }
 
   /** Lets waiting calls pass a slow request. Ends each when a request of its own would have timed out. */

@@ -42,6 +42,20 @@ export function shardsOf(map: KnownMap, queue: string): number[] {
   return ruleFor(map, queue)?.shards ?? [0];
 }
 
+/** The shards that can hold data. */
+export function shardsInUse(map: KnownMap): number[] {
+  return [...new Set([0, ...(map?.rules ?? []).flatMap(({ shards }) => shards)])];
+}
+
+/** The URLs by shard. A removed shard keeps its position in the map, but must not be contacted. */
+export function presentShards(map: KnownMap): Map<number, string[]> {
+  return new Map(map?.shards.flatMap(({ urls }, shard) => (isPresent(map, shard) ? [[shard, urls]] : [])));
+}
+
+export function isPresent(map: KnownMap, shard: number): boolean {
+  return map?.shards[shard]?.id.startsWith("removed-") === false;
+}
+
 export function isSpread(map: KnownMap, queue: string): boolean {
   return shardsOf(map, queue).length > 1;
 }

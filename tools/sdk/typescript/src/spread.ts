@@ -5,11 +5,13 @@ import { Rejected, Rerouted, Unavailable } from "./errors.js";
 import { type Json } from "./json.js";
 import { show } from "./log.js";
 import { type KnownMap, shardsOf } from "./shards.js";
-import { onAbort, sharedController } from "./time.js";
+import { Latch, now, onAbort, sharedController } from "./time.js";
 import type { Limits, Target, Transport } from "./transport.js";
 
-/** A shard that takes longer is skipped, if the others can proceed without it. */
-const SKIP_SECONDS = 5;
+/** A shard that takes longer counts as down while a queue or a group is set up. */
+const SETUP_SECONDS = 5;
+/** The interval at which a call checks whether it can skip the shards that have not responded. */
+const CHECK_SECONDS = 0.05;
 /** After one shard has the result of a search, the requests to the others may finish for this long. */
 const LINGER_SECONDS = 1;
 
@@ -22,34 +24,97 @@ export function oneOf(select: (map: KnownMap) => number[], known: KnownMap, shar
   };
 }
 
-/** Posts to each URL of a shard at most once. Returns undefined if the shard is unavailable. */
-async function ask<T>(transport: Transport, shard: number, path: string, body: Json, queues?: string[]) {
-  const signal = AbortSignal.timeout(SKIP_SECONDS * 1000);
+export function skip(transport: Transport, shard: number): Unavailable {
+  const error = new Unavailable(`shard ${shard}: no response in time`);
+  transport.deployment.failing.add(shard);
+  transport.warn(error);
+  return error;
+}
+
+/**
+ * Asks shards concurrently. Returns the responses by shard, and the errors, of which a final one comes first.
+ *
+ * Slow and failing shards are skipped only if the responses so far are enough, or one is a final rejection. Otherwise
+ * the call depends on them, and they get their full time.
+ */
+export async function askShards<T>(
+  transport: Transport,
+  shards: number[],
+  ask: (shard: number, signal: AbortSignal) => Promise<T>,
+  isEnough: (responses: Map<number, T>) => boolean,
+  signal?: AbortSignal,
+): Promise<{ responses: Map<number, T>; errors: unknown[] }> {
+  const [responses, pending, rest, started] = [new Map<number, T>(), new Set(shards), sharedController(), now()];
+  const [final, outages, ended] = [[] as unknown[], [] as unknown[], new Latch()];
+  for (const shard of shards) {
+    void ask(shard, rest.signal)
+      .then(
+        (response) => responses.set(shard, response),
+        (error: unknown) => (transport.mayResend(error) ? outages : final).push(error),
+      )
+      .then(() => pending.delete(shard) && !pending.size && ended.set());
+  }
   try {
-    return await transport.request<T>("POST", path, body, { retryFor: 0, route: () => shard, queues, signal });
-  } catch (error) {
-    if (error !== signal.reason && !transport.mayResend(error)) throw error;
-    transport.warn(error === signal.reason ? new Error(`shard ${shard} does not respond`) : error);
-    return undefined;
+    while (pending.size && !(await ended.wait(CHECK_SECONDS, signal))) {
+      const isOverdue = (shard: number) => now() >= started + transport.deployment.skipAfter(shard);
+      if ((final.length || isEnough(responses)) && [...pending].every(isOverdue)) break;
+    }
+    const skipped = [...pending].map((shard) => skip(transport, shard));
+    return { responses: new Map(responses), errors: [...final, ...outages, ...skipped] };
+  } finally {
+    if (pending.size) rest.abort();
   }
 }
 
-/** Configures a spread queue on the shards that lack it, with the options that another one has. */
-export async function createQueue(transport: Transport, queue: string): Promise<void> {
+/** Posts to each URL of these shards at most once. The result is undefined for a shard that is unavailable. */
+async function post<T>(
+  transport: Transport,
+  shards: number[],
+  { path, body, queues }: { path: string; body: Json; queues?: string[] },
+  isEnough: (responses: Map<number, T>) => boolean,
+): Promise<(T | undefined)[]> {
+  const deadline = now() + SETUP_SECONDS;
+  const { responses, errors } = await askShards(
+    transport,
+    shards,
+    (shard, signal) => transport.request<T>("POST", path, body, { retryFor: 0, route: () => shard, queues, signal }),
+    (known) => isEnough(known) || now() >= deadline,
+  );
+  for (const error of errors) {
+    if (!transport.mayResend(error)) throw error;
+    transport.warn(error);
+  }
+  return shards.map((shard) => responses.get(shard));
+}
+
+/** Configures a spread queue on `shard` and the others that lack it, with the options that another one has. */
+export async function createQueue(transport: Transport, queue: string, shard: number): Promise<void> {
   type Preview = { exists: boolean; own: Json };
   const shards = shardsOf(transport.deployment.map, queue);
-  const previews = await Promise.all(
-    shards.map((shard) => ask<Preview>(transport, shard, "/api/v1/configure/preview", { queue })),
+  const first = shards[0]!;
+  const previews = await post<Preview>(
+    transport,
+    shards,
+    { path: "/api/v1/configure/preview", body: { queue } },
+    (known) =>
+      (known.has(shard) || !shards.includes(shard)) &&
+      (known.has(first) || [...known.values()].some(({ exists }) => exists)),
   );
   const own = previews.find((preview) => preview?.exists)?.own;
   // `own` always has a retry delay, and setting one enforces it.
   const options = own && { retryDelayEnforced: false, ...own };
-  const configure = (shard: number) => ask(transport, shard, "/api/v1/configure", { queue, options });
+  const configure = (lacking: number[], needed: number) =>
+    post(
+      transport,
+      lacking,
+      { path: "/api/v1/configure", body: { queue, options } },
+      (known) => known.has(needed) || !lacking.includes(needed),
+    );
   // Everybody configures the first shard first, so while it is down, it may have options that the others lack.
-  const first = shards[0]!;
-  const hasFirst = previews[0] && (previews[0].exists || (await configure(first)));
+  const hasFirst = previews[0] && (previews[0].exists || (await configure([first], first))[0]);
   if (!hasFirst && !options) throw new Unavailable(`cannot create ${show(queue)} while shard ${first} is unavailable`);
-  await Promise.all(shards.filter((_, index) => index > 0 && previews[index]?.exists === false).map(configure));
+  const lacking = shards.filter((_, index) => index > 0 && previews[index]?.exists === false);
+  await configure(lacking, shard);
 }
 
 export function registerPath(queue: string, group: string): string {
@@ -59,15 +124,21 @@ export function registerPath(queue: string, group: string): string {
 /** Registers a group on the reachable shards with one start, which the others must get before their first pop. */
 export async function agreeOnStart(transport: Transport, queue: string, group: string, wanted: string) {
   const shards = shardsOf(transport.deployment.map, queue);
-  const register = (shard: number, start?: string) =>
-    ask<{ start: string | null }>(transport, shard, registerPath(queue, group), { start }, [queue]);
-  const stored = await Promise.all(shards.map((shard) => register(shard)));
+  const register = (to: number[], start?: string) =>
+    post<{ start: string | null }>(
+      transport,
+      to,
+      { path: registerPath(queue, group), body: { start }, queues: [queue] },
+      (known) => known.size > 0,
+    );
+  const stored = await register(shards);
   const time = (start: string) => (start === "all" ? 0 : Date.parse(start));
   const first = shards[stored.findIndex(Boolean)];
   const [earliest] = stored.flatMap((each) => each?.start ?? []).sort((a, b) => time(a) - time(b));
-  const start = earliest ?? (first === undefined ? undefined : (await register(first, wanted))?.start);
+  const start = earliest ?? (first === undefined ? undefined : (await register([first], wanted))[0]?.start);
   if (!start) throw new Unavailable(`cannot register the group ${show(group)}: no shard of ${show(queue)} is ready`);
-  await Promise.all(shards.filter((_, index) => stored[index]?.start === null).map((shard) => register(shard, start)));
+  const lacking = shards.filter((_, index) => stored[index]?.start === null);
+  await register(lacking, start);
   return start;
 }
 

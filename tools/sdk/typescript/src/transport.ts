@@ -8,7 +8,7 @@ import { ConfigurationError, hasCode, isTransient, Rejected, Unavailable } from 
 import { parse, stringify } from "./json.js";
 import { type Logger, show, standardError, textOf, typeOf } from "./log.js";
 import { Nodes } from "./nodes.js";
-import { isSpread, type KnownMap } from "./shards.js";
+import { isPresent, isSpread, type KnownMap } from "./shards.js";
 import { createQueue } from "./spread.js";
 import { Job, now, sleep } from "./time.js";
 
@@ -162,8 +162,8 @@ export class Transport {
     for (let round = 1, tried: string[] = [], hasCreated = false; ;) {
       const { map } = deployment;
       const wanted = route ? route(map) : owners.at(-1)!;
-      // Shard 0 sends the newer map that has this shard.
-      const shard = map?.shards[wanted] ? wanted : 0;
+      // Shard 0 stands in for one that this map lacks, and responds with a newer map if there is one.
+      const shard = isPresent(map, wanted) ? wanted : 0;
       const nodes = deployment.nodes(shard);
       if (map && prepare) await prepare(map.shards[shard]!.id, signal);
       const url = await nodes.pick(tried, signal);
@@ -194,6 +194,13 @@ export class Transport {
       }
       signal?.throwIfAborted();
       if (error instanceof UntrustedCertificate && nodes.urls.length === 1) throw new ConfigurationError(error.message);
+      const mayBeCommitted = !(error instanceof Rejected) || (error.status >= 500 && error.code !== "shard_inactive");
+      if (error instanceof Unavailable && map && map.shards.length > 1) {
+        error.message = `shard ${shard}: ${error.message}`;
+      } else if (error instanceof Rejected && (await deployment.isMisconfigured(url, error.status, common, signal))) {
+        const remedy = "not all shards reject this token, so compare their auth settings";
+        error = new Unavailable(`shard ${shard}: ${url} responds with: ${error.message}; ${remedy}`);
+      }
       const directions = error instanceof Rejected ? error.directions : undefined;
       if (directions) {
         await deployment.learn(directions, url, common, signal);
@@ -208,14 +215,14 @@ export class Transport {
         if (owner !== undefined && directions.map?.version === map?.version) throw error;
       } else if (queues && hasCode(error, "queue_not_configured")) {
         // The creation skips a shard that is unavailable at that moment.
-        error = hasCreated ? new Unavailable(textOf(error)) : await this.#create(queues, error, signal);
+        error = hasCreated ? new Unavailable(textOf(error)) : await this.#create(queues, shard, error, signal);
         if ((hasCreated = !error)) continue;
       }
       if (!this.mayResend(error)) throw error;
       if (!(error instanceof Rejected) || error.status >= 500 || directions) {
         nodes.failed(url);
         deployment.failed(shard, common);
-        if (!directions) onDoubt?.();
+        if (mayBeCommitted) onDoubt?.();
       }
       const isLast = tried.push(url) >= nodes.urls.length;
       if ((round > 1 || isLast) && now() >= deadline) throw error;
@@ -226,12 +233,13 @@ export class Transport {
     }
   }
 
-  /** Creates the spread queues, once for all concurrent requests. Returns the error to report, if there is one. */
-  async #create(queues: string[], rejection: unknown, signal?: AbortSignal): Promise<unknown> {
+  /** Creates the spread queues, once for all concurrent requests to a shard. Returns the error to report, if there is one. */
+  async #create(queues: string[], shard: number, rejection: unknown, signal?: AbortSignal): Promise<unknown> {
     for (const queue of new Set(queues.filter((queue) => isSpread(this.deployment.map, queue)))) {
-      const create = () => createQueue(this, queue).finally(() => this.#creating.delete(queue));
-      const job = this.#creating.get(queue) ?? new Job(create);
-      this.#creating.set(queue, job);
+      const key = `${shard} ${queue}`;
+      const create = () => createQueue(this, queue, shard).finally(() => this.#creating.delete(key));
+      const job = this.#creating.get(key) ?? new Job(create);
+      this.#creating.set(key, job);
       await job.ended.wait(Infinity, signal);
       if (job.failed) return job.result.catch((error: unknown) => (hasCode(error, "forbidden") ? rejection : error));
     }

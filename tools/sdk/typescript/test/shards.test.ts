@@ -1,7 +1,10 @@
 /** Routing, and the methods of `Client` that the tests common to all libraries do not call. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type AddressInfo, connect as dial, createServer } from "node:net";
 import { test, type TestContext } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { Client, type Message, Unavailable, Worker } from "comb-worker";
 import { Daemon, loseResponse } from "comb-worker/testing";
 import type * as Shards from "../dist/shards.js";
@@ -78,6 +81,48 @@ test("pops, acks and requests reach their shard, also while another one is down"
   await daemons[1].restart();
   await connect().push("orders", "back", { partition: B });
   await until(async () => (await pop())[0]?.data === "back");
+});
+
+/** A deployment in which `before` runs ahead of each request to shard 1. */
+async function deployWithDelay(t: TestContext, before: () => Promise<unknown> | undefined) {
+  const { daemons, map, connect } = await deploy(t);
+  const proxy = createServer((near) => {
+    const far = dial(Number(new URL(daemons[1].url).port), "127.0.0.1");
+    near.on("data", (data) => void Promise.resolve(before()).then(() => far.write(data)));
+    for (const socket of [near, far]) socket.on("error", () => {}).on("close", () => [near.destroy(), far.destroy()]);
+    far.pipe(near);
+  }).listen(0, "127.0.0.1");
+  await once(proxy, "listening");
+  t.after(() => proxy.close());
+  map.shards[1]!.urls = [`http://127.0.0.1:${(proxy.address() as AddressInfo).port}`];
+  for (const [shard, { client }] of daemons.entries())
+    await client.request("PUT", "/api/v1/shards", { shard, map: { ...map, version: 2 } });
+  const client = connect();
+  await client.pushMany([A, B].map((partition) => ({ queue: "orders", partition, data: partition })));
+  return client;
+}
+
+test("a frozen shard holds up no pop, and keeps its messages", async (t) => {
+  const thawed = deferred<void>();
+  let isFrozen = false;
+  const client = await deployWithDelay(t, () => (isFrozen ? thawed.promise : undefined));
+  // Less than the timeout of a request.
+  const pop = () => client.pop<string>("orders", { leaseSeconds: 600, signal: AbortSignal.timeout(15_000) });
+  isFrozen = true;
+  assert.equal((await pop())[0]?.data, A);
+  assert.deepEqual(await pop(), []);
+  thawed.resolve();
+  await until(async () => (await pop())[0]?.data === B);
+});
+
+test("a slow shard still serves its messages", async (t) => {
+  let isSlow = false;
+  const client = await deployWithDelay(t, () => (isSlow ? setTimeout(2500) : undefined));
+  await client.push("orders", 0, { partition: B, transactionId: "x", delaySeconds: 3600 });
+  isSlow = true;
+  const popped = until(async () => (await client.pop("orders", { leaseSeconds: 600 }))[0]?.data === B);
+  assert.equal(await client.cancel("orders", "x"), true);
+  await popped;
 });
 
 test("a new client prefers the newer map of another shard to that of a replaced one", async (t) => {

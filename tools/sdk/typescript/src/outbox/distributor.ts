@@ -6,7 +6,7 @@
  */
 
 import { Rerouted } from "../errors.js";
-import { isSpread, type KnownMap, ownerOfMessage, shardsOf } from "../shards.js";
+import { isSpread, type KnownMap, ownerOfMessage, shardsInUse, shardsOf } from "../shards.js";
 import { Job, now, sleep } from "../time.js";
 import type { Transport } from "../transport.js";
 import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher, Stalled } from "./publisher.js";
@@ -79,7 +79,7 @@ export class Distributor {
     const { map } = transport.deployment;
     if (map !== this.#map || !this.#publishers.size) {
       this.#map = map;
-      for (const shard of new Set([0, ...(map?.rules ?? []).flatMap(({ shards }) => shards)]))
+      for (const shard of shardsInUse(map))
         this.#publishers.set(shard, new Publisher(table, transport, namespace, map, shard, signal, this.#waitFor));
       outages.clear();
     }

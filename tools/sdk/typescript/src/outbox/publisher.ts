@@ -7,6 +7,7 @@
  */
 
 import { segment } from "../checks.js";
+import { keyPrefix } from "../delays.js";
 import { hasCode, Rejected, Rerouted, Unavailable } from "../errors.js";
 import { stringify } from "../json.js";
 import { show, textOf } from "../log.js";
@@ -166,7 +167,7 @@ export class Publisher {
    */
   async #cancelEach(row: Row): Promise<void> {
     type Page = { rows: { partition: string }[]; nextAfter: string | null };
-    const prefix = segment(`push:${row.txn.replace(/[%:]/g, encodeURIComponent)}:`);
+    const prefix = keyPrefix(row.txn);
     const limit = 1 + Math.floor(PAGE_BYTES / (prefix.length + 256));
     const page = await this.#send<Page>(`timers/${segment(row.queue)}?limit=${limit}&prefix=${prefix}`);
     const named = page.rows.map(({ partition }) => ({ ...row, headers: stringify([{ op: "withdraw", partition }]) }));
