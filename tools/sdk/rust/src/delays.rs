@@ -10,11 +10,22 @@ use serde_json::json;
 
 use crate::error::Error;
 use crate::message::PushResult;
-use crate::shards::Map;
-use crate::transport::{Outgoing, Transport};
+use crate::router::Target;
+use crate::spread::Outcomes;
+use crate::transport::{Outgoing, Transport, escape, segment};
 
 pub(crate) const TIMERS_PATH: &str = "/api/v1/timers";
 pub(crate) const MAX_OPERATIONS: usize = 256;
+const AMBIGUOUS: &str = "several partitions have a delayed message with this txn";
+
+/// The response to a count of timers, or to a cancellation.
+#[derive(Deserialize)]
+struct Found {
+    #[serde(default)]
+    count: u64,
+    #[serde(default)]
+    results: Vec<TimerResult>,
+}
 
 #[derive(Deserialize)]
 pub(crate) struct TimerResults {
@@ -57,6 +68,33 @@ pub(crate) fn explain(error: Error) -> Error {
     Error::Rejected { status: *status, code: code.to_owned(), message: message.to_owned() }
 }
 
+fn ambiguous(outcome: &str) -> Error {
+    let message = format!("{AMBIGUOUS}, {outcome}; name the partition");
+    Error::Rejected { status: 400, code: "timers_bad_request".to_owned(), message }
+}
+
+/// Returns the shards at which the request found a message, and an error. An outage is one only if there are none.
+async fn find(
+    transport: &Transport,
+    budget: Duration,
+    (shards, rules): (&[u8], usize),
+    request: &Outgoing<'_>,
+) -> (Vec<u8>, Option<Error>) {
+    let ask = |shard| async move {
+        let Found { count, results } = transport.send(Target::Routed(shard, rules), request, budget).await?;
+        Ok(count > 0 || results.iter().any(|each| each.status == "cancelled"))
+    };
+    let is_found = |known: &Outcomes<bool>| known.values().flatten().any(|found| *found);
+    let outcomes = transport.ask_shards(shards, ask, is_found).await;
+    let found =
+        Vec::from_iter(outcomes.iter().filter(|(_, it)| matches!(it, Ok(true))).map(|(shard, _)| *shard));
+    let error =
+        outcomes.into_values().filter_map(Result::err).min_by_key(|error| transport.may_resend(error));
+    let error = error.filter(|error| found.is_empty() || !transport.may_resend(error));
+    (found, error.map(explain))
+}
+
+/// With several shards, it first reads which of them has the message. A token that may not read cancels on all.
 pub(crate) async fn withdraw(
     transport: &Transport,
     budget: Duration,
@@ -67,31 +105,36 @@ pub(crate) async fn withdraw(
     let operation = json!({"op": "withdraw", "queue": queue, "txn": id, "partition": partition});
     let body = json!({"operations": [operation]}).to_string().into_bytes();
     let request = Outgoing::new(Method::POST, TIMERS_PATH, body, None);
-    let shards = |map: &Map| match partition {
-        Some(partition) => vec![map.owner_of_message(queue, partition, id)],
-        None => map.shards_of(queue).to_vec(),
-    };
-    // The first round has no resends, so that a shard that is down does not delay a message that another one has.
-    let mut failure = None;
-    for retry_for in [Duration::ZERO, budget] {
-        failure = None;
-        for (_, response) in transport.ask_each(shards, &request, retry_for, |_| false).await {
-            match response {
-                Ok(TimerResults { results }) if results.iter().any(|each| each.status == "cancelled") => {
-                    return Ok(true);
-                }
-                response => failure = failure.or(response.err()),
+    loop {
+        let routes = transport.router.routes();
+        let (map, rules) = (&routes.map, routes.map.rules.len());
+        let mut shards = match partition {
+            Some(partition) => vec![map.owner_of_message(queue, partition, id)],
+            None => map.shards_of(queue).to_vec(),
+        };
+        if shards.len() > 1 {
+            let prefix = escape(&format!("push:{}:", id.replace('%', "%25").replace(':', "%3A")));
+            let path = format!("{TIMERS_PATH}/{}?mode=count&prefix={prefix}", segment(queue)?);
+            let count = Outgoing::new(Method::GET, &path, Vec::new(), None);
+            match find(transport, budget, (&shards, rules), &count).await {
+                (_, Some(error)) if error.is_rerouted() => continue,
+                (_, Some(error)) if error.status() == Some(403) => {}
+                (holders, _) if holders.len() > 1 => return Err(ambiguous("so none was cancelled")),
+                (_, Some(error)) => return Err(error),
+                (holders, None) => shards = holders,
             }
         }
-        if retry_for == budget || !failure.as_ref().is_some_and(|error| transport.may_resend(error)) {
-            break;
-        }
-    }
-    match failure {
-        Some(error) => Err(explain(error)),
-        None if request.is_in_doubt.load(Ordering::Relaxed) => Err(Error::Unavailable(format!(
-            "{id:?} is not pending, but a request without a response may have cancelled it"
-        ))),
-        None => Ok(false),
+        let (cancelled, error) = find(transport, budget, (&shards, rules), &request).await;
+        return match (cancelled.first(), error) {
+            (None, Some(error)) if error.is_rerouted() => continue,
+            (Some(shard), Some(error)) if error.to_string().contains(AMBIGUOUS) => {
+                Err(ambiguous(&format!("and only that on shard {shard} is known to be cancelled")))
+            }
+            (_, Some(error)) if !error.is_rerouted() => Err(error),
+            (None, _) if request.is_in_doubt.load(Ordering::Relaxed) => Err(Error::Unavailable(format!(
+                "{id:?} is not pending, but a request without a response may have cancelled it"
+            ))),
+            (shard, _) => Ok(shard.is_some()),
+        };
     }
 }

@@ -7,6 +7,9 @@ use crate::message::PushResult;
 /// Ends the message of a rejection, because the released variant cannot get another field.
 pub(crate) const NEVER_FITS: &str = "; the request exceeds the whole limit";
 
+/// Ends the text of an outage that is a rejection of the token by one shard.
+pub(crate) const MISCONFIGURED: &str = "; not all shards reject this token, so compare their auth settings";
+
 /// Any error of the application.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -88,6 +91,13 @@ impl Error {
     /// Whether another node might not have this error.
     pub(crate) fn is_node_failure(&self) -> bool {
         matches!(self, Error::Unavailable(_) | Error::Rejected { status: 421 | 500.., .. })
+    }
+
+    pub(crate) fn may_be_committed(&self) -> bool {
+        match self {
+            Error::Unavailable(text) => !text.ends_with(MISCONFIGURED),
+            _ => self.status() >= Some(500) && !self.has_code("shard_inactive"),
+        }
     }
 
     pub(crate) fn rejects_headers(&self) -> bool {

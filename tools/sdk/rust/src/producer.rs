@@ -291,7 +291,10 @@ impl Part<'_> {
                     let routes = transport.router.routes();
                     let nodes = &routes.link(self.shard)?.nodes;
                     let url = nodes.url(nodes.current());
-                    return Err(Error::Unavailable(format!("no response from {url}: timed out")));
+                    let shard =
+                        (routes.map.version > 0).then(|| format!("shard {} is unavailable: ", self.shard));
+                    let shard = shard.unwrap_or_default();
+                    return Err(Error::Unavailable(format!("{shard}no response from {url}: timed out")));
                 }
             }
         }

@@ -30,6 +30,13 @@ pub(crate) struct Rule {
     auto_partitions: bool,
 }
 
+impl Shard {
+    /// A removed shard keeps its position in the map, but must not be contacted.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.id.starts_with("removed-")
+    }
+}
+
 fn tag(name: &str) -> Option<&str> {
     Some(name.split_once('{')?.1.split_once('}')?.0).filter(|tag| !tag.is_empty())
 }

@@ -1,17 +1,17 @@
 //! Requests that involve several shards: creating a spread queue, registering its groups, and finding an operation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::error::Error;
 use crate::router::Target;
@@ -21,6 +21,11 @@ use crate::transport::{Outgoing, Transport, back_off, segment};
 
 /// A shard that takes longer counts as down while a queue or a group is set up.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which a call checks whether it can skip the shards that have not responded.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The outcome of a request, by shard.
+pub(crate) type Outcomes<T> = BTreeMap<u8, Result<T, Error>>;
 
 /// The body of a push or of timer operations.
 #[derive(Default, Deserialize)]
@@ -35,6 +40,42 @@ struct Item {
 }
 
 impl Transport {
+    /// Asks shards concurrently, and returns the outcome of each.
+    ///
+    /// Slow and failing shards are skipped only if the outcomes so far are enough, or one is a final rejection.
+    /// Otherwise the call depends on them, and they get their full time.
+    pub(crate) async fn ask_shards<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        shards: &[u8],
+        ask: impl Fn(u8) -> F,
+        is_enough: impl Fn(&Outcomes<T>) -> bool,
+    ) -> Outcomes<T> {
+        let (started, mut outcomes, mut pending) = (Instant::now(), Outcomes::new(), FuturesUnordered::new());
+        for &shard in shards {
+            let sent = ask(shard);
+            pending.push(async move { (shard, sent.await) });
+        }
+        while !pending.is_empty() {
+            outcomes.extend(timeout(CHECK_INTERVAL, pending.next()).await.ok().flatten());
+            let is_final =
+                outcomes.values().any(|it| it.as_ref().is_err_and(|error| !self.may_resend(error)));
+            let may_skip =
+                |shard| outcomes.contains_key(shard) || started.elapsed() >= self.router.skip_after(*shard);
+            if (is_final || is_enough(&outcomes)) && shards.iter().all(may_skip) {
+                break;
+            }
+        }
+        for &shard in shards {
+            outcomes.entry(shard).or_insert_with(|| {
+                let error = Error::Unavailable(format!("shard {shard} is unavailable: no response in time"));
+                self.router.set_failing(shard, true);
+                self.warn(&error);
+                Err(error)
+            });
+        }
+        outcomes
+    }
+
     async fn post_once(
         &self,
         shard: u8,
@@ -80,9 +121,14 @@ impl Transport {
         let (shards, mut body) =
             (self.router.routes().map.shards_of(queue).to_vec(), json!({"queue": queue}));
         let &[first, _, ..] = shards.as_slice() else { return Ok(()) };
-        let preview = |&each| self.post_once(each, "/api/v1/configure/preview", body.clone(), token);
-        let previews = join_all(shards.iter().map(preview)).await;
         let exists = |preview: &Value| preview.get("exists") == Some(&Value::Bool(true));
+        let preview = |each| self.post_once(each, "/api/v1/configure/preview", body.clone(), token);
+        let is_enough = |known: &Outcomes<Value>| {
+            (known.contains_key(&shard) || !shards.contains(&shard))
+                && (known.contains_key(&first) || known.values().flatten().any(exists))
+        };
+        let mut previews = self.ask_shards(&shards, preview, is_enough).await;
+        let previews = Vec::from_iter(shards.iter().filter_map(|each| previews.remove(each)));
         let source = previews.iter().flatten().find(|preview| exists(preview));
         let is_new = source.is_none();
         if let Some(mut options) = source.and_then(|preview| preview.get("own")?.as_object().cloned()) {
@@ -105,7 +151,7 @@ impl Transport {
     }
 
     /// Sends a request to several shards at once. Returns all their results, or only the first that `is_final`.
-    pub(crate) async fn ask_each<T: DeserializeOwned>(
+    async fn ask_each<T: DeserializeOwned>(
         &self,
         shards: impl Fn(&Map) -> Vec<u8>,
         request: &Outgoing<'_>,
@@ -195,9 +241,16 @@ async fn agree_on_start(session: &Session, path: &str, requested: &str) -> Resul
     };
     let mut round = 0;
     loop {
-        let stored =
-            futures_util::future::try_join_all(placement.shards.iter().map(|&shard| post(shard, json!({}))))
-                .await?;
+        let has_response = |known: &Outcomes<_>| known.values().flatten().any(Option::is_some);
+        let mut outcomes =
+            transport.ask_shards(&placement.shards, |shard| post(shard, json!({})), has_response).await;
+        let mut stored = Vec::new();
+        for shard in &placement.shards {
+            stored.push(match outcomes.remove(shard) {
+                Some(Err(error)) if !transport.may_resend(&error) => return Err(error),
+                outcome => outcome.and_then(Result::ok).flatten(),
+            });
+        }
         // `all` is not a time, and `None` sorts first.
         let earliest =
             stored.iter().flatten().flatten().min_by_key(|start| start.parse::<jiff::Timestamp>().ok());

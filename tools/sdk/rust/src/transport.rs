@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::error::{BoxError, Error, NEVER_FITS};
+use crate::error::{BoxError, Error, MISCONFIGURED, NEVER_FITS};
 use crate::positions::Positions;
 use crate::router::{Link, Placement, Router, Target};
 
@@ -238,10 +238,7 @@ impl Transport {
                 has_created = created.is_ok();
                 let Err(cause) = created else { continue };
                 error = error.or_cause(cause);
-            } else if error.is_node_failure()
-                && error.status() != Some(421)
-                && !error.has_code("shard_inactive")
-            {
+            } else if error.may_be_committed() {
                 request.is_in_doubt.store(true, Ordering::Relaxed);
             }
             if routes.map.version > 0
@@ -317,18 +314,30 @@ impl Transport {
             request = request.bearer_auth(token);
         }
         let request = self.positions.add_to(request, shard, path).body(body.clone());
-        let result = tokio::select! {
+        let mut error = tokio::select! {
             biased;
-            result = self.exchange(shard, base, nodes.count() == 1, path, request, (token, owner)) => result,
+            result = self.exchange(shard, base, nodes.count() == 1, path, request, (token, owner)) => match result {
+                Ok(response) => {
+                    self.router.set_failing(shard, false);
+                    return Ok(response);
+                }
+                Err(error) => error,
+            },
             () = nodes.replaced(node, token) => {
-                Err(Error::Unavailable(format!("no response from {base}, and another node leads")))
+                Error::Unavailable(format!("no response from {base}, and another node leads"))
             }
         };
-        if result.as_ref().is_err_and(Error::is_node_failure) {
+        if let Some(status @ (401 | 403)) = error.status()
+            && Box::pin(self.router.is_misconfigured(base, status, token)).await
+        {
+            error = Error::Unavailable(format!("{base} responds with: {error}{MISCONFIGURED}"));
+        }
+        self.router.set_failing(shard, error.is_node_failure() && error.status() != Some(421));
+        if error.is_node_failure() {
             nodes.failed(node, token);
             self.router.refresh(token);
         }
-        result
+        Err(error)
     }
 
     async fn exchange<T: DeserializeOwned>(
