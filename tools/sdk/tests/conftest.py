@@ -17,7 +17,7 @@ LIBRARIES = ["python", "rust", "typescript"]
 SYNCHRONOUS = re.compile(
     "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
     "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
-    "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push"
+    "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push|is_not_cancelled"
 )
 SLOWEST = re.compile("test_kills|test_tutorial|drawn_history|a_failover|containment")
 

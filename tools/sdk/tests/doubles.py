@@ -146,7 +146,8 @@ def _needs_0_3(step: dict[str, Any]) -> bool:
 
 
 def _forwarded(headers: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in headers.items() if name.lower() in ("authorization", "comb-position")}
+    names = ("authorization", "comb-position", "comb-shard")
+    return {name: value for name, value in headers.items() if name.lower() in names}
 
 
 class Proxy:
@@ -179,11 +180,15 @@ class Proxy:
         self.held_polls = 0
         self.own_responses: list[tuple[int, str]] = []
         """The next requests get these instead of being forwarded."""
+        self.intercept: Callable[[web.BaseRequest], Awaitable[web.Response | None]] | None = None
+        """Sees each request first, and may delay it or respond instead of the daemon."""
         self.clients = set[object]()
         """The address of each connection."""
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         self.clients.add(request.get_extra_info("peername"))
+        if self.intercept and (own := await self.intercept(request)) is not None:
+            return own
         if self.own_responses:
             status, text = self.own_responses.pop(0)
             return web.Response(status=status, text=text)

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+from aiohttp import web
+from doubles import Proxy, proxy_to, serve
 from shop import QUEUE, SMALL_FILES, Process, exit_status, kill, until
 
 Table = dict[str, Any]
@@ -29,6 +31,17 @@ def names(shard: int, count: int, prefix: str = "p") -> list[str]:
     """Routing keys that belong to one of two shards."""
     candidates = (f"{prefix}{number}" for number in itertools.count())
     return list(itertools.islice((name for name in candidates if owner(name) == shard), count))
+
+
+def rejection(status: int, code: str) -> web.Response:
+    return web.json_response(
+        {"code": code, "error": "rejected by a double"}, status=status, headers={"Retry-After": "1"}
+    )
+
+
+async def inactive(request: web.BaseRequest) -> web.Response | None:
+    """Makes a proxy respond like a shard that was replaced."""
+    return rejection(503, "shard_inactive") if "Comb-Shard" in request.headers else None
 
 
 class Node:
@@ -76,10 +89,16 @@ class Shard:
 
     def __init__(self, deployment: "Deployment", nodes: list[Node]) -> None:
         self._deployment, self.nodes = deployment, nodes
+        self._proxy: Proxy | None = None
 
     @property
     def url(self) -> str:
-        return ",".join(node.url for node in self.nodes)
+        return self._proxy.url if self._proxy else ",".join(node.url for node in self.nodes)
+
+    async def proxied(self) -> Proxy:
+        """Changes `url` to that of a proxy. `request` still goes to the daemon."""
+        self._proxy = await self._deployment.cleanup.enter_async_context(proxy_to(self.url))
+        return self._proxy
 
     def start(self) -> None:
         for node in self.nodes:
@@ -103,6 +122,17 @@ class Shard:
             return None
 
         return (await until(attempt))[0]
+
+    async def listening(self) -> None:
+        """Waits for its first node, without a token."""
+
+        async def is_ready() -> bool:
+            with contextlib.suppress(aiohttp.ClientError):
+                async with self._deployment.http.get(f"{self.nodes[0].url}/health") as response:
+                    return response.ok
+            return False
+
+        await until(is_ready)
 
     async def counts(self) -> dict[str, Table]:
         """The numbers of messages, by queue and state."""
@@ -156,6 +186,8 @@ class Deployment:
         self.shards: list[Shard] = []
         self._map: Table = {"deployment": uuid.uuid4().hex, "version": 0, "rules": []}
         self._ids: dict[Shard, str] = {}
+        self.removed: list[Table] = []
+        """The entries of the map that follow those of `shards`."""
 
     def reserve_port(self) -> int:
         """Bound but not listening, so that no other socket takes the port while its daemon is down."""
@@ -176,6 +208,18 @@ class Deployment:
         shard.start()
         return shard
 
+    async def add_removed(self) -> list[str]:
+        """Gives the next map the entry of a removed shard. Returns the list of the requests to its URL."""
+        requests: list[str] = []
+
+        async def record(request: web.BaseRequest) -> web.Response:
+            requests.append(request.path)
+            return web.Response(status=502)
+
+        url = await self.cleanup.enter_async_context(serve(record))
+        self.removed.append({"id": f"removed-{len(self.shards) + len(self.removed)}", "urls": [url]})
+        return requests
+
     async def add_cluster(self) -> Shard:
         """Like `add_daemon`, with three nodes."""
         if not (certificates := self.directory / "certificates").exists():
@@ -195,6 +239,7 @@ class Deployment:
         for shard in self.shards:
             self._ids[shard] = self._ids.get(shard) or (await shard.request("GET", "shards"))["id"]
         self._map["shards"] = [{"id": self._ids[shard], "urls": shard.url.split(",")} for shard in self.shards]
+        self._map["shards"] += self.removed
         self._map["rules"] += [{"shards": list(range(len(self.shards)))} | rule for rule in rules]
         self._map["version"] += 1
         for number, shard in enumerate(self.shards):

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from comb_worker import Unavailable, outbox
+from aiohttp import web
+from comb_worker import Client, Unavailable, outbox
 from outboxes import Database, each_language, running
 from relays import TypeScriptRelay
-from shards import Deployment, Shard, configure, deployment_in, names, stored, totals
+from shards import Deployment, Shard, configure, deployment_in, inactive, names, rejection, stored, totals
 from shop import until
 
 RULES = [{"prefix": "q"}, {"prefix": "auto", "autoPartitions": True}]
@@ -113,6 +114,32 @@ async def test_a_frozen_shard_delays_the_others_briefly_and_gets_each_row_once(
         await db.emptied()
     for shard, partition in zip(deployment.shards, (A, B), strict=True):
         assert await payloads(shard, partition) == list(range(4))
+
+
+@pytest.mark.parametrize("code", ["unauthorized", "forbidden", "shard_inactive"])
+async def test_rows_wait_for_a_shard_that_rejects_the_relay_and_not_for_a_removed_one(
+    db: Database, deployment: Deployment, language: str, code: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def rejects_tokens(request: web.BaseRequest) -> web.Response | None:
+        return rejection(401 if code == "unauthorized" else 403, code) if "Authorization" in request.headers else None
+
+    first, second = deployment.shards
+    proxy, strays = await second.proxied(), await deployment.add_removed()
+    await deployment.publish()
+    proxy.intercept = inactive if code == "shard_inactive" else rejects_tokens
+    for number in range(2):
+        for partition in (B, A):
+            db.add(number, partition=partition)
+    async with Client(first.url, token="token") as client:
+        options = {"url": first.url, "token": "token"}
+        async with running(
+            TypeScriptRelay(db.url, options) if language == "typescript" else outbox.Relay(db.url, client)
+        ):
+            await has_total(first, 2)
+            await until(lambda: code in caplog.text)
+            proxy.intercept = None
+            await db.emptied()
+    assert (await payloads(second, B), strays) == ([0, 1], [])
 
 
 async def test_a_queue_that_is_full_on_one_shard_continues_on_the_other(

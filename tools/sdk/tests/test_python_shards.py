@@ -4,8 +4,10 @@ import asyncio
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from aiohttp import web
 from comb_worker import BlockingClient, Client, Push, Rejected, Unavailable, Worker
 from comb_worker._shards import routing_key
 from shards import Deployment, configure, deployment_in, drained, names, push, stored_ids, totals
@@ -50,6 +52,43 @@ async def test_pop_and_ack_cover_all_shards(deployment: Deployment, client: Clie
     deployment.shards[1].kill()
     with pytest.raises(Unavailable):
         await client.pop("q", group="g")
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+async def test_a_frozen_shard_holds_up_no_pop_or_search(deployment: Deployment, client: Client, blocks: bool) -> None:
+    first, second = deployment.shards
+    await first.request("PUT", "contracts/q/billing", {})
+    await push(deployment, A, B, queue="q")
+    (reserved,) = (await first.request("GET", "pop/queue/q?consumerGroup=billing&subscriptionMode=all"))["messages"]
+
+    async def call(name: str, *arguments: object, **options: object) -> Any:
+        async with asyncio.timeout(15):  # less than the timeout of a request
+            if blocks:
+                return await asyncio.to_thread(getattr(blocking, name), *arguments, **options)
+            return await getattr(client, name)(*arguments, **options)
+
+    with BlockingClient(first.url, retry_for=0.2) as blocking:
+        await call("push", "q", 0, partition=A)
+        second.nodes[0].process.send_signal(signal.SIGSTOP)
+        assert [each.partition for each in await call("pop", "q", batch=2, lease=600)] == [A, A]
+        assert await call("pop", "q", lease=600) == []
+        assert (await call("operation", key := reserved["operation"]["id"]))["id"] == key
+        # The shard now leases B to a pop that has returned without it.
+        second.nodes[0].process.send_signal(signal.SIGCONT)
+        (late,) = await until(lambda: call("pop", "q"))
+        assert late.partition == B
+
+
+async def test_a_slow_shard_still_serves_its_messages(deployment: Deployment, client: Client) -> None:
+    async def delay(_: web.BaseRequest) -> None:
+        await asyncio.sleep(2.5)
+
+    proxy = await deployment.shards[1].proxied()
+    await deployment.publish()
+    await client.push_many([Push("q", 0, partition=B), Push("q", 0, partition=B, transaction_id="x", delay=3600)])
+    proxy.intercept = delay
+    is_cancelled, (message,) = await asyncio.gather(client.cancel("q", "x"), until(lambda: client.pop("q", lease=600)))
+    assert (is_cancelled, message.partition) == (True, B)
 
 
 async def test_a_request_follows_a_rejection_to_the_owner(deployment: Deployment, client: Client) -> None:

@@ -4,11 +4,14 @@ import asyncio
 import re
 import signal
 import ssl
+import time
 from collections.abc import AsyncIterator
 from urllib.parse import quote
 
+import jwt
 import pytest
 import trustme
+from aiohttp import web
 from doubles import LOST_REQUEST, LOST_RESPONSE, Behaviour
 from producers import start_producer
 from shards import (
@@ -19,9 +22,11 @@ from shards import (
     configure,
     deployment_in,
     drained,
+    inactive,
     names,
     owner,
     push,
+    rejection,
     stored,
     stored_ids,
     totals,
@@ -82,6 +87,26 @@ async def gate(shard: Shard) -> Table:
 
 async def open_gate(shard: Shard) -> None:
     await configure(shard, queue="gate", maxBacklog=False)
+
+
+async def delay(deployment: Deployment, id: str, *partitions: str) -> None:
+    for partition in partitions:
+        operation = {"op": "push", "queue": QUEUE, "partition": partition, "txn": id, "data": 0, "delayMs": 3600_000}
+        await deployment.shards[owner(partition)].request("POST", "timers", {"operations": [operation]})
+
+
+async def timers(deployment: Deployment) -> list[int]:
+    path = f"timers/{quote(QUEUE, safe='')}?mode=count"
+    return [(await shard.request("GET", path))["count"] for shard in deployment.shards]
+
+
+def require_tokens(shop: Shop, shard: Shard, secret: str, role: str = "read-write") -> None:
+    """Restarts the shard with this secret, and gives later workers a token that is signed with it."""
+    (path := shop.directory / f"secret-{secret}").write_text(secret * 64)
+    node = shard.nodes[0]
+    node.flags = [*(flag for flag in node.flags if not flag.startswith("--auth")), f"--auth-secret-file={path}"]
+    shard.start()
+    shop.env["COMB_TOKEN"] = jwt.encode({"sub": "shop", "role": role}, secret * 64)
 
 
 async def test_pushes_are_split_and_keep_their_order(shop: Shop, deployment: Deployment) -> None:
@@ -270,12 +295,165 @@ async def test_delayed_messages_are_routed_and_cancelled(shop: Shop, deployment:
     assert [reports[f"cancel {id}"]["cancelled"] for id in "abcx"] == [True, True, True, False]
     shop.worker(consume=True)
     await called(shop, *"def")
-    for shard in deployment.shards:
-        assert (await shard.request("GET", f"timers/{quote(QUEUE, safe='')}?mode=count"))["count"] == 0
+    assert await timers(deployment) == [0, 0]
 
     # The message may be pending on the shard that is down.
     deployment.shards[1].kill()
-    assert "error" in (await produce(shop, {"id": "unknown", "cancel": True}, retry_for=0.3))["unknown"]
+    assert "shard 1" in errors(await produce(shop, {"id": "unknown", "cancel": True}, retry_for=0.3))["unknown"]
+
+
+async def test_an_id_that_is_delayed_on_several_shards_is_not_cancelled(shop: Shop, deployment: Deployment) -> None:
+    await configure(*deployment.shards)
+    await delay(deployment, "a:%", A, B)
+    await delay(deployment, "b", A, B, ON[1][1])
+    reports = await produce(shop, *({"id": id, "cancel": True} for id in ("a:%", "b")))
+    assert errors(reports) == dict.fromkeys(("a:%", "b"), "timers_bad_request")
+    assert await timers(deployment) == [2, 3]
+
+
+async def test_a_token_that_cannot_read_still_cancels(shop: Shop, deployment: Deployment) -> None:
+    await configure(*deployment.shards)
+    await delay(deployment, "a", B)
+    await delay(deployment, "c", A, B, ON[1][1])
+    for shard in deployment.shards:
+        require_tokens(shop, shard, "s", "write-only")
+        await shard.listening()
+    reports = await produce(shop, [{"id": id, "cancel": True} for id in "bac"])
+    assert errors(reports) == {"c": "timers_bad_request"}
+    assert [reports[id]["cancelled"] for id in "ab"] == [True, False]
+
+
+@pytest.mark.parametrize("action", ["cancel", "create", "consume", "effect"])
+async def test_a_frozen_shard_delays_a_new_client_briefly(shop: Shop, deployment: Deployment, action: str) -> None:
+    (first, second), starts = deployment.shards, list[float]()
+
+    async def record(request: web.BaseRequest) -> None:
+        starts.extend([time.monotonic()] if "Comb-Shard" in request.headers else [])
+
+    (await first.proxied()).intercept = record
+    shop.url = first.url
+    if action != "create":
+        await configure(first, second)
+        await push(deployment, A)
+    if action == "cancel":
+        await delay(deployment, "x", A)
+    second.nodes[0].process.send_signal(signal.SIGSTOP)
+    if action in ("cancel", "create"):
+        start_producer(shop, [{"id": "x", "partition": A, "cancel": action == "cancel" or None}])
+        (report,) = await until(lambda: shop.reports("push"))
+        assert report.get("cancelled") or report.get("results")
+    else:
+        shop.worker(consume=action == "consume", start="all")
+        await called(shop, A)
+    assert time.monotonic() - starts[0] < 5  # the timeout of a request that sets up a queue or a group
+    await until(lambda: "shard 1" in shop.log())
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_a_shard_with_another_secret_counts_as_down(shop: Shop, deployment: Deployment, is_listed: bool) -> None:
+    first, second = deployment.shards
+    await configure(first, second)
+    await push(deployment, A, B)
+    require_tokens(shop, second, "mistyped")
+    require_tokens(shop, first, "s")
+    await first.listening()
+    await second.listening()
+    shop.url = f"{second.url},{first.url}" if is_listed else first.url
+    worker = shop.worker(consume=True)
+    await called(shop, A)
+    await until(lambda: "compare their auth settings" in shop.log())
+    require_tokens(shop, second, "s")
+    await called(shop, B)
+    for shard in deployment.shards:
+        require_tokens(shop, shard, "rotated")
+    assert await exit_status(worker) == 1
+
+
+async def test_a_removed_shard_is_not_contacted_until_its_position_is_filled(
+    shop: Shop, deployment: Deployment
+) -> None:
+    strays = await deployment.add_removed()
+    await deployment.publish()
+    await configure(*deployment.shards)
+    await push(deployment, A, B)
+    worker = shop.worker(handoff=True, lookup=False, start="all")
+    await called(shop, A, B)
+    await drained(*deployment.shards)
+    kill(worker)
+    assert await exit_status(shop.worker(relay=[shop.provider.keys[B]])) == 0
+    await shop.fails_with("no_such_operation", shop.worker(relay=["0" * 32]))
+    first = deployment.shards[0]
+    calls = [{"id": "early", "queue": "plain"}, await gate(first), {"id": "a", "queue": "new"}]
+    producer, _ = start_producer(shop, [calls])
+    await until(lambda: "early" in returned(shop))
+    deployment.removed.clear()
+    third = deployment.add_daemon()
+    await deployment.publish({"prefix": "new", "shards": [2]})
+    await open_gate(first)
+    assert errors(await outcomes(shop, producer)) == {}
+    assert (await totals(third, queue="new"), strays) == ([1], [])
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_clients_start_while_a_shard_is_inactive(shop: Shop, deployment: Deployment, is_first: bool) -> None:
+    proxy = await deployment.shards[0 if is_first else 1].proxied()
+    await deployment.publish()
+    shop.url, proxy.intercept = deployment.shards[0].url, inactive
+    shop.worker(start="all")
+    producer, _ = start_producer(shop, [{"id": name, "partition": name} for name in (A, B)])
+    await until(lambda: shop.log().count("shard_inactive") >= 2)
+    proxy.intercept = None
+    assert errors(await outcomes(shop, producer)) == {}
+    await called(shop, A, B)
+    await drained(*deployment.shards)
+    assert len(shop.provider.calls) == 2
+
+
+@pytest.mark.parametrize("rules", [[], RULES])
+async def test_a_worker_leaves_an_inactive_shard_for_its_replacement(
+    shop: Shop, empty: Deployment, rules: list[Table]
+) -> None:
+    async def order(name: str) -> None:
+        item = {"queue": "mail", "payload": {"id": name}}
+        await empty.shards[0].request("POST", "push", {"items": [item]})
+        await called(shop, name)
+
+    proxy, copy = await (original := empty.add_daemon()).proxied(), Node(empty)
+    empty.add_daemon()
+    await empty.publish(*rules)
+    shop.url = original.url
+    await empty.combctl(f"--data={original.nodes[0].data}", "restore", copy.data)
+    shop.worker(consume=True, queue="mail")
+    await order("before")
+    proxy.intercept = inactive
+    original.kill()
+    empty.shards[0] = Shard(empty, [copy])
+    copy.start()
+    await empty.publish()
+    await order("after")
+
+
+async def test_an_attempt_waits_for_an_unconfirmed_shard(shop: Shop, deployment: Deployment) -> None:
+    second, rejected = deployment.shards[1], list[float]()
+
+    async def unconfirmed(request: web.BaseRequest) -> web.Response | None:
+        if request.path != "/api/v1/operations/batch":
+            return None
+        rejected.append(time.monotonic())
+        return rejection(503, "shard_unconfirmed")
+
+    (proxy := await second.proxied()).intercept = unconfirmed
+    await deployment.publish()
+    await configure(*deployment.shards)
+    await push(deployment, B)
+    shop.worker(start="all", timeout=2, contract={"terminal": {"afterAttempts": 1}})
+    await until(lambda: rejected and rejected[-1] - rejected[0] > 2)  # longer than the call may wait for its attempt
+    assert shop.provider.calls == []
+    proxy.intercept = None
+    await called(shop, B)
+    await drained(second)
+    (operation,) = await second.operations(quote(QUEUE, safe=""))
+    assert (operation["state"], operation["failures"], shop.provider.calls) == ("acknowledged", 0, [B])
 
 
 @pytest.mark.parametrize("partition", [None, ON[1 - owner("Default")][0]])
