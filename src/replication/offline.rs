@@ -30,6 +30,8 @@ pub struct RaftTail {
     pub last_seq: Seq,
     /// Why later commits that the member had may be missing.
     pub problem: Option<String>,
+    /// Whether the end of the log is lost or unreadable.
+    pub is_end_lost: bool,
     /// Each with its term.
     commits: Vec<(u64, Commit)>,
     geometry: Option<Geometry>,
@@ -60,7 +62,8 @@ impl RaftTail {
         });
         let mut tail = RaftTail { last_seq: seq, ..RaftTail::default() };
         let Some(log) = scanned.map_err(io::Error::other)? else {
-            return Ok(RaftTail { problem: Some("no file of the Raft log is readable".to_owned()), ..tail });
+            let problem = Some("no file of the Raft log is readable".to_owned());
+            return Ok(RaftTail { problem, is_end_lost: true, ..tail });
         };
         (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
         found.retain(|found| found.entry.index > log.base.index);
@@ -77,7 +80,10 @@ impl RaftTail {
                 Some(format!("the Raft log reaches seq {last}, but has no valid entry for seq {next}"));
         } else if log.ends_corrupt {
             tail.problem = Some("the end of the Raft log is corrupt".to_owned());
+        } else if last < seq {
+            tail.problem = Some(format!("the Raft log ends at seq {last}, before the data at seq {seq}"));
         }
+        tail.is_end_lost = log.ends_corrupt || last < seq;
         Ok(tail)
     }
 

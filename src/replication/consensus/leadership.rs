@@ -1,5 +1,6 @@
 //! Decides whether this node may campaign, serve, and go on leading (`docs/adr/0062`).
 
+use super::completeness::Completeness;
 use super::data::Intent;
 use super::handover::{Handover, successor};
 use super::peers::Peers;
@@ -35,7 +36,10 @@ impl Caretaking {
 
 impl<F: Fs> Consensus<F> {
     fn takes_part(&self) -> bool {
-        !self.is_stopping && !self.me.is_removed && !self.is_outvoted()
+        !self.is_stopping
+            && !self.me.is_removed
+            && !self.is_outvoted()
+            && self.me.completeness == Completeness::Complete
     }
 
     pub(super) fn can_lead(&self) -> bool {

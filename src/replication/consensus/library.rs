@@ -64,6 +64,10 @@ impl RaftMessage {
         self.kind() == Some(MessageType::MsgRequestPreVote)
     }
 
+    pub(super) fn asks_for_vote(&self) -> bool {
+        self.is_pre_vote() || self.kind() == Some(MessageType::MsgRequestVote)
+    }
+
     #[cfg(feature = "sim")]
     pub(in crate::replication) fn grants_vote(&self) -> bool {
         self.kind() == Some(MessageType::MsgRequestVoteResponse) && !self.reject

@@ -2,6 +2,7 @@
 //! delay neither heartbeats nor votes.
 
 mod changes;
+mod completeness;
 mod data;
 mod disks;
 mod divergence;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::changes::Changes;
+use self::completeness::Completeness;
 use self::data::{Data, Intent};
 use self::handover::{Handover, successor};
 use self::leadership::Caretaking;
@@ -61,6 +63,7 @@ struct Identity<F: Fs> {
     /// The nodes whose history differs from this one's.
     diverged: SortedSet<NodeId>,
     leader_time: LeaderTime,
+    completeness: Completeness,
 }
 
 impl<F: Fs> Identity<F> {
@@ -68,6 +71,7 @@ impl<F: Fs> Identity<F> {
         let raft = Raft::new(log, timing);
         Identity {
             known: raft.members().clone(),
+            completeness: Completeness::of(&raft),
             raft,
             tenure: None,
             is_removed: false,
@@ -168,7 +172,10 @@ impl<F: Fs> Consensus<F> {
                 self.compare_settings();
             }
             Input::Stop => self.is_stopping = true,
-            Input::Replica(Report::Opened(seq, data)) => self.data.opened(seq, data),
+            Input::Replica(Report::Opened(seq, data)) => {
+                self.compare_data(Some(seq));
+                self.data.opened(seq, data);
+            }
             Input::Replica(Report::Closed) => self.data.closed(),
             Input::Replica(Report::Fetching(done, all)) => self.data.fetched(done, all),
             Input::Replica(Report::Exit(exit)) => self.exit = Some(exit),
@@ -227,6 +234,7 @@ impl<F: Fs> Consensus<F> {
 
     fn advance(&mut self) -> Result<(), LogError> {
         self.commit_format()?;
+        self.review_completeness();
         let has_ticked = self.tick();
         self.review_leadership()?;
         self.flush()?;
@@ -300,6 +308,7 @@ impl<F: Fs> Consensus<F> {
                 "the data directory is corrupt; repairing it from another member. Check the disk"
             );
         }
+        self.compare_data(None);
         self.data.unusable(flaw);
     }
 
@@ -489,6 +498,9 @@ impl<F: Fs> Consensus<F> {
         }
         if message.is_handover() && !self.can_lead() {
             return;
+        }
+        if message.asks_for_vote() && !self.may_vote_for(from.id) {
+            return self.peers.note(from);
         }
         if message.is_pre_vote() && from.is_ready && raft.is_ahead_of(&message) {
             self.caretaking.note_rejection(&self.peers);

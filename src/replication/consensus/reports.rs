@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::completeness::Completeness;
 use super::{Consensus, disks};
 use crate::engine::replicated::Allowance;
 use crate::format::FIRST_CLUSTER_VERSION;
@@ -45,6 +46,8 @@ impl<F: Fs> Consensus<F> {
         let suspects = self.data.open_data().map(|data| data.status.suspects.list()).unwrap_or_default();
         let findings = self.data.open_data().map(|data| data.status.meters().tiering.findings.load_full());
         let findings = findings.iter().flat_map(|findings| findings.iter());
+        let lost_end =
+            matches!(self.me.completeness, Completeness::Lacks(_)).then(|| "the end of the Raft log".into());
         Health {
             version: env!("CARGO_PKG_VERSION").into(),
             term: raft.term(),
@@ -58,7 +61,13 @@ impl<F: Fs> Consensus<F> {
             allowance: self.allowance(),
             live_segments: facts.live_segments,
             wishes: if self.data.is_ready(raft) { facts.wishes } else { Wishes::default() },
-            corrupt: suspects.iter().take(NAMED_FILES).map(|suspect| suspect.to_string().into()).collect(),
+            corrupt: suspects
+                .iter()
+                .take(NAMED_FILES)
+                .map(|suspect| suspect.to_string().into())
+                .chain(lost_end)
+                .collect(),
+            last_seq: Appended(self.last_seq()),
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,

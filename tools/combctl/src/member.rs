@@ -24,7 +24,7 @@ pub(crate) enum Until {
 }
 
 /// `None` unless the directory is a member's.
-fn tail(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
+pub(crate) fn tail(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
     let path = directory.layout.root();
     Ok(is_member(path).then(|| RaftTail::read(path, directory.last_seq, directory.log_time)).transpose()?)
 }

@@ -117,6 +117,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.checkpoints(&superblock);
     check.tables(&superblock);
     check.tail()?;
+    check.raft_log()?;
     check.cursor_files()?;
     check.segments(&mended)?;
     let report = check.report(refused.as_deref());
@@ -293,6 +294,19 @@ impl Check {
             let what = format!("a torn tail: seq {cut} was being written when the process died");
             let cost = "nothing: it was never acknowledged, and startup discards it";
             self.find_harmless(&path, position.parse().unwrap_or(0), what, cost);
+        }
+        Ok(())
+    }
+
+    /// Compares the end of a cluster member's Raft log with its data.
+    fn raft_log(&mut self) -> Result<(), Failure> {
+        let tail = self.directory.as_ref().map(crate::member::tail).transpose()?.flatten();
+        // A running member may be writing the end, and reports its loss itself.
+        if let Some(problem) =
+            tail.filter(|tail| tail.is_end_lost && !self.is_live).and_then(|tail| tail.problem)
+        {
+            let cost = "this member may lack confirmed commits; start it together with all other members, which supply them";
+            self.find(&self.layout.raft_dir(), 0, problem, cost);
         }
         Ok(())
     }

@@ -126,3 +126,27 @@ fn the_raft_log_of_release_0_2_is_used() {
     assert_eq!(report["lastSeq"], expected["member"]["restorableSeq"]);
     assert_eq!(inspect(&restored)["queues"], expected["queues"]);
 }
+
+#[tokio::test]
+async fn verify_finds_a_raft_log_that_ends_before_the_data() {
+    let cluster = cluster(1, &[]).await;
+    let daemon = &cluster.nodes[0].daemon;
+    let lane = Lane::on(Arc::clone(daemon), "short");
+    for id in 0..10 {
+        lane.push(&[&id.to_string()]).await;
+    }
+    daemon.terminate(std::time::Duration::from_secs(60));
+    assert_eq!(ctl(&daemon.data(), &["verify"]).status, 0);
+    let log = fs::read_dir(daemon.data().join("raft"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some())
+        .max()
+        .unwrap();
+    let mut bytes = fs::read(&log).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap().next_multiple_of(4096);
+    bytes[end - 8 * 4096..end].fill(0);
+    fs::write(log, bytes).unwrap();
+    let verified = ctl(&daemon.data(), &["verify"]);
+    assert!(verified.status == 1 && verified.out.contains("the Raft log ends at seq"), "{verified:?}");
+}

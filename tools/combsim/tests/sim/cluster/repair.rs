@@ -182,3 +182,44 @@ fn a_node_with_a_corrupt_raft_log_keeps_its_segments() {
     );
     all_read(&mut cluster, 60);
 }
+
+#[test]
+fn a_member_that_lost_the_end_of_its_raft_log_elects_no_one_that_lacks_commits() {
+    for seed in 0..12 {
+        let (mut cluster, leader, [follower, behind]) = three(seed, 4 << 20);
+        (0..3).for_each(|number| push(&mut cluster, number, 100));
+        cluster.host(behind).crash(Crash::Kill);
+        (3..20).for_each(|number| push(&mut cluster, number, 100));
+        rounds(&mut cluster, ELECTION_ROUNDS);
+        let how = if seed % 2 == 0 { Crash::Kill } else { Crash::Power };
+        [leader, follower].into_iter().for_each(|host| cluster.host(host).crash(how));
+        let (damaged, intact) = if seed % 3 == 0 { (leader, follower) } else { (follower, leader) };
+
+        let path = files(&cluster, damaged, "log").into_iter().max().unwrap();
+        let disk = &cluster.hosts[damaged].disk;
+        let end = disk
+            .contents(&path)
+            .unwrap()
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .unwrap()
+            .next_multiple_of(BLOCK_BYTES);
+        let zeros = vec![0; (4 + seed as usize) * BLOCK_BYTES];
+        let file = disk.fs().open(&path, OpenMode::Write).unwrap();
+        file.write_at((end - zeros.len()) as u64, &AlignedBuf::from(&zeros[..])).unwrap();
+        file.sync_data().unwrap();
+
+        [damaged, behind].into_iter().for_each(|host| cluster.start(host).unwrap());
+        rounds(&mut cluster, 6 * ELECTION_ROUNDS);
+        assert_eq!(cluster.leader(), None, "seed {seed}");
+        assert!(cluster.host(damaged).problems().contains(&"corrupt"), "seed {seed}");
+        // The damaged member's vote is enough for one that has every commit.
+        if seed % 4 == 0 {
+            cluster.host(behind).crash(Crash::Kill);
+        }
+        cluster.start(intact).unwrap();
+        cluster.until("the intact member leads", |cluster| cluster.leader() == Some(intact)).unwrap();
+        cluster.become_healthy().unwrap();
+        all_read(&mut cluster, 20);
+    }
+}
