@@ -21,8 +21,12 @@ pub(in crate::archive) struct Hold {
 
 impl Hold {
     pub(super) fn new(directory: &Path, segments: SortedSet<u64>) -> Hold {
+        Hold { holder: Hold::holder(directory), segments }
+    }
+
+    pub(super) fn holder(directory: &Path) -> String {
         let path = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-        Hold { holder: format!("{}:{}", crate::io::host_name(), path.display()), segments }
+        format!("{}:{}", crate::io::host_name(), path.display())
     }
 
     /// The name of the hold that the daemon of this log releases.

@@ -5,6 +5,7 @@
 //! suspect chunks, so that a restart neither leaves a hold behind nor makes a known corruption look healthy.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use crate::engine::tier::check::{Check, Faults, Spot};
 use crate::engine::tier::copies::Objects;
 use crate::engine::tier::offload::{Node, Offloader, Policy, Trust, Uploader};
 use crate::io::Fs;
+use crate::io::volumes::inode;
 use crate::meters::Meters;
 use crate::problems::{Code, Problem};
 use crate::sorted::{SortedMap, SortedSet};
@@ -36,13 +38,27 @@ pub(in crate::archive) const OBJECT_US: u64 = 5_000;
 /// The number of lost segments that a problem names.
 const NAMED_MAX: usize = 10;
 
+/// A copy of the directory must not release the holds of its original. The inode number shows a file copy. A disk image
+/// keeps that, but runs on another host or path or has another archive. If in doubt, a hold is left in place, where the
+/// archive's owner reports it.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 struct Memory {
-    /// The inode number of the data directory. A copy of the directory must not release the holds of the original.
+    /// The inode number of the data directory.
     directory: u64,
+    /// While there are holds: the host and the path of the directory, and its own archive.
+    place: Option<(String, Option<String>)>,
+    /// Whether the hold that `combctl restore` has placed may belong to another directory.
+    is_copy: bool,
     /// The name of this node's hold in each archive.
     holds: SortedMap<String, String>,
     suspects: SortedSet<Spot>,
+}
+
+/// Records that the hold of a restore belongs to this directory, and not to a later copy of it.
+pub(super) fn note_restored(fs: &impl Fs, directory: &Path) {
+    let memory = Memory { directory: inode(directory).unwrap_or_default(), ..Memory::default() };
+    memo::write(fs, &directory.join(FILE), &memory);
 }
 
 pub(super) struct Keeper<F> {
@@ -73,8 +89,8 @@ impl<F: Fs> Keeper<F> {
             let _turn = HOLDS.lock();
             memo::read(&node.fs, &node.layout.root().join(FILE)).unwrap_or_default()
         };
-        if std::mem::replace(&mut memory.directory, directory) != directory {
-            memory.holds.clear();
+        if ![0, directory].contains(&std::mem::replace(&mut memory.directory, directory)) {
+            (memory.holds, memory.is_copy) = (SortedMap::new(), true);
         }
         Keeper {
             offloader: Offloader::new(node.clone(), policy),
@@ -223,12 +239,26 @@ impl<F: Fs> Keeper<F> {
         }
         self.meters.tiering.foreign_segments.set(needed.values().map(|all| all.len() as u64).sum());
         let (restored, mut memory) = (Hold::name_of(self.node.log), self.memory.clone());
+        let place = (Hold::holder(self.node.layout.root()), objects.own().map(str::to_owned));
+        if let Some((holder, archive)) = memory.place.take().filter(|former| *former != place) {
+            // A node that shares its archive with another is given a new one, and then releases its hold in the old one.
+            let count = memory.holds.len();
+            memory.holds.retain(|url, _| holder == place.0 && Some(url) == archive.as_ref());
+            if memory.holds.len() < count {
+                memory.is_copy = true;
+                tracing::warn!(
+                    "the host, the path or the archive has changed, so this may be a clone of {holder}, whose holds stay; if it \
+                     is not, delete them as `combctl inspect --from` lists them, once the segments have moved"
+                );
+            }
+        }
         // Copies of one directory need different names, so that each releases only its own hold.
         for url in needed.keys() {
             memory.holds.entry(url.clone()).or_insert_with(|| {
                 format!("{restored}-{:x}-{:x}", memory.directory, self.node.clock.wall_us())
             });
         }
+        memory.place = (!memory.holds.is_empty()).then_some(place);
         self.remember(memory.clone());
         let mut result = Ok(());
         for (url, name) in memory.holds.clone() {
@@ -241,8 +271,8 @@ impl<F: Fs> Keeper<F> {
                 None => {
                     self.held.remove(&url);
                     memory.holds.remove(&url);
-                    let mut names =
-                        [&name].into_iter().chain((objects.own() != Some(&url)).then_some(&restored));
+                    let is_restored = objects.own() != Some(&url) && !memory.is_copy;
+                    let mut names = [&name].into_iter().chain(is_restored.then_some(&restored));
                     names.try_for_each(|name| objects.delete(&url, name))
                 }
             };

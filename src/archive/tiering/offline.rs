@@ -273,6 +273,9 @@ impl RemoteSegments {
             url,
             &name,
         )?;
+        if log.is_some() {
+            super::keeper::note_restored(&OsFs::buffered(), copy);
+        }
         Ok(Some(name))
     }
 }

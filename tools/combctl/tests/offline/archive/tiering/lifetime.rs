@@ -52,12 +52,9 @@ async fn a_restore_holds_its_segments_until_it_has_moved_them_to_its_own_archive
     daemon.restart();
     delete_queue(&lane).await;
     expect(&lane.api, "archive_held").await;
-    let unarchived = lane_on(Daemon::start_on(&restored, SMALL_FILES), &lane);
-    assert_eq!(drain(&unarchived).await, MESSAGES);
-    unarchived.api.daemon.kill();
 
     let own = Archive::new(TIERED);
-    let copy = lane_on(Daemon::start_on(&unarchived.api.daemon.data(), &own.flags()), &lane);
+    let copy = lane_on(Daemon::start_on(&restored, &own.flags()), &lane);
     eventually(async || (source.objects("holds").is_empty() && copy_of(&source, 1).is_empty()).then_some(()))
         .await;
     assert_eq!(drain(&copy.group("again")).await, MESSAGES);

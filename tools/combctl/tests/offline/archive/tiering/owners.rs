@@ -57,3 +57,30 @@ async fn segments_are_adopted_only_into_an_archive_that_the_node_owns() {
     eventually(async || production.objects("holds").is_empty().then_some(())).await;
     assert_eq!(drain(&second.group("again")).await, MESSAGES);
 }
+
+#[tokio::test]
+async fn a_clone_with_its_own_archive_leaves_the_holds_of_its_original() {
+    for is_image in [true, false] {
+        let (source, own) = (Archive::new(TIERED), Archive::new(TIERED));
+        let (daemon, lane) = tiered(&source).await;
+        daemon.terminate(PATIENCE);
+        let (_home, mut path) = target();
+        assert_eq!(ctl(&daemon.data(), &["restore", path.to_str().unwrap()]).status, 0);
+        // An image has the inode numbers of an original that has run. The file copy is made before the first start.
+        let _original = is_image.then(|| {
+            let original = Daemon::start_on(&path, SMALL_FILES);
+            testkit::wait::block_until(|| source.objects("holds").len() == 2);
+            original.terminate(PATIENCE);
+            path = original.data();
+            original
+        });
+        let (held, path) = (source.objects("holds"), if is_image { path } else { copy(&path).keep() });
+        let clone = lane_on(Daemon::start_on(&path, &own.flags()), &lane);
+        eventually(async || (!copy_of(&own, 3).is_empty()).then_some(())).await;
+        eventually(async || (metric(&clone, "queen_tiering_foreign_segments").await == 0.0).then_some(()))
+            .await;
+        eventually(async || (source.objects("holds").len() <= held.len()).then_some(())).await;
+        clone.api.daemon.terminate(PATIENCE);
+        assert_eq!(source.objects("holds"), held);
+    }
+}
