@@ -19,7 +19,7 @@ use crate::broker::runtime::status::Status;
 use crate::io::Clock;
 use crate::io::background::sleep;
 use crate::io::volumes::{inode, missing_mount};
-use crate::problems::{Code, Problem};
+use crate::problems::{ARCHIVE_NOT_BEGUN, Code, Problem};
 use crate::types::Seq;
 
 const FILE: &str = "ARCHIVE";
@@ -180,14 +180,16 @@ impl<'a> Follower<'a> {
     pub(super) fn standing(&mut self) -> (Standing, Option<Problem>) {
         let (now_us, check_us) = (Clock::system().boot_us(), self.home.options.limits.check_us);
         if now_us >= self.next_us {
-            let is_new = || {
-                now_us < self.started_us + CREATION_US
-                    && matches!(self.home.check_may_begin(false), Ok(false))
-            };
+            let is_new = || matches!(self.home.check_may_begin(false), Ok(false));
             self.last = match self.home.inspect() {
                 Ok(Some(standing)) => (standing, None),
                 Ok(None) if is_new() => {
-                    (Standing::Unknown, Some(Code::NotReady.because("it does not see the archive yet")))
+                    let problem = match now_us < self.started_us + CREATION_US {
+                        true => Code::NotReady.because(ARCHIVE_NOT_BEGUN),
+                        false => Code::ArchiveFailing
+                            .because(format!("{ARCHIVE_NOT_BEGUN}, and {}", self.home.absent())),
+                    };
+                    (Standing::Unknown, Some(problem.split_remedy()))
                 }
                 failed => {
                     let error = failed.err().unwrap_or_else(|| self.home.absent());

@@ -13,6 +13,10 @@ pub(crate) use self::board::Board;
 pub(crate) use self::codes::Code;
 pub(crate) use self::list::List;
 
+/// The cause with which a cluster member reports an archive that has not been created. That is expected while the cluster
+/// moves to a new one.
+pub(crate) const ARCHIVE_NOT_BEGUN: &str = "it does not see the archive yet";
+
 /// `critical`: requests fail or data is at risk. `warning`: act soon. `info`: this may be intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -126,3 +126,28 @@ async fn a_member_that_requires_no_client_certificate_is_not_a_way_around_it() {
         assert_eq!(refused.status, 503);
     }
 }
+
+#[tokio::test]
+async fn a_cluster_moves_to_another_archive_member_by_member() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| format!("--archive={}", home.path().join(name).display()));
+    let cluster = start(3, &[&old]).await;
+    let [leader, first, second] = cluster.roles().await;
+    let is_healthy = |status: &Value| {
+        status["problems"].as_array().is_some_and(|all| all.iter().all(|it| it["critical"] == false))
+    };
+    for node in [first, second, leader] {
+        node.daemon.remove_flag(&old);
+        node.daemon.add_flag(&new);
+        restart(node).await;
+        if node.address == first.address {
+            leader
+                .wait_for(|status| {
+                    status["problems"].to_string().contains("has a new archive") && is_healthy(status)
+                })
+                .await;
+        }
+        node.wait_for(is_healthy).await;
+    }
+    assert!(home.path().join("new/log").exists());
+}

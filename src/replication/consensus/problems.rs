@@ -2,7 +2,7 @@
 
 use super::divergence::REMEDY;
 use crate::memory::mib;
-use crate::problems::{Code, Problem};
+use crate::problems::{ARCHIVE_NOT_BEGUN, Code, Problem};
 use crate::replication::api::NodeId;
 use crate::replication::health::{Activity, Health};
 use crate::replication::membership::Member;
@@ -30,7 +30,11 @@ pub(super) fn list(members: &[Known<'_>], leader: Option<NodeId>, due_index: u64
     }
     for known in members {
         let address = &known.member.address;
-        of_member(known, members, due_index, &mut |code, forbids_stop, text| {
+        // The differences are relative to this node.
+        let has_other_archive =
+            |known: &Known<'_>| known.differences.iter().any(|name| name == "archive.url");
+        let is_moving = leader.is_some_and(|leader| has_other_archive(leader) != has_other_archive(known));
+        of_member(known, members, (due_index, is_moving), &mut |code, forbids_stop, text| {
             let problem = code.because(format!("{address} {text}")).split_remedy();
             problems.push(problem.member(address).forbidding_stop(forbids_stop));
         });
@@ -38,10 +42,11 @@ pub(super) fn list(members: &[Known<'_>], leader: Option<NodeId>, due_index: u64
     problems
 }
 
+/// `is_moving` says that the member has another `archive.url` than the leader.
 fn of_member(
     known: &Known<'_>,
     members: &[Known<'_>],
-    due_index: u64,
+    (due_index, is_moving): (u64, bool),
     add: &mut dyn FnMut(Code, bool, &str),
 ) {
     let Some((is_ready, applied)) = known.state else {
@@ -95,6 +100,15 @@ fn of_member(
         add(Code::Corrupt, true, &format!("has corruption in {files}; {remedy}"));
     }
     for finding in &health.archive.0 {
+        if is_moving && finding.message.starts_with(ARCHIVE_NOT_BEGUN) {
+            let remedy = "give the other members the same archive.url, or correct this one";
+            add(
+                Code::DifferentSettings,
+                false,
+                &format!("has a new archive, which begins once it is the leader's; {remedy}"),
+            );
+            continue;
+        }
         let code = Code::ALL.iter().copied().find(|code| code.name() == &*finding.code);
         add(code.unwrap_or(Code::ArchiveFailing), true, &format!("reports: {}", finding.message));
     }
