@@ -15,7 +15,7 @@ mod copied_member;
 mod duties;
 mod memory;
 mod notify;
-mod profile;
+mod peers;
 mod reload;
 
 use std::net::SocketAddr;

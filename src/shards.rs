@@ -24,6 +24,9 @@ const LEASE_SHIFT: u32 = 70;
 /// A key that starts with this, a shard's number and a colon lives on that shard. Outbox relays keep their receipts so.
 const LOCAL_KEY: &str = "comb-shard-";
 
+/// The start of the id of a removed shard.
+const REMOVED: &str = "removed-";
+
 /// The `autoPartitions` of a new queue under a rule with automatic partitions.
 pub(crate) const DEFAULT_AUTO_PARTITIONS: u32 = 16;
 
@@ -37,20 +40,16 @@ pub(crate) struct Assignment {
 }
 
 impl Assignment {
-    /// Whether the map names this log. A restored copy has another log id.
-    pub(crate) fn is_active(&self, log: LogId) -> bool {
-        self.id() == id_of_log(log)
-    }
-
     /// The id that the map has for this shard.
     pub(crate) fn id(&self) -> &str {
         self.map.shards.get(usize::from(self.shard)).map_or("", |shard| &shard.id)
     }
 }
 
-/// The id of a shard. It is a hash, because the log id seeds other hashes and stays secret.
-pub(crate) fn id_of_log(log: LogId) -> String {
-    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&log.0.to_le_bytes()))
+/// The id of a shard. It is a hash, because the log id seeds other hashes and stays secret. The incarnation 0 gives the
+/// ids of release 0.4.0.
+pub(crate) fn id_of_log(log: LogId, incarnation: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&log.0.to_le_bytes(), incarnation)
 }
 
 /// Marks a lease id with its shard. Those of shard 0 do not change.
@@ -139,6 +138,14 @@ pub(crate) fn first_id(shard: u8) -> PartitionId {
     PartitionId(u64::from(shard) << PARTITION_BITS | 1)
 }
 
+impl Shard {
+    /// Whether this entry only keeps the place of a removed shard.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.id.starts_with(REMOVED)
+    }
+}
+
 impl Rule {
     /// Whether it has several shards.
     #[must_use]
@@ -165,6 +172,22 @@ impl Rule {
 }
 
 impl ShardMap {
+    /// The numbers of the shards that have not been removed.
+    #[must_use]
+    pub fn numbers(&self) -> Vec<u8> {
+        (0..).zip(&self.shards).filter(|(_, shard)| !shard.is_removed()).map(|(number, _)| number).collect()
+    }
+
+    /// Replaces a shard with a placeholder, so that the others keep their numbers. Clients of release 0.4.0 require a
+    /// URL, with TLS if shard 0 has it, and take the placeholder for a shard that is down.
+    pub fn remove(&mut self, number: u8) {
+        let first = self.shards.first().and_then(|shard| shard.urls.first()?.split_once("://"));
+        let url = format!("{}://{REMOVED}{number}.invalid", first.map_or("http", |(scheme, _)| scheme));
+        if let Some(shard) = self.shards.get_mut(usize::from(number)) {
+            *shard = Shard { id: format!("{REMOVED}{number}"), urls: vec![url] };
+        }
+    }
+
     /// The rule for a queue, a key namespace or a lock.
     #[must_use]
     pub fn rule(&self, name: &str) -> Option<&Rule> {
@@ -214,6 +237,10 @@ impl ShardMap {
         if !(1..=SHARDS_MAX).contains(&self.shards.len()) || self.rules.len() > RULES_MAX {
             return Err(format!("a deployment has 1 to {SHARDS_MAX} shards and up to {RULES_MAX} rules"));
         }
+        let numbers = self.numbers();
+        if numbers.first() != Some(&0) {
+            return Err("shard 0 cannot be removed, because it has all names without a rule".to_owned());
+        }
         let mut seen = SortedSet::new();
         for (number, Shard { id, urls }) in self.shards.iter().enumerate() {
             if !(1..=URLS_MAX).contains(&urls.len()) {
@@ -248,6 +275,11 @@ impl ShardMap {
                 let last = self.shards.len() - 1;
                 return Err(format!("the rule for {prefix:?} must name different shards from 0 to {last}"));
             }
+            if let Some(removed) = shards.iter().find(|shard| !numbers.contains(shard)) {
+                return Err(format!(
+                    "a rule cannot name a removed shard, as that for {prefix:?} would name shard {removed}"
+                ));
+            }
             if *auto_partitions && !rule.is_spread() {
                 return Err(format!(
                     "the rule for {prefix:?} has one shard, so its queues choose automatic partitions with their own option"
@@ -279,6 +311,12 @@ mod tests {
         let keys = ["c9", "order-4711", "Default", "é客"];
         assert_eq!(keys.map(|key| spread(64).shard(Some(key))), [19, 15, 3, 49]);
         assert_eq!(["a{c9}b{x}", "{}{c9}", "{c9", "{{c9}}"].map(routing_key), ["c9", "{}{c9}", "{c9", "{c9"]);
+    }
+
+    #[test]
+    fn the_first_incarnation_keeps_the_released_id() {
+        assert_eq!(id_of_log(LogId(7), 0), xxhash_rust::xxh3::xxh3_64(&7_u128.to_le_bytes()));
+        assert_ne!(id_of_log(LogId(7), 1), id_of_log(LogId(7), 0));
     }
 
     #[test]

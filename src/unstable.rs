@@ -31,6 +31,7 @@ pub mod tables {
 
 /// The map of a sharded deployment.
 pub mod shards {
+    pub use crate::replication::agreement::compare_settings;
     pub use crate::shards::{Rule, SHARDS_MAX, Shard, ShardMap, is_keyless, routing_key, shard_of_id, tag};
 }
 

@@ -12,6 +12,7 @@ use crate::engine::Layout;
 use crate::engine::export::{Pins, invalid, open_walk};
 use crate::engine::rebuild::{Group, Messages};
 use crate::format::attribute::lost_interval::records_loss;
+use crate::format::attribute::shards::ShardHistory;
 use crate::format::attribute::steady_clock::SteadyAnchor;
 use crate::format::attribute::timeline::Timeline;
 use crate::format::delta::Deltas;
@@ -57,12 +58,15 @@ struct Commit {
 }
 
 impl Commit {
-    /// Whether it records nothing but the time, as every read in a cluster does, or a lost interval, which a restore records
-    /// anyway. A copy records one at its start, and must not take the archive from its original by that alone.
+    /// Whether it records nothing but the time, as every read in a cluster does, or a lost interval or a shard's history, which a
+    /// restore replaces anyway. A copy records those at its start, and must not take the archive from its original by that alone.
     fn is_empty(&self) -> bool {
         let is_needless = |record| {
             let Ok(Record::Attribute(it)) = record else { return false };
-            it.value::<Timeline>().is_some() || it.value::<SteadyAnchor>().is_some() || records_loss(&it)
+            it.value::<Timeline>().is_some()
+                || it.value::<SteadyAnchor>().is_some()
+                || it.value::<ShardHistory>().is_some()
+                || records_loss(&it)
         };
         self.messages.is_none() && Deltas::new(&self.records).records().all(is_needless)
     }

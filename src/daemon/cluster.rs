@@ -20,7 +20,7 @@ use super::duties::Duties;
 use super::notify::Notifier;
 use super::{
     DaemonError, LAST_ANSWERS, Prepared, STORAGE_DRAIN, Signals, StartFailure, listen, listen_for_clients,
-    memory, profile, start_notifier,
+    memory, start_notifier,
 };
 use crate::archive::{self, Archiver};
 use crate::broker::runtime::start::BrokerOptions;
@@ -31,6 +31,7 @@ use crate::config::Settings;
 use crate::config::cluster::ClusterSettings;
 use crate::encryption::Keyring;
 use crate::http::App;
+use crate::http::app::profile;
 use crate::http::app::security::Security;
 use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
 use crate::replication::{

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
 use crate::broker::runtime::handle::Handle;
-use crate::broker::runtime::origin;
+use crate::broker::runtime::origin::{self, DirectoryCopy};
 use crate::io::origin::Renewal;
 use crate::replication::{ClusterStatus, Role};
 use crate::service::Service;
@@ -38,7 +38,7 @@ pub(super) struct CopiedMember {
 impl CopiedMember {
     /// Call it before the directory is opened.
     pub(super) fn inspect(data: PathBuf) -> CopiedMember {
-        let loss = origin::inspect(&data);
+        let loss = origin::inspect(&data).map(|copy| copy.loss);
         CopiedMember {
             loss,
             data,
@@ -57,10 +57,12 @@ impl CopiedMember {
         if self.loss.is_some() {
             self.reported_term = term;
         }
-        let (handle, data, loss) = (handle.clone(), self.data.clone(), self.loss);
+        // One copied member does not make a shard outdated, so the other shards decide that.
+        let copy = self.loss.map(|loss| DirectoryCopy { loss, is_outdated: false });
+        let (handle, data) = (handle.clone(), self.data.clone());
         let is_settled = Arc::clone(&self.is_settled);
         let mut settling = Box::pin(async move {
-            match origin::settle(&handle, &data, loss).await {
+            match origin::settle(&handle, &data, copy).await {
                 Ok(()) => is_settled.store(true, Ordering::Release),
                 Err(error) => {
                     tracing::warn!(%error, "the data directory is a copy, which this leader could not record")

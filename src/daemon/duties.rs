@@ -4,7 +4,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::memory;
+use super::{memory, peers};
 use crate::broker::runtime::handle::{Answers, Handle, relay};
 use crate::broker::runtime::origin;
 use crate::config::Settings;
@@ -24,6 +24,7 @@ impl Duties {
         tasks::spawn(relay::run(handle.clone(), answers, settings.spin_us()));
         let mut tasks = JoinSet::new();
         tasks.spawn(memory::release_periodically(Some(handle.clone())).boxed());
+        tasks.spawn(peers::start(settings, handle));
         if settings.archive().is_some() {
             let handle = handle.clone();
             tasks.spawn(async move { origin::follow_archive(&handle, true).await }.boxed());

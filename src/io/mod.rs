@@ -37,6 +37,7 @@ mod reclaim;
 mod released;
 pub(crate) mod remote;
 pub(crate) mod schedule;
+pub(crate) mod shard_marker;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod spawn;

@@ -46,8 +46,14 @@ codes! {
         "a write has been outstanding for more than five seconds"
         "check the disk and the kernel log";
     ShardInactive "shard_inactive" Critical "a-restored-shard-is-inactive"
-        "this shard was restored, so it takes no writes and delivers no messages"
-        "run `combctl shards rejoin`";
+        "this daemon is not the current shard, so it takes no writes and delivers no messages"
+        "run `combctl shards status`, which names the cause";
+    ShardUnconfirmed "shard_unconfirmed" Critical "no-other-shard-confirms-this-one"
+        "no other shard has confirmed this one since its start, so its work under a contract waits"
+        "start another shard. If you are sure that this one was not replaced, run `combctl shards rejoin` with its URL";
+    ShardUnchecked "shard_unchecked" Warning "no-other-shard-confirms-this-one"
+        "no other shard confirms this one, so it would not notice that it has been replaced"
+        "let the shards reach each other at the URLs in the map. With a private CA, run `combctl shards sync --ca-cert`";
     DiskFull "disk_full" Critical "full-disk"
         "the disk is full, so pushes are rejected"
         "enlarge it, or delete messages";

@@ -6,6 +6,8 @@
 
 use std::cmp::Reverse;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use sha2::{Digest as _, Sha256};
 
@@ -66,6 +68,26 @@ impl Profile {
     /// The profile of a member that cannot lead now. It only counts towards how many members have a value.
     pub(crate) fn absent(&self) -> Profile {
         Profile { is_absent: true, ..self.clone() }
+    }
+
+    /// Keeps of the selected settings only whether they have a value.
+    pub(crate) fn by_presence(mut self, is_selected: fn(&str) -> bool) -> Profile {
+        for setting in
+            self.settings.iter_mut().filter(|it| is_selected(&it.name) && !it.fingerprints.is_empty())
+        {
+            setting.fingerprints = vec![0];
+        }
+        self
+    }
+
+    /// Lets differences in all but the selected settings only be reported.
+    pub(crate) fn requiring_only(mut self, is_selected: fn(&str) -> bool) -> Profile {
+        self.settings.iter_mut().filter(|it| !is_selected(&it.name)).for_each(|it| it.rule = Rule::Report);
+        self
+    }
+
+    pub(crate) fn to_text(&self) -> String {
+        STANDARD.encode(self.encode())
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -136,6 +158,17 @@ impl Profile {
             .find(|setting| setting.name == name)
             .map(|setting| setting.fingerprints.as_slice())
     }
+}
+
+/// Compares the `settings` that a shard reports with those of a shard of the deployment. Returns the settings in which the
+/// first is weaker, and all in which they differ. `None` if either text is invalid.
+#[cfg(feature = "unstable")]
+#[must_use]
+pub fn compare_settings(own: &str, established: &str) -> Option<(Vec<String>, Vec<String>)> {
+    let [own, established] = [own, established].map(|text| Profile::decode(&STANDARD.decode(text).ok()?));
+    let (own, established) = (own?, established?);
+    // Counting the established shard twice breaks a tie in its favour.
+    Some((own.weaknesses(&[&established, &established]), own.differences(&established)))
 }
 
 /// Long enough to detect a mistake, and too short to identify a random key.

@@ -40,6 +40,7 @@ impl Service {
         let handle = self.handle()?;
         let (call, delays) = self.ack_call(&pop.group, acks)?;
         self.check_decisions(&mut steps).await?;
+        self.check_may_attempt(&steps)?;
         let release = release.map(|lease| ReleaseLease {
             lease,
             queue: pop.queue().into(),

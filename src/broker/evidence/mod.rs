@@ -37,7 +37,7 @@ mod horizon;
 mod in_order;
 mod judge;
 pub(super) mod judged;
-mod keeper;
+pub(in crate::broker) mod keeper;
 pub(super) mod lane;
 pub(crate) mod lost_interval;
 mod overflow;

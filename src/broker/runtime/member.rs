@@ -197,7 +197,7 @@ impl<R: Ring> Follower<R> {
 
     fn report(&self) {
         let engine = &self.opened.engine;
-        self.status.note_assignment(&self.opened.state);
+        self.status.shard.note(&self.opened.state);
         self.status.set_epoch(engine.epoch().0);
         self.status.set_positions(engine.watermark().0, engine.staged().0);
         self.status.set_oldest_commit(engine.oldest_commit_us());

@@ -18,6 +18,7 @@ mod pending;
 mod reads;
 pub(crate) mod rehearsal;
 mod remote;
+pub(crate) mod shard_status;
 mod shrink;
 #[cfg(feature = "sim")]
 pub mod sim;

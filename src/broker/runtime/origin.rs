@@ -6,6 +6,7 @@ use super::handle::Handle;
 use super::status::Status;
 use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
 use crate::broker::protocol::RequestError;
+use crate::broker::shards::membership::ChangeShard;
 use crate::engine::{Layout, superblock};
 use crate::format::superblock::Superblock;
 use crate::io::OsFs;
@@ -20,37 +21,55 @@ fn is_same_place(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
-/// The loss that a copy may have. Call it before recovery, which changes the superblock.
-pub(crate) fn inspect(directory: &Path) -> Option<Loss> {
+/// A data directory that is a copy.
+#[derive(Clone, Copy)]
+pub(crate) struct DirectoryCopy {
+    /// What the ledger has to assume.
+    pub(crate) loss: Loss,
+    /// Its source is known to have run after it was made.
+    pub(crate) is_outdated: bool,
+}
+
+/// Call it before recovery, which changes the superblock.
+pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
     let own = superblock_of(directory)?;
+    let was_running = own.clean_seq == Seq(0);
     let source = match origin::read(directory) {
         // Replacing the source is the usual way to go back, and leaves nothing to compare with.
         Origin::CopyOf(source) if is_same_place(directory, &source) => {
-            return Some(Loss::certain(LossCause::Copy));
+            return Some(DirectoryCopy { loss: Loss::certain(LossCause::Copy), is_outdated: was_running });
         }
         Origin::CopyOf(source) => superblock_of(&source),
         // The backups of older releases have no such file. Their superblock was written once, with a checkpoint.
         Origin::Unknown if own.generation == 1 && own.checkpoint > Seq(0) => None,
         Origin::Unknown | Origin::Original => return None,
     };
-    let was_running = own.clean_seq == Seq(0);
     // A backup already has the epoch of its source's next start.
     let next_epoch = own.epoch.0 + u64::from(own.generation > 1);
     let has_continued = source.is_some_and(|source| source.log == own.log && source.epoch.0 >= next_epoch);
-    Some(Loss { cause: LossCause::Copy, is_certain: was_running || has_continued })
+    let is_outdated = was_running || has_continued;
+    Some(DirectoryCopy { loss: Loss { cause: LossCause::Copy, is_certain: is_outdated }, is_outdated })
 }
 
 /// Reports the result of `inspect`. Once that is durable, the directory counts as an original.
 pub(crate) async fn settle(
     handle: &Handle,
     directory: &Path,
-    loss: Option<Loss>,
+    copy: Option<DirectoryCopy>,
 ) -> Result<(), RequestError> {
-    if let Some(loss) = loss {
-        handle.run(ReportLoss::new(loss)).await?;
+    if let Some(DirectoryCopy { loss, is_outdated }) = copy {
+        let change = if is_outdated { outdated(handle) } else { ChangeShard::Copied };
+        // Both are queued before anything is awaited.
+        let (reported, changed) = tokio::join!(handle.run(ReportLoss::new(loss)), handle.run(change));
+        reported.and(changed)?;
     }
     adopt(directory);
     Ok(())
+}
+
+/// The change that gives an outdated copy of a shard an id of its own.
+pub(crate) fn outdated(handle: &Handle) -> ChangeShard {
+    ChangeShard::Outdated(handle.ids().random_u64().max(1))
 }
 
 /// Records that the directory is an original. A full disk must not prevent a start, so a failure is only logged.
@@ -67,7 +86,7 @@ pub(crate) fn adopt(directory: &Path) {
 /// # Errors
 /// The file that records this cannot be written.
 pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
-    let Some(loss) = inspect(source) else { return Ok(()) };
+    let Some(DirectoryCopy { loss, .. }) = inspect(source) else { return Ok(()) };
     let original = match origin::read(source) {
         // A copy at the path of its own original is a certain loss.
         _ if loss.is_certain => target.to_owned(),

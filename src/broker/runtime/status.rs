@@ -5,10 +5,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwapOption;
 use tokio::sync::watch;
 
 use super::origin::ArchiveComparison;
+use super::shard_status::ShardStatus;
 use super::task_queue::TaskQueue;
 use crate::broker::protocol::pop::Source;
 use crate::broker::state::State;
@@ -22,7 +22,6 @@ use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
 use crate::meters::Meters;
 use crate::problems::Problem;
-use crate::shards::Assignment;
 use crate::sync::Mutex;
 
 /// Where the daemon is in its life.
@@ -75,9 +74,7 @@ pub struct Status {
     pub(crate) member_log: OnceLock<crate::types::LogId>,
     /// The committed format version of a cluster; 0 on a single node.
     format_version: AtomicU16,
-    assignment: ArcSwapOption<Assignment>,
-    /// Lets a request skip the load of `assignment`.
-    is_shard: AtomicBool,
+    pub(crate) shard: ShardStatus,
     /// A random number for this process.
     pub(crate) instance: OnceLock<u64>,
     /// The start of this run once the log lists it, and 0 before. Positions name it.
@@ -213,23 +210,6 @@ impl Status {
     pub(super) fn note_contracts(&self, state: &State) {
         self.has_contracts.store(!state.ledger.contracts.is_empty(), Ordering::Relaxed);
         self.has_contract_versions.store(state.attributes.count::<ContractVersion>() > 0, Ordering::Relaxed);
-    }
-
-    /// Call it before results are released, like `note_contracts`.
-    #[inline]
-    pub(super) fn note_assignment(&self, state: &State) {
-        if let Some(own) = state.assignment()
-            && !self.assignment.load().as_ref().is_some_and(|known| Arc::ptr_eq(known, own))
-        {
-            self.assignment.store(Some(Arc::clone(own)));
-            self.is_shard.store(true, Ordering::Release);
-        }
-    }
-
-    /// The shard's number and map. They may not be durable yet, so a client must get them from a task.
-    #[inline]
-    pub(crate) fn assignment(&self) -> Option<Arc<Assignment>> {
-        self.is_shard.load(Ordering::Acquire).then(|| self.assignment.load_full())?
     }
 
     pub(crate) fn has_contracts(&self) -> bool {

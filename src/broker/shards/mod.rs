@@ -3,8 +3,11 @@
 //! A change never gives a name to a second shard. Existing rules stay, a name without a rule belongs to shard 0, and shard 0
 //! gives up a prefix only in the step that finds nothing under it.
 
+pub(crate) mod membership;
+
 use std::sync::Arc;
 
+use self::membership::{Membership, change_history, own_id};
 use crate::broker::kv::{Key, LOCK_NAMESPACE};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::Interrupt;
@@ -15,19 +18,24 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::broker::state::rows::namespace_of;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::ephemeral::Declaration;
-use crate::format::attribute::shards::{SINCE_FORMAT, StoredAssignment};
+use crate::format::attribute::shards::{
+    Activity, HISTORY_SINCE_FORMAT, PeerAuthorities, SINCE_FORMAT, ShardHistory, StoredAssignment,
+};
 use crate::format::attribute::{Attribute, Owner};
 use crate::format::delta::Delta;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::queue_of;
-use crate::shards::{Assignment, first_id, id_of_log};
+use crate::shards::{Assignment, Rule, first_id, id_of_log};
 
-pub(crate) struct ReadAssignment;
-
-/// Stores a map that has passed `ShardMap::validate`.
+/// Stores a map that has passed `ShardMap::validate`. Returns whether the operator has thereby declared the log current.
 pub(crate) struct Assign {
     pub(crate) new: Arc<Assignment>,
+    /// The shard stays inactive until it gets a map without this.
+    pub(crate) is_joining: bool,
+    /// The operator decides that the log is current, in place of the other shards.
+    pub(crate) is_current: bool,
+    pub(crate) authorities: Option<String>,
     /// The ephemeral queues in memory, which the storage thread cannot see.
     pub(crate) ephemeral: Vec<String>,
 }
@@ -46,48 +54,71 @@ tasks! {
         };
         const READ_ONLY: bool = true;
     }
-    impl Task for ReadAssignment => Option<Arc<Assignment>> {
-        |_, cx| Ok(cx.state.assignment().cloned());
-        const READ_ONLY: bool = true;
-    }
-    impl Task for Assign => () {
+    impl Task for Assign => bool {
         |task, cx| task.store(cx);
     }
 }
 
 impl Assign {
-    fn store(&self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Interrupt> {
+    fn store(&self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Interrupt> {
         cx.require_format(SINCE_FORMAT, "a shard map")?;
-        self.check(cx.state).map_err(RequestError::MapRejected)?;
-        if cx.state.assignment() == Some(&self.new) {
-            return Ok(());
-        }
+        let old = Membership::of(cx.state);
+        self.check(cx.state, old.as_ref()).map_err(RequestError::MapRejected)?;
         let (stored, mut encoded) = (StoredAssignment(Arc::clone(&self.new)), Vec::new());
         stored.encode(&mut encoded);
-        let bytes = encoded.len() as u64 + 2 * DELTA_BYTES;
+        let known = cx.state.attributes.get::<PeerAuthorities>(Owner::Log);
+        let authorities = (self.authorities.clone().map(PeerAuthorities))
+            .filter(|new| known != Some(new) && cx.allows_format(HISTORY_SINCE_FORMAT));
+        let bytes =
+            (encoded.len() + authorities.as_ref().map_or(0, |it| it.0.len())) as u64 + 3 * DELTA_BYTES;
         if let Fit::TooLarge { limit } = cx.journal.fits(0, bytes) {
             let text =
                 format!("the map takes {bytes} bytes, and the limit is {limit}; raise log.cursor_file_bytes");
             return Err(RequestError::MapRejected(text).into());
         }
-        cx.room(bytes)?;
-        let partition = first_id(self.new.shard).max(cx.state.next_partition);
-        cx.stage(&Delta::NextIds { queue: cx.state.next_queue, partition, group: cx.state.next_group });
-        cx.set_attribute(Owner::Log, stored);
-        Ok(())
+        let (is_admitted, log) = (!old.as_ref().is_some_and(Membership::takes_part), cx.state.log());
+        let change = |history: &mut ShardHistory| {
+            if is_admitted {
+                (history.was_confirmed, history.peers) = (false, Vec::new());
+            }
+            if self.is_joining {
+                (history.activity, history.activity_of) =
+                    (Activity::Joining, id_of_log(log, history.incarnation));
+            } else if is_admitted || self.is_current {
+                history.activity = Activity::Active;
+            }
+        };
+        change_history(cx, &change, bytes)?;
+        authorities.into_iter().for_each(|authorities| cx.set_attribute(Owner::Log, authorities));
+        if cx.state.assignment() != Some(&self.new) {
+            let partition = first_id(self.new.shard).max(cx.state.next_partition);
+            cx.stage(&Delta::NextIds { queue: cx.state.next_queue, partition, group: cx.state.next_group });
+            cx.set_attribute(Owner::Log, stored);
+        }
+        Ok(is_admitted || self.is_current)
     }
 
-    fn check(&self, state: &State) -> Result<(), String> {
-        let Assignment { shard, map } = &*self.new;
-        if !self.new.is_active(state.log()) {
+    fn check(&self, state: &State, membership: Option<&Membership>) -> Result<(), String> {
+        let (Assignment { shard, map }, id) = (&*self.new, own_id(state));
+        if let Some(cause) =
+            membership.filter(|own| own.activity == Activity::Replaced).and_then(Membership::inactivity)
+        {
+            return Err(format!("{cause}. To use all its data, rejoin a copy from `combctl restore`"));
+        }
+        if self.new.id() != id {
             return Err(format!(
-                "this daemon has the id {}, which is not that of shard {shard} in the map; check the shard's URLs",
-                id_of_log(state.log())
+                "this daemon has the id {id}, which is not that of shard {shard} in the map; check the shard's URLs"
             ));
         }
-        let old = state.assignment();
+        let (old, is_member) = (state.assignment(), membership.is_some_and(Membership::takes_part));
+        if is_member && self.is_joining {
+            return Err(format!(
+                "this daemon is already shard {}; use a new data directory",
+                old.map_or(0, |old| old.shard)
+            ));
+        }
         if let Some(old) = old.filter(|old| **old != self.new) {
-            check_succession(old, &self.new, old.is_active(state.log()))?;
+            check_succession(old, &self.new, is_member)?;
         }
         if *shard > 0 {
             return match old.is_none().then(|| self.held_under(state, "")).flatten() {
@@ -121,10 +152,15 @@ impl Assign {
         let timers = state.rows(Space::Timers).scan(prefix.as_bytes(), None).map(|row| queue_of(row.key()));
         let queries =
             state.rows(Space::Streams).scan(QUERIES, None).filter_map(|row| Query::decode(row.value()).ok());
-        let evidence =
-            state.attributes.range::<ContractVersion>(..).map(|(_, version)| version.queue.as_bytes());
+        // A worker declares its queues and contracts on whichever daemon responds at the address of a lost shard.
+        let is_named = |rule: &Rule| rule.shards.contains(&self.new.shard);
+        let has_names = self.new.shard == 0 || self.new.map.rules.iter().any(is_named);
+        let replaces = self.is_joining && has_names && state.assignment().is_none();
+        let queues = state.queues.values().filter(|queue| !(replaces && queue.partitions.is_empty()));
+        let versions = state.attributes.range::<ContractVersion>(..).filter(|_| !replaces);
+        let evidence = versions.map(|(_, version)| version.queue.as_bytes());
         let declared = state.attributes.range::<Declaration>(..).map(|(_, declared)| &declared.queue);
-        first("the queue", &mut state.queues.values().map(|queue| queue.name.as_bytes()))
+        first("the queue", &mut queues.map(|queue| queue.name.as_bytes()))
             .or_else(|| {
                 first("keys in", &mut namespaces.filter(|name| *name != LOCK_NAMESPACE.as_bytes()).take(1))
             })
@@ -143,7 +179,7 @@ impl Assign {
     }
 }
 
-/// Whether `new` may replace `old`. A restored copy may also start another deployment.
+/// Whether `new` may replace `old`. An inactive copy may also start another deployment, and keep the version while it joins.
 fn check_succession(old: &Assignment, new: &Assignment, is_active: bool) -> Result<(), String> {
     let (Assignment { shard, map }, version) = (old, old.map.version);
     let is_same_deployment = map.deployment == new.map.deployment;
@@ -155,7 +191,7 @@ fn check_succession(old: &Assignment, new: &Assignment, is_active: bool) -> Resu
     }
     // Shard 0 orders all changes, so two concurrent ones cannot both succeed.
     let is_skipping = is_active && *shard == 0 && new.map.version != version + 1;
-    if is_same_deployment && (new.map.version <= version || is_skipping) {
+    if is_same_deployment && (new.map.version < version + u64::from(is_active) || is_skipping) {
         return Err(format!(
             "shard {shard} has version {version} of the map, which version {} cannot follow; repeat the command",
             new.map.version

@@ -107,6 +107,8 @@ macro_rules! numbered {
     )*};
 }
 
+pub(super) use numbered;
+
 numbered!(LossCause "cause", PeriodPhase "phase");
 
 /// The latest loss of the log, and the period after it in which workers look up every effect first.
@@ -130,7 +132,7 @@ pub(crate) struct LookupPeriod {
 attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive, first_since });
 
 /// Maximum number of listed runs.
-pub(crate) const RUNS_MAX: usize = 32;
+const RUNS_MAX: usize = 32;
 
 /// Maximum size of their record.
 pub(crate) const RUNS_BYTES: u64 = 64 + 20 * RUNS_MAX as u64;
@@ -155,7 +157,7 @@ impl Field for Run {
 }
 
 /// The latest runs of the log, oldest first.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runs {
     /// Runs that served up to this time may be missing from the list.
     pub(crate) forgotten: WallTime,
@@ -163,6 +165,61 @@ pub(crate) struct Runs {
 }
 
 attribute!(Runs = 79, "runs" { forgotten, list });
+
+impl Runs {
+    /// Appends a run, and forgets the oldest one if the list is full.
+    pub(crate) fn push(&mut self, run: Run) {
+        if self.list.len() >= RUNS_MAX {
+            self.list.remove(0);
+            self.forgotten = self.forgotten.max(self.list.first().map_or(run.started, |next| next.started));
+        }
+        self.list.push(run);
+    }
+
+    /// Whether the log lacks a position. `last` is the latest seq of the current run.
+    pub(crate) fn lacks(&self, position: Position, last: Seq) -> bool {
+        let mut from_it = self.list.iter().skip_while(|run| run.started != position.run);
+        match from_it.next() {
+            Some(_) => position.seq > from_it.next().map_or(last, |next| next.first_seq),
+            None => position.issued > self.forgotten,
+        }
+    }
+}
+
+impl Field for Runs {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.forgotten.put(out);
+        self.list.put(out);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Runs, DecodeError> {
+        Ok(Runs { forgotten: WallTime::get(reader)?, list: Field::get(reader)? })
+    }
+}
+
+/// A point in the history of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    /// The start of the run, which identifies it.
+    pub(crate) run: WallTime,
+    pub(crate) seq: Seq,
+    pub(crate) issued: WallTime,
+}
+
+impl Position {
+    /// Reads what `Display` writes.
+    pub(crate) fn parse(text: &str) -> Option<Position> {
+        let mut numbers = text.split('.').map(|number| u64::from_str_radix(number, 16).ok());
+        let [run, seq, issued] = [(); 3].map(|()| numbers.next().flatten());
+        Some(Position { run: WallTime(run?), seq: Seq(seq?), issued: WallTime(issued?) })
+    }
+}
+
+impl std::fmt::Display for Position {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{:x}.{:x}.{:x}", self.run.0, self.seq.0, self.issued.0)
+    }
+}
 
 /// Whether a record is one of those that begin a lookup period and mark the groups.
 pub(crate) fn records_loss(record: &AttributeRecord) -> bool {

@@ -80,6 +80,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<erasure::DeletedAt>(erasure::SINCE_FORMAT),
     Kind::of::<shards::StoredAssignment>(shards::SINCE_FORMAT),
     Kind::of::<shards::UnroutedIds>(shards::SINCE_FORMAT),
+    Kind::of::<shards::ShardHistory>(shards::HISTORY_SINCE_FORMAT),
+    Kind::of::<shards::PeerAuthorities>(shards::HISTORY_SINCE_FORMAT),
     Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
     Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
     Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),

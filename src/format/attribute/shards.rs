@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use super::lost_interval::{Position, Runs, numbered};
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
+use crate::format::field::Field;
 use crate::format::wire::Reader;
 use crate::shards::Assignment;
-use crate::types::WallTime;
+use crate::types::{Seq, WallTime, enum_table};
 
 pub(crate) const SINCE_FORMAT: u16 = 5;
+
+/// The format version that introduced `ShardHistory` and `PeerAuthorities`.
+pub(crate) const HISTORY_SINCE_FORMAT: u16 = 6;
 
 /// The shard's number and the map, stored as JSON.
 #[derive(Clone, Debug)]
@@ -33,3 +38,72 @@ impl Attribute for StoredAssignment {
 pub(crate) struct UnroutedIds(pub(crate) WallTime);
 
 attribute!(UnroutedIds = 106, "unroutedIds" { 0 });
+
+enum_table! {
+    /// Whether a daemon may act as its shard. The order is that of the stored numbers.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) enum Activity {
+        #[default]
+        Active => "active",
+        /// The map names another log, as it does after a restore or a salvage.
+        Restored => "restored",
+        /// It has the map, and `combctl` is giving it the configuration of the deployment.
+        Joining => "joining",
+        /// A copy of a stopped daemon, which may only have been moved.
+        Copy => "copy",
+        /// A copy whose original has commits that it lacks, or still runs.
+        Outdated => "outdated",
+        /// A newer map no longer names it.
+        Replaced => "replaced",
+    }
+
+    pub(crate) const ALL;
+    pub(crate) fn name(self) -> &'static str;
+}
+
+numbered!(Activity "activity");
+
+/// The latest position at which another shard was seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PeerPosition {
+    /// The hash of its id.
+    pub(crate) peer: u64,
+    pub(crate) position: Position,
+}
+
+impl Field for PeerPosition {
+    fn put(&self, out: &mut Vec<u8>) {
+        let Position { run, seq, issued } = self.position;
+        [self.peer, run.0, seq.0, issued.0].iter().for_each(|number| number.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<PeerPosition, DecodeError> {
+        let (peer, run) = (reader.varint()?, WallTime::get(reader)?);
+        let position = Position { run, seq: Seq(reader.varint()?), issued: WallTime::get(reader)? };
+        Ok(PeerPosition { peer, position })
+    }
+}
+
+/// What a shard needs in order to compare its history with what the other shards have seen of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ShardHistory {
+    /// Seeds the shard's id. It is 0 until the directory turns out to be an outdated copy.
+    pub(crate) incarnation: u64,
+    pub(crate) activity: Activity,
+    /// The id to which `activity` applies. A restore changes the id, and so ends that activity.
+    pub(crate) activity_of: u64,
+    /// Whether another shard has ever confirmed this one, which shows that they can reach each other.
+    pub(crate) was_confirmed: bool,
+    /// Unlike the ledger's list, this one is not reset when a loss is declared.
+    pub(crate) runs: Runs,
+    /// At most one for each other shard.
+    pub(crate) peers: Vec<PeerPosition>,
+}
+
+attribute!(ShardHistory = 107, "shardHistory" { incarnation, activity, activity_of, was_confirmed, runs, peers });
+
+/// PEM certificates that a shard trusts when it connects to the others, besides those of the system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PeerAuthorities(pub(crate) String);
+
+attribute!(PeerAuthorities = 99, "peerAuthorities" { 0: varint_text("certificates") });

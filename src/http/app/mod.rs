@@ -4,6 +4,7 @@ pub(super) mod browser;
 pub(super) mod combiner;
 pub(super) mod memory;
 mod problems;
+pub(crate) mod profile;
 pub(super) mod recent;
 pub(crate) mod security;
 pub(super) mod tls;
@@ -53,6 +54,7 @@ pub struct App {
     pub(super) ephemeral: Arc<LazyEphemeral>,
     pub(super) browsers: Arc<browser::BrowserPolicy>,
     pub(super) security: Security,
+    pub(super) settings: Arc<Settings>,
     /// `None` on a single node.
     pub(super) cluster: Option<Arc<Cluster>>,
 }
@@ -103,7 +105,7 @@ impl App {
         let browsers = Arc::new(browser::BrowserPolicy::new(&settings));
         let ephemeral = Arc::new(LazyEphemeral::new(&settings));
         let thresholds = settings.thresholds();
-        let config = settings.config;
+        let config = settings.config.clone();
         let (minutes, bytes) = (config.metrics.history_minutes, config.metrics.history_bytes);
         let history = History::new(Arc::clone(status.meters()), Clock::system(), minutes, bytes);
         let history = Arc::new(Mutex::new(history));
@@ -117,6 +119,7 @@ impl App {
             queue_problems: Arc::default(),
             browsers,
             security,
+            settings: Arc::new(settings),
             history,
             ephemeral,
             recent: Arc::default(),

@@ -1,25 +1,36 @@
 //! The map of a sharded deployment, and the registration of a consumer group with a given start.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::json;
 
+use crate::auth::Role;
+use crate::auth::certificates::certificates;
+use crate::format::attribute::lost_interval::Position;
+use crate::format::attribute::shards::{Activity, HISTORY_SINCE_FORMAT};
 use crate::format::delta::StartPolicy;
 use crate::http::App;
+use crate::http::app::profile;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::configure::changes::ValueChange;
 use crate::service::error::clip;
 use crate::service::json::{Count, Items, Text, envelope, exact_time, parse};
-use crate::service::shards::{GroupStart, RegisterGroup};
+use crate::service::shards::peers::{PeerRequest, PeerResponse};
+use crate::service::shards::{Assign, GroupStart, RegisterGroup, Verdict};
 use crate::service::time::{bad_time, instant};
 use crate::shards::{Assignment, Rule, Shard, ShardMap};
 
 /// Longer than any valid time.
 const TIME_BYTES_MAX: usize = 100;
 
-const MAP_EXAMPLE: &str = r#"{"shard":0,"map":{"deployment":"0193aaaa-0000-7000-8000-000000000001","version":1,
+/// Maximum size of the certificates that a shard trusts.
+const AUTHORITIES_BYTES_MAX: usize = 16 << 10;
+
+const MAP_EXAMPLE: &str = r#"{"shard":0,"joining":false,"current":false,"authorities":null,"map":{"deployment":"0193aaaa-0000-7000-8000-000000000001","version":1,
     "shards":[{"id":"5fc46503368e287a","urls":["https://comb-0.example:6632"]}],
     "rules":[{"prefix":"orders","shards":[0],"autoPartitions":false}]}}"#;
 
@@ -37,6 +48,13 @@ pub(super) fn routes() -> Vec<Route> {
             .body::<ShardAssignment>()
             .returns::<ShardStatus>()
             .example_body(MAP_EXAMPLE),
+        Route::get("/api/v1/shards/peer", respond_to_peer)
+            .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Drain)
+            .id("compareShards")
+            .summary("What this shard knows of another one, which asks whether it is current")
+            .query::<PeerQuery>()
+            .returns::<PeerResponse>()
+            .example_query("deployment=0193aaaa-0000-7000-8000-000000000001&from=1&to=0&version=1"),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/register", register)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
             .id("registerGroup")
@@ -50,6 +68,7 @@ pub(super) fn routes() -> Vec<Route> {
 /// A daemon's place in a deployment.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
 struct ShardStatus {
     /// Identifies this log in a map.
     id: String,
@@ -57,20 +76,88 @@ struct ShardStatus {
     instance: String,
     /// Null if the daemon is not a shard.
     shard: Option<u8>,
-    /// False for a restored copy, which takes no writes until it has rejoined. Clients must not follow its map.
+    /// False if it takes no writes, such as a restored copy that has not rejoined. Clients must not follow its map.
     active: bool,
     map: Option<ShardMap>,
+    /// `active`, `unconfirmed`, `restored`, `joining`, `copy`, `outdated` or `replaced`; `superseded` until one of the last
+    /// two is stored. Without a map, `unsharded`, or `vacant` in the place of a shard. Null while a cluster has not committed format version 6.
+    state: Option<&'static str>,
+    /// Why it is not active, with the remedy.
+    cause: Option<String>,
+    /// Whether another shard has ever confirmed it. Only then does it wait for one after a start.
+    checked: bool,
+    /// The other shards that do not confirm it.
+    unconfirmed_by: Vec<PeerFailure>,
+    /// Fingerprints of the settings that shards compare. Only for administrators.
+    settings: Option<String>,
+}
+
+/// Another shard that does not confirm this one.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct PeerFailure {
+    shard: u8,
+    cause: String,
 }
 
 async fn status(app: &App) -> Reply {
-    let (id, own) = (app.shard_id()?, app.assignment().await?);
+    let (stored, status) = (app.shard_state().await?, &app.status.shard);
+    let own = stored.membership.as_ref();
+    let state = match (own.map(|own| own.activity), status.verdict()) {
+        (None, Verdict::Vacant(_)) => "vacant",
+        (None, _) => "unsharded",
+        (Some(Activity::Active | Activity::Copy), Verdict::Superseded(_)) => "superseded",
+        (Some(Activity::Active), Verdict::Unconfirmed | Verdict::Checking) => "unconfirmed",
+        (Some(activity), _) => activity.name(),
+    };
+    let (cause, is_admin) =
+        (status.inactivity(own), app.caller().is_none_or(|it| it.roles.contains(&Role::Admin)));
     Ok(json_value(&ShardStatus {
-        shard: own.as_ref().map(|own| own.shard),
-        active: own.as_ref().is_none_or(|own| own.id() == id),
-        map: own.map(|own| own.map.clone()),
-        id,
         instance: app.instance()?,
+        shard: own.map(|own| own.assignment.shard),
+        active: cause.is_none(),
+        map: own.map(|own| own.assignment.map.clone()),
+        state: (app.status.format_version() >= HISTORY_SINCE_FORMAT).then_some(state),
+        cause,
+        checked: stored.history.was_confirmed,
+        unconfirmed_by: status
+            .failures()
+            .into_iter()
+            .map(|(shard, cause)| PeerFailure { shard, cause })
+            .collect(),
+        settings: is_admin.then(|| profile::of_shard(&app.settings, &app.security, app.keys()).to_text()),
+        id: stored.id,
     }))
+}
+
+parameters!(PeerQuery<'a> {
+    /// The id of the deployment.
+    "deployment" deployment: Option<&'a str> [required],
+    /// The number of the shard that asks.
+    "from" from: Option<u64> [required],
+    /// The number of the shard that it expects here.
+    "to" to: Option<u64> [required],
+    /// The version of its map.
+    "version" version: Option<u64> [required],
+    /// Its own position.
+    "position" position: Option<&'a str>,
+    /// The latest position at which it has seen this shard.
+    "seen" seen: Option<&'a str>,
+});
+
+async fn respond_to_peer(request: &mut Request) -> Reply {
+    let query = request.query()?;
+    let PeerQuery { deployment, from, to, version, position, seen } = PeerQuery::read(&query)?;
+    let [from, to] = [from, to].map(|number| u8::try_from(number?).ok());
+    let (Some(deployment), Some(from), Some(to), Some(version)) = (deployment, from, to, version) else {
+        return Err(ApiError::bad_request(
+            "deployment, version and the shard numbers from and to are required",
+        ));
+    };
+    let [position, seen] = [position, seen].map(|text| Position::parse(text?));
+    Ok(json_value(
+        &request.app.respond_to_peer(PeerRequest { deployment, from, to, version, position, seen }).await?,
+    ))
 }
 
 async fn show(request: &mut Request) -> Reply {
@@ -84,6 +171,12 @@ envelope!(
         "shard" shard: Count [required],
         /// The map, as `GET` returns it.
         "map" map: MapRequest<'a> [required],
+        /// The shard stays inactive until it gets a map without this flag. Requests that name its id are served meanwhile.
+        "joining" joining: bool,
+        /// Declares the shard current, if no other shard can confirm that.
+        "current" current: bool,
+        /// PEM certificates that it trusts when it connects to the other shards, besides those of the system.
+        "authorities" authorities: Option<Text<'a>>,
     }
 );
 
@@ -149,13 +242,26 @@ impl ShardAssignment<'_> {
 async fn assign(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let new =
-        parse::<ShardAssignment<'_>>(&received.bytes, app.config.limits.json_depth, "shard map")?.read()?;
+    let mut body = parse::<ShardAssignment<'_>>(&received.bytes, app.config.limits.json_depth, "shard map")?;
+    let authorities = body.authorities.take().flatten().map(|text| text.0.into_owned());
+    if authorities
+        .as_ref()
+        .is_some_and(|text| text.len() > AUTHORITIES_BYTES_MAX || certificates(text).is_err())
+    {
+        return Err(ApiError::bad_request("authorities must be PEM certificates of at most 16 KiB"));
+    }
+    let (is_joining, is_current) = (body.joining.unwrap_or_default(), body.current.unwrap_or_default());
+    let new = Arc::new(body.read()?);
     let ephemeral =
         app.ephemeral.get(app)?.lock().list(Bound::Unbounded).map(|(name, _)| name.to_owned()).collect();
-    let (from, to) = (json!(app.assignment().await?.map(|old| old.map.clone())), json!(new.map));
-    app.assign(new, ephemeral).await?;
-    request.audit_changes(&[ValueChange { key: "map".into(), from, to }]);
+    let old = app.shard_state().await?.membership;
+    let (from, to) = (json!(old.as_ref().map(|old| &old.assignment.map)), json!(new.map));
+    app.assign(Assign { new, is_joining, is_current, authorities, ephemeral }).await?;
+    let decision =
+        is_current.then(|| ValueChange { key: "current".into(), from: json!(null), to: json!(true) });
+    request.audit_changes(&Vec::from_iter(
+        [ValueChange { key: "map".into(), from, to }].into_iter().chain(decision),
+    ));
     status(&request.app).await
 }
 

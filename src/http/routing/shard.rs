@@ -1,12 +1,10 @@
 //! Checks from the request head that this is the right shard. Names in a body are checked on the storage thread.
 
-use std::sync::Arc;
-
 use super::{ApiError, Level, Limit, Placement, Request, Route};
 use crate::http::wire::SHARD;
 use crate::service::names::{Reference, lease_reference, partition_reference};
-use crate::service::shards::Parts;
-use crate::shards::{Assignment, shard_of_lease};
+use crate::service::shards::{Membership, Parts, Verdict};
+use crate::shards::shard_of_lease;
 
 /// Whether `check` can pass without waiting.
 #[inline]
@@ -14,15 +12,22 @@ pub(super) fn passes(request: &Request, route: &Route) -> bool {
     // For the few headers of a request, comparing names is cheaper than hashing one.
     let expects_shard =
         || request.parts.headers.iter().any(|(name, value)| *name == SHARD && value != "none");
-    match request.app.status.assignment() {
-        None => !expects_shard(),
-        own => decide(request, route, own.as_ref()).is_ok(),
+    let status = &request.app.status.shard;
+    match status.is_unsharded() {
+        true => !expects_shard(),
+        false => {
+            status.verdict() != Verdict::Checking
+                && decide(request, route, status.membership().as_deref()).is_ok()
+        }
     }
 }
 
 /// Decides again with the durable map, because the client adopts the one in a rejection.
 pub(super) async fn check(request: &Request, route: &Route) -> Result<(), ApiError> {
-    if is_exempt(route) { Ok(()) } else { decide(request, route, request.app.assignment().await?.as_ref()) }
+    if is_exempt(route) {
+        return Ok(());
+    }
+    decide(request, route, request.app.shard_state().await?.membership.as_ref())
 }
 
 /// These routes concern the daemon and not its data.
@@ -30,7 +35,7 @@ fn is_exempt(route: &Route) -> bool {
     route.placement != Placement::Leader || route.level == Level::Public || route.path == "/api/v1/shards"
 }
 
-fn decide(request: &Request, route: &Route, own: Option<&Arc<Assignment>>) -> Result<(), ApiError> {
+fn decide(request: &Request, route: &Route, own: Option<&Membership>) -> Result<(), ApiError> {
     if is_exempt(route) {
         return Ok(());
     }
@@ -47,7 +52,7 @@ fn decide(request: &Request, route: &Route, own: Option<&Arc<Assignment>>) -> Re
     let (in_path, partition, timer, id) =
         (param("queue")?, param("partition")?, param("timerKey")?, param("id")?);
     let queue = in_path.as_deref().or(query.text("queue")).filter(|queue| !queue.is_empty());
-    Ok(Parts::check(own, |parts| {
+    Ok(Parts::check(&own.assignment, |parts| {
         match (queue, &partition, &timer) {
             (Some(queue), Some(partition), _) => parts.partition(queue, partition),
             (Some(queue), _, Some(key)) => parts.timer_key(queue, key),

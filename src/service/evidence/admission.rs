@@ -78,6 +78,9 @@ pub(crate) async fn admit(
         return Err(Error::conflict("no_contract", text));
     }
     let Some(lease) = reply.lease.filter(|_| contracted > 0) else { return Ok(Some(Operations::default())) };
+    if service.status.shard.holds_attempts() && !Box::pin(service.may_deliver_operations()).await {
+        return Ok(None);
+    }
     let bytes = read::bytes(loaded.iter().map(|(piece, _)| piece));
     let mut versions = Vec::with_capacity(contracted);
     for known in reply.claims.iter().flat_map(|claim| &claim.contract) {

@@ -61,7 +61,7 @@ impl Service {
     ) -> Result<contract::ContractTerms, Error> {
         check_names(queue, "", group, self.config.limits.name_bytes)?;
         let (contract, additions, _) = contract::read(document, self.config.limits.json_depth)?;
-        if self.status.assignment().is_some() {
+        if self.status.shard.membership().is_some() {
             self.run(CheckContract { queue: queue.to_owned(), key_pointer: contract.key.clone() }).await?;
         }
         Ok(contract::show_with(&contract, &additions))

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 
-use crate::broker::evidence::lost_interval::runs::{CheckPosition, Position};
-use crate::format::attribute::lost_interval::SINCE_FORMAT;
+use crate::broker::evidence::lost_interval::runs::CheckPosition;
+use crate::format::attribute::lost_interval::{Position, SINCE_FORMAT};
 use crate::service::{Error, Service};
 use crate::types::{LogId, Seq, WallTime};
 
@@ -23,9 +23,7 @@ fn key(log: LogId) -> hmac::Key {
 fn parse(header: &str) -> Option<(Position, &str, [u8; 32])> {
     let (signed, signature) = header.rsplit_once('.')?;
     let signature = URL_SAFE_NO_PAD.decode(signature).ok()?.try_into().ok()?;
-    let mut numbers = signed.split('.').map(|number| u64::from_str_radix(number, 16).ok());
-    let [run, seq, issued] = [(); 3].map(|()| numbers.next().flatten());
-    Some((Position { run: WallTime(run?), seq: Seq(seq?), issued: WallTime(issued?) }, signed, signature))
+    Some((Position::parse(signed)?, signed, signature))
 }
 
 impl Service {
@@ -55,7 +53,8 @@ impl Service {
     pub(crate) fn position(&self) -> Option<String> {
         let run = Some(self.status.run.load(Ordering::Acquire)).filter(|run| *run > 0)?;
         let handle = self.handle().ok()?;
-        let signed = format!("{run:x}.{:x}.{:x}", self.status.positions().1, handle.ids().wall_us());
+        let (seq, issued) = (Seq(self.status.positions().1), WallTime(handle.ids().wall_us()));
+        let signed = Position { run: WallTime(run), seq, issued }.to_string();
         // The worker libraries ignore a value of 100 characters or more.
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&key(handle.log()), signed.as_bytes()));
         Some(format!("{signed}.{signature}"))

@@ -471,6 +471,7 @@ impl Service {
     /// Takes steps in order. If the caller may not take one of them, none is taken.
     pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
         self.check_decisions(&mut steps).await?;
+        self.check_may_attempt(&steps)?;
         self.take_controlled(steps).await
     }
 

@@ -29,6 +29,7 @@ test("a shard is named on every page, and links to the others unless it is inact
   const response = { shard: 0, active: true, map };
   await page.route("**/api/v1/shards", (route) => route.fulfill({ json: response }));
   shards.push({ id: "invalid", urls: ["javascript:alert(1)", "//127.0.0.1:3", "/queues"] });
+  shards.push({ id: "removed-3", urls: ["http://removed-3.invalid"] });
   await visit("/");
   await others.getByText("Shard 2").waitFor();
   assert.deepEqual(await targets(), urls);

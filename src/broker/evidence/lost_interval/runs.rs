@@ -16,17 +16,8 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{RUNS_BYTES, RUNS_MAX, Run, Runs, SINCE_FORMAT};
+use crate::format::attribute::lost_interval::{Position, RUNS_BYTES, Run, Runs, SINCE_FORMAT};
 use crate::types::{Seq, WallTime};
-
-/// A point in the history of the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Position {
-    /// The start of the run, which identifies it.
-    pub(crate) run: WallTime,
-    pub(crate) seq: Seq,
-    pub(crate) issued: WallTime,
-}
 
 /// Whether the log lists its runs, which it does from the first request for a position on.
 pub(in crate::broker::evidence) fn are_listed(state: &State) -> bool {
@@ -41,11 +32,7 @@ pub(in crate::broker::evidence) fn list_run(
     let mut runs = cx.state.attributes.get::<Runs>(Owner::Log).cloned().unwrap_or_default();
     if runs.list.last() != Some(&run) {
         ledger_room(cx, RUNS_BYTES)?;
-        if runs.list.len() >= RUNS_MAX {
-            runs.list.remove(0);
-            runs.forgotten = runs.forgotten.max(runs.list.first().map_or(run.started, |next| next.started));
-        }
-        runs.list.push(run);
+        runs.push(run);
         cx.set_attribute(Owner::Log, runs);
     }
     Ok(())
@@ -54,15 +41,6 @@ pub(in crate::broker::evidence) fn list_run(
 /// Ignores the positions of earlier runs from now on, because their loss has been handled. Takes `RUNS_BYTES`.
 pub(super) fn forget_earlier_runs(cx: &mut Staging<'_, impl Journal>, keeper: &EvidenceKeeper) {
     cx.set_attribute(Owner::Log, Runs { forgotten: cx.moment(), list: Vec::from_iter(keeper.run) });
-}
-
-/// `last` is the latest seq of the current run.
-fn is_lost(runs: &Runs, position: Position, last: Seq) -> bool {
-    let mut from_it = runs.list.iter().skip_while(|run| run.started != position.run);
-    match from_it.next() {
-        Some(_) => position.seq > from_it.next().map_or(last, |next| next.first_seq),
-        None => position.issued > runs.forgotten,
-    }
 }
 
 /// Reports a loss if the log lacks a worker's position. Returns the current run, which is durable by then.
@@ -94,7 +72,7 @@ impl Task for CheckPosition {
         keeper.finish_holding(cx)?;
         list_run(cx, run)?;
         if let Some((runs, seen)) = cx.state.attributes.get::<Runs>(Owner::Log).zip(self.seen)
-            && is_lost(runs, seen, self.last)
+            && runs.lacks(seen, self.last)
         {
             if self.is_trusted || period::unexpired(cx.view()).is_none() {
                 self.report =
@@ -122,7 +100,7 @@ mod tests {
         let run = |started, first_seq| Run { started: WallTime(started), first_seq: Seq(first_seq) };
         let runs = Runs { forgotten: WallTime(10), list: vec![run(20, 5), run(40, 50)] };
         let lost = |(run, seq, issued)| {
-            is_lost(&runs, Position { run: WallTime(run), seq: Seq(seq), issued: WallTime(issued) }, Seq(90))
+            runs.lacks(Position { run: WallTime(run), seq: Seq(seq), issued: WallTime(issued) }, Seq(90))
         };
         assert_eq!([(20, 50, 39), (40, 90, 99), (5, 99, 10)].map(lost), [false; 3]);
         assert_eq!([(20, 51, 39), (40, 91, 99), (30, 1, 30), (5, 1, 11)].map(lost), [true; 4]);

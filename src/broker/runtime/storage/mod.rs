@@ -162,7 +162,7 @@ impl<R: Ring> Storage<R> {
         let mut core = core;
         core.attach_scheduler();
         status.note_contracts(&core.state);
-        status.note_assignment(&core.state);
+        status.shard.note(&core.state);
         upkeep::resume(&core.state, &mut core.journal);
         Storage {
             core,
@@ -757,7 +757,7 @@ impl<R: Ring> Storage<R> {
             // The position in a response must cover its own commit.
             self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
             self.status.note_contracts(&self.core.state);
-            self.status.note_assignment(&self.core.state);
+            self.status.shard.note(&self.core.state);
             let has_others = self.completions.len() > 0;
             self.channels.send(&mut self.ready, &self.status.tasks.relay, has_others);
         }

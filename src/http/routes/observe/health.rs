@@ -4,6 +4,7 @@ use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 
 use super::problems;
+use crate::format::attribute::shards::Activity;
 use crate::http::App;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::archive::ArchiveHealth;
@@ -105,7 +106,9 @@ fn probe_response(passes: bool, body: &impl serde::Serialize) -> Reply {
 /// Consumers and operators must reach a node with a full disk, because they free the space.
 async fn readiness(request: &mut Request) -> Reply {
     let app = &*request.app;
-    let ready = matches!(phase(app), Phase::Ready | Phase::Full) && !rejects_all_tokens(app);
+    // Other inactive shards stay reachable, because `combctl` may have to rejoin them through a load balancer.
+    let is_replaced = app.status.shard.membership().is_some_and(|own| own.activity == Activity::Replaced);
+    let ready = matches!(phase(app), Phase::Ready | Phase::Full) && !rejects_all_tokens(app) && !is_replaced;
     probe_response(ready, &Readiness { ready })
 }
 

@@ -314,5 +314,5 @@ export interface Storage {
 export interface Sharding {
   shard: number | null;
   active: boolean;
-  map: { shards: { urls: string[] }[] } | null;
+  map: { shards: { id: string; urls: string[] }[] } | null;
 }

@@ -34,8 +34,8 @@ export function ShardNotice() {
   if (!active)
     return (
       <Notice tone="bad">
-        <b>Shard {shard} is inactive.</b> It was restored, and accepts no writes and delivers no messages until{" "}
-        <code>combctl shards</code> gives it a current map. All figures are those of this copy only.
+        <b>Shard {shard} is inactive.</b> It accepts no writes and delivers no messages, and its problem says why. All
+        figures are those of this copy only.
       </Notice>
     );
   return (
@@ -43,7 +43,10 @@ export function ShardNotice() {
       <b>This is shard {shard}.</b> All figures, lists and actions apply to this shard only.
       {map.shards.length > 1 && (
         <nav class="shards" aria-label="Other shards">
-          {map.shards.map(({ urls }, number) => number !== shard && <ShardLink key={number} {...{ number, urls }} />)}
+          {map.shards.map(
+            ({ id, urls }, number) =>
+              number !== shard && !id.startsWith("removed-") && <ShardLink key={number} {...{ number, urls }} />,
+          )}
         </nav>
       )}
     </Notice>

@@ -135,7 +135,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         } else if let Some(scope) = app.scope() {
             page.retain(|queue| queue.is_some_and(|queue| scope.contains(queue)));
         }
-        if let Some(own) = app.status.assignment() {
+        if let Some(own) = app.status.shard.membership().map(|own| own.assignment.clone()) {
             page.label_all(&("shard", own.shard.to_string()));
         }
         page.text()

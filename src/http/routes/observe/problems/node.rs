@@ -9,6 +9,7 @@ use crate::http::routes::observe::health::phase;
 use crate::memory::mib;
 use crate::problems::{Code, Problem};
 use crate::service::Phase;
+use crate::service::shards::Verdict;
 
 const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
     storage,
@@ -53,9 +54,22 @@ fn storage(app: &App, list: &mut Vec<Problem>) {
 }
 
 fn shard(app: &App, list: &mut Vec<Problem>) {
-    if app.status.assignment().zip(app.shard_id().ok()).is_some_and(|(own, id)| own.id() != id) {
-        list.push(Code::ShardInactive.generic());
+    let status = &app.status.shard;
+    // A follower has the map too, but only the leader compares it.
+    if app.check_ready().is_err() {
+        return;
     }
+    if let Some(cause) = status.inactivity(status.membership().as_deref()) {
+        return list.push(Code::ShardInactive.because(cause).split_remedy());
+    }
+    let failures = status.failures();
+    let code = match status.verdict() {
+        Verdict::Unconfirmed => Code::ShardUnconfirmed,
+        _ if !failures.is_empty() && failures.len() == status.peers.lock().len() => Code::ShardUnchecked,
+        _ => return,
+    };
+    let causes = failures.iter().take(3).map(|(shard, cause)| format!(". Shard {shard}: {cause}"));
+    list.push(code.because(code.generic().cause + &causes.collect::<String>()));
 }
 
 fn memory(app: &App, list: &mut Vec<Problem>) {

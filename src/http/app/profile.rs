@@ -1,8 +1,8 @@
-//! The settings that the members of a cluster compare, in order of importance (`docs/adr/0067`).
+//! The settings that the members of a cluster and the shards of a deployment compare, in order of importance (`docs/adr/0067`).
 
+use super::security::Security;
 use crate::config::Settings;
 use crate::encryption::Keyring;
-use crate::http::app::security::Security;
 use crate::replication::agreement::{Profile, Rule};
 
 /// Prefixes of the settings in which the leader must have the most common value.
@@ -42,8 +42,19 @@ const REPORTED: &[&str] = &[
     "ephemeral.subscription_idle_seconds",
 ];
 
+/// Each shard has its own archive and may have its own keys, so only their presence is compared. A shard is rejected only
+/// if it would expose data that the others protect.
+pub(in crate::http) fn of_shard(settings: &Settings, security: &Security, keys: &Keyring) -> Profile {
+    let protects = |name: &str| {
+        ["auth.", "tls.", "encryption.", "queues.defaults."].iter().any(|it| name.starts_with(it))
+    };
+    of(settings, security, keys)
+        .by_presence(|name| name == "archive.url" || name.starts_with("encryption."))
+        .requiring_only(protects)
+}
+
 /// Uses the keys that are loaded, because their files may have changed since.
-pub(super) fn of(settings: &Settings, security: &Security, keys: &Keyring) -> Profile {
+pub(crate) fn of(settings: &Settings, security: &Security, keys: &Keyring) -> Profile {
     let (auth, tls, mut defaults) = (settings.auth(), settings.tls(), settings.queue_defaults());
     let mut profile = Profile::with_authentication(auth.is_some());
     let checks_clients = tls.is_some_and(|tls| tls.client_ca_file.is_some() && tls.requires_client_cert);

@@ -1,0 +1,197 @@
+//! Whether this log may act as its shard, and the tasks that change that (`docs/adr/0105`).
+
+use std::sync::Arc;
+
+use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::tasks;
+use crate::broker::state::State;
+use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::format::attribute::shards::{
+    Activity, HISTORY_SINCE_FORMAT, PeerAuthorities, PeerPosition, ShardHistory, StoredAssignment,
+};
+use crate::format::attribute::{Attribute, Owner};
+use crate::shards::{Assignment, id_of_log};
+use crate::types::WallTime;
+
+/// A shard's place in its deployment.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    pub(crate) assignment: Arc<Assignment>,
+    /// The id of this log, which the map names only if the shard is not restored, outdated or replaced.
+    pub(crate) id: String,
+    pub(crate) activity: Activity,
+    /// What `id` and `activity` were derived from.
+    source: (u64, Activity),
+}
+
+fn history_of(state: &State) -> Option<&ShardHistory> {
+    state.attributes.get(Owner::Log)
+}
+
+fn source_of(state: &State) -> (u64, Activity) {
+    history_of(state).map_or((0, Activity::Active), |history| (history.incarnation, history.activity))
+}
+
+/// The id that a map needs for this log.
+pub(super) fn own_id(state: &State) -> String {
+    format!("{:016x}", id_of_log(state.log(), source_of(state).0))
+}
+
+impl Membership {
+    pub(in crate::broker) fn of(state: &State) -> Option<Membership> {
+        let (assignment, id) = (Arc::clone(state.assignment()?), own_id(state));
+        let stored = history_of(state).filter(|it| it.activity_of == id_of_log(state.log(), it.incarnation));
+        let activity = match stored.map_or(Activity::Active, |history| history.activity) {
+            ended @ (Activity::Outdated | Activity::Replaced) => ended,
+            _ if assignment.id() != id => Activity::Restored,
+            activity => activity,
+        };
+        Some(Membership { assignment, id, activity, source: source_of(state) })
+    }
+
+    /// Whether it still describes the state.
+    pub(in crate::broker) fn describes(&self, state: &State) -> bool {
+        state.assignment().is_some_and(|own| Arc::ptr_eq(own, &self.assignment))
+            && self.source == source_of(state)
+    }
+
+    /// Whether it compares itself with the other shards. A restored copy may be for staging, and must not contact them.
+    pub(crate) fn takes_part(&self) -> bool {
+        matches!(self.activity, Activity::Active | Activity::Copy)
+    }
+
+    /// The cause and the remedy, unless it is active.
+    pub(crate) fn inactivity(&self) -> Option<String> {
+        let shard = self.assignment.shard;
+        Some(match self.activity {
+            Activity::Active => return None,
+            Activity::Restored => format!(
+                "this is a restored copy of shard {shard}, and its map may be outdated or lead to another deployment; run \
+                 `combctl shards rejoin`"
+            ),
+            Activity::Joining => {
+                format!(
+                    "this daemon has not finished joining as shard {shard}; repeat `combctl shards add` or `rejoin`"
+                )
+            }
+            Activity::Copy => format!(
+                "this is a copy of shard {shard}, which no other shard has confirmed; if it has moved, run `combctl shards \
+                 urls`, and otherwise stop it"
+            ),
+            Activity::Outdated => format!(
+                "this is an outdated copy of shard {shard}, because its original has run since; start the original, or \
+                 accept the loss with `combctl shards rejoin`"
+            ),
+            Activity::Replaced => format!(
+                "this daemon was shard {shard}, and has been replaced or removed; stop it for good. If it has accepted \
+                 pushes since then, while no other shard responded, copy them with `combctl replay --since`"
+            ),
+        })
+    }
+}
+
+/// Stages a changed history.
+pub(super) fn change_history(
+    cx: &mut Staging<'_, impl Journal>,
+    change: &dyn Fn(&mut ShardHistory),
+    other_bytes: u64,
+) -> Result<(), Interrupt> {
+    let old = history_of(cx.state).cloned().unwrap_or_default();
+    let (mut new, mut encoded) = (old.clone(), Vec::new());
+    change(&mut new);
+    new.encode(&mut encoded);
+    cx.room(encoded.len() as u64 + DELTA_BYTES + other_bytes)?;
+    if new != old {
+        cx.require_format(HISTORY_SINCE_FORMAT, "the history of a shard")?;
+        cx.set_attribute(Owner::Log, new);
+    }
+    Ok(())
+}
+
+/// The durable state of a daemon as a shard.
+pub(crate) struct ShardState {
+    pub(crate) id: String,
+    pub(crate) membership: Option<Membership>,
+    pub(crate) history: ShardHistory,
+    pub(crate) authorities: Option<String>,
+    /// This run, once the history lists it. No position may be issued before that.
+    pub(crate) run: Option<WallTime>,
+    pub(crate) has_queues: bool,
+}
+
+pub(crate) struct ReadShard;
+
+/// A change of the history. A log without a map ignores it.
+pub(crate) enum ChangeShard {
+    /// Lists this run.
+    Begin,
+    /// Replaces the positions of the other shards.
+    Saw(Vec<PeerPosition>),
+    /// Another shard has seen this run at the URLs in the map.
+    Confirmed,
+    /// The data directory is a copy that may have been moved.
+    Copied,
+    /// Takes this incarnation, and with it another id, so that only `combctl shards rejoin` makes it a shard again.
+    Outdated(u64),
+    /// Takes a newer map that does not name this log, to which it then refers clients.
+    Replaced(Arc<Assignment>),
+}
+
+impl ChangeShard {
+    fn apply(&self, cx: &mut Staging<'_, impl Journal>, keeper: &EvidenceKeeper) -> Result<(), Interrupt> {
+        if !Membership::of(cx.state).is_some_and(|own| own.takes_part()) {
+            return Ok(());
+        }
+        let (log, mut map) = (cx.state.log(), Vec::new());
+        if let ChangeShard::Replaced(newer) = self {
+            StoredAssignment(Arc::clone(newer)).encode(&mut map);
+        }
+        let change = |history: &mut ShardHistory| {
+            history.activity = match self {
+                ChangeShard::Begin => {
+                    let unlisted = keeper.run.filter(|run| history.runs.list.last() != Some(run));
+                    return unlisted.into_iter().for_each(|run| history.runs.push(run));
+                }
+                ChangeShard::Saw(peers) => return history.peers.clone_from(peers),
+                ChangeShard::Confirmed => {
+                    history.was_confirmed = true;
+                    Activity::Active
+                }
+                ChangeShard::Copied => Activity::Copy,
+                ChangeShard::Outdated(incarnation) => {
+                    history.incarnation = *incarnation;
+                    Activity::Outdated
+                }
+                ChangeShard::Replaced(_) => Activity::Replaced,
+            };
+            history.activity_of = id_of_log(log, history.incarnation);
+        };
+        change_history(cx, &change, map.len() as u64 + DELTA_BYTES)?;
+        if let ChangeShard::Replaced(newer) = self {
+            cx.set_attribute(Owner::Log, StoredAssignment(Arc::clone(newer)));
+        }
+        Ok(())
+    }
+}
+
+tasks! {
+    impl Task for ReadShard => ShardState {
+        |_, cx, keeper: EvidenceKeeper| {
+            let history = history_of(cx.state).cloned().unwrap_or_default();
+            Ok(ShardState {
+                id: own_id(cx.state),
+                membership: Membership::of(cx.state),
+                authorities: cx.state.attributes.get::<PeerAuthorities>(Owner::Log).map(|it| it.0.clone()),
+                run: keeper.run.filter(|run| history.runs.list.last() == Some(run)).map(|run| run.started),
+                has_queues: !cx.state.queues.is_empty(),
+                history,
+            })
+        };
+        const READ_ONLY: bool = true;
+    }
+    impl Task for ChangeShard => () {
+        |task, cx, keeper: EvidenceKeeper| task.apply(cx, keeper);
+    }
+}

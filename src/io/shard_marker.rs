@@ -1,0 +1,32 @@
+//! The file beside a data directory that says that a shard belongs there (`docs/adr/0105`).
+//!
+//! It is outside the directory, so that it is still there if the directory is empty because its volume is missing.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+/// The directory's own path with `.shard` appended. A symbolic link is not followed, because its target may be missing.
+pub(crate) fn path_of(directory: &Path) -> Option<PathBuf> {
+    let directory = std::path::absolute(directory).ok()?;
+    let mut name = directory.file_name()?.to_owned();
+    name.push(".shard");
+    Some(directory.with_file_name(name))
+}
+
+/// The number of the shard, and the id of its deployment.
+pub(crate) fn read(path: &Path) -> Option<(u8, String)> {
+    let text = std::fs::read_to_string(path).ok()?;
+    let (shard, deployment) = text.trim().strip_prefix("shard ")?.split_once(" of the deployment ")?;
+    Some((shard.parse().ok()?, deployment.to_owned()))
+}
+
+pub(crate) fn write(path: &Path, shard: u8, deployment: &str) -> io::Result<()> {
+    if read(path).is_some_and(|known| (known.0, &*known.1) == (shard, deployment)) {
+        return Ok(());
+    }
+    let mut file = File::create(path)?;
+    file.write_all(format!("shard {shard} of the deployment {deployment}\n").as_bytes())?;
+    file.sync_all()?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
