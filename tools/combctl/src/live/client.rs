@@ -21,7 +21,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use super::connection::{Connection, base_url};
-use super::deployment::{self, Scope};
+use super::deployment::{self, Patience, Scope};
 use super::print::text;
 use crate::failure::Failure;
 use crate::output::warn;
@@ -111,6 +111,7 @@ pub(crate) struct Client {
     pub(super) pool: Pool,
     authorization: Option<HeaderValue>,
     pub(super) timeout: Duration,
+    pub(super) patience: Patience,
     runtime: Arc<Runtime>,
 }
 
@@ -124,6 +125,7 @@ impl Client {
             scope: Scope::Url,
             authorization: connection.authorization()?,
             timeout: connection.timeout(),
+            patience: Patience::Wait,
             // The worker thread notices if the daemon closes the connection while a prompt is waiting.
             runtime: tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
@@ -135,6 +137,11 @@ impl Client {
 
     pub(super) fn has_token(&self) -> bool {
         self.authorization.is_some()
+    }
+
+    /// The same client without its token.
+    pub(super) fn anonymous(&self) -> Client {
+        Client { authorization: None, ..self.clone() }
     }
 
     /// Sends one request to a URL, with `shard` as the header `Comb-Shard`.

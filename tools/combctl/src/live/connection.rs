@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -115,6 +117,28 @@ impl Connection {
 
     pub(super) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(60))
+    }
+
+    /// Whether the user has said how long to wait.
+    pub(super) fn has_timeout(&self) -> bool {
+        self.timeout.is_some()
+    }
+
+    /// The same, with another default for the timeout.
+    pub(super) fn waiting(&self, timeout: Duration) -> Connection {
+        Connection { timeout: self.timeout.or(Some(timeout)), ..self.clone() }
+    }
+
+    /// The certificates that are trusted instead of the system's, in PEM. Anything else in their file is left out.
+    pub(super) fn authorities(&self) -> Result<Option<String>, Failure> {
+        let Some(path) = file(self.ca_cert.as_ref(), "COMB_CA_CERT")? else { return Ok(None) };
+        let block = |certificate: &CertificateDer<'_>| {
+            format!(
+                "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+                STANDARD.encode(certificate)
+            )
+        };
+        Ok(Some(certificates(&path)?.iter().map(block).collect()))
     }
 
     /// The value of the `Authorization` header.

@@ -177,7 +177,11 @@ impl Pop {
         let mut start = self.start;
         // A long poll could create the queue or the group again after a deletion, so each round checks them.
         loop {
-            self.check_group(&session.client, group, start)?;
+            let responding = session.client.skipping();
+            self.check_group(&responding, group, start).map_err(|failure| match responding.skipped() {
+                Some(missing) => missing.note(format!("on the other shards, {failure}")),
+                None => failure,
+            })?;
             let mut shards = session.client.shards(Some(&self.queue), self.partition.as_deref())?;
             // No shard may always come first, and one that is down must not hide the messages of the others.
             let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
@@ -185,8 +189,14 @@ impl Pop {
             let mut outcome = Ok(());
             for client in &shards {
                 match self.pop(client) {
-                    Ok(Some(message)) => return self.deliver(session, client.number(), group, message.get()),
-                    result => outcome = outcome.and(result.map(drop)),
+                    Ok(Some(message)) => {
+                        responding.skipped().inspect(|missing| warn(&missing.to_string()));
+                        return self.deliver(session, client.number(), group, message.get());
+                    }
+                    result => {
+                        outcome =
+                            outcome.and(result.map(drop).map_err(|it| it.reword(|text| client.label(text))))
+                    }
                 }
             }
             outcome?;

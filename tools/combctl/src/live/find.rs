@@ -140,6 +140,7 @@ fn describe(json: &RawValue) -> String {
 
 impl Find {
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
+        let client = &client.skipping();
         let route = Route::api(&["messages"])
             .with(if self.pointer.is_some() { "value" } else { "transactionId" }, &self.value)
             .with("limit", self.paging.page())
@@ -173,6 +174,12 @@ impl Find {
                 break cursor.is_some();
             }
         };
+        if let Some(missing) = client.skipped() {
+            if found > 0 {
+                listing.finish()?;
+            }
+            return Err(missing.note("only the other shards were searched"));
+        }
         if let Some(queue) = self.queue.as_ref().filter(|_| found == 0) {
             queues::require(client, queue)?;
         }

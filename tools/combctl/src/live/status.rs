@@ -177,7 +177,7 @@ impl Status {
         {
             return shards::run(self, session, &map, started);
         }
-        let Report { json: report, problems, result } = self.report(client, checked);
+        let Report { json: report, problems, result } = self.report(&client.alone(), checked);
         let (health, part) =
             (&report["health"], |key: &str| Some(&report[key]).filter(|part| !part.is_null()));
         let numbers = part("overview").map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();

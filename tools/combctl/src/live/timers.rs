@@ -20,6 +20,7 @@ use super::record::{self, Pages as _};
 use super::{Client, Route, Session};
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
+use crate::output::warn;
 
 pub(super) const OPERATIONS_PER_REQUEST: usize = 256;
 
@@ -261,8 +262,9 @@ fn withdraw(
         || Failure::NotFound(format!("there is no {message}; it may have fired. See `combctl timers list`"));
     // The daemon derives the timer's key from the id and the partition.
     let prefix = format!("push:{}:", id.replace('%', "%25").replace(':', "%3A"));
-    let mut pending = Vec::new();
-    record::pages(session, Route::api(&["timers", queue]).with("prefix", prefix), PAGE_ROWS).walk(
+    let (mut pending, responding) =
+        (Vec::new(), Session { client: session.client.skipping(), output: session.output });
+    record::pages(&responding, Route::api(&["timers", queue]).with("prefix", prefix), PAGE_ROWS).walk(
         |timer| {
             pending.extend(
                 Some(timer.fields).filter(|timer| partition.is_none_or(|name| timer["partition"] == name)),
@@ -270,9 +272,19 @@ fn withdraw(
             Ok(pending.len() < 2)
         },
     )?;
+    let skipped = responding.client.skipped();
     let timer = match pending.as_slice() {
-        [] => return Err(missing()),
-        [timer] => timer,
+        [] => {
+            return Err(skipped.map_or_else(missing, |it| it.note(format!("no other shard has a {message}"))));
+        }
+        [timer] => {
+            if let Some(skipped) = skipped.filter(|_| partition.is_none()) {
+                warn(&format!(
+                    "{skipped}; a message with the same id in one of its partitions is not cancelled"
+                ));
+            }
+            timer
+        }
         [first, second, ..] => {
             return Err(Failure::Plain(format!(
                 "several partitions have a {message}, such as {} and {}; choose one with --partition",

@@ -14,7 +14,7 @@ use crate::live::{Client, Route, contracts, edits, groups, policies, queues};
 pub(in crate::live) type Item = (&'static str, String, Option<String>);
 
 /// One shard's policies, and what it has of spread queues.
-fn items(client: &Client, map: &ShardMap) -> Result<BTreeMap<Item, Value>, Failure> {
+pub(in crate::live) fn items(client: &Client, map: &ShardMap) -> Result<BTreeMap<Item, Value>, Failure> {
     let mut items = BTreeMap::new();
     let is_spread = |queue: &Value| map.shards_of(text(queue)).len() > 1;
     let mut add = |kind, name: &Value, group: &Value, value: Value| {
@@ -69,24 +69,36 @@ fn compare(map: &ShardMap, (kind, name, _): &Item, versions: &[(u8, Value)]) -> 
     })
 }
 
+pub(in crate::live) fn name_of(item: &Item) -> String {
+    match item {
+        (kind, name, None) => format!("{kind} {name:?}"),
+        (kind, name, Some(group)) => {
+            let kind = if *kind == "limits" { "limit" } else { kind };
+            format!("the {kind} of group {group:?} in queue {name:?}")
+        }
+    }
+}
+
+/// Each item with its versions on these shards.
+pub(in crate::live) fn versions(
+    client: &Client,
+    map: &ShardMap,
+    shards: &[u8],
+) -> Result<BTreeMap<Item, Vec<(u8, Value)>>, Failure> {
+    let mut all: BTreeMap<Item, Vec<(u8, Value)>> = BTreeMap::new();
+    for (shard, items) in complete(client.on_each(shards, |_, client| items(client, map)))? {
+        items.into_iter().for_each(|(item, version)| all.entry(item).or_default().push((shard, version)));
+    }
+    Ok(all)
+}
+
 /// The items that differ, each with a description. Without shards there are none.
 pub(in crate::live) fn find(client: &Client) -> Result<BTreeMap<Item, String>, Failure> {
     let Some(map) = client.map() else { return Ok(BTreeMap::new()) };
-    let mut all: BTreeMap<Item, Vec<(u8, Value)>> = BTreeMap::new();
-    for (shard, items) in
-        complete(client.on_each(&holders(&map, None, None), |_, client| items(client, &map)))?
-    {
-        items.into_iter().for_each(|(item, version)| all.entry(item).or_default().push((shard, version)));
-    }
+    let all = versions(client, &map, &map.numbers())?;
     let describe = |(item, versions): (Item, Vec<_>)| {
         let difference = compare(&map, &item, &versions)?;
-        let text = match &item {
-            (kind, name, None) => format!("{kind} {name:?} {difference}"),
-            (kind, name, Some(group)) => {
-                let kind = if *kind == "limits" { "limit" } else { kind };
-                format!("the {kind} of group {group:?} in queue {name:?} {difference}")
-            }
-        };
+        let text = format!("{} {difference}", name_of(&item));
         Some((item, text))
     };
     Ok(all.into_iter().filter_map(describe).collect())

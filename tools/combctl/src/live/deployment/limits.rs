@@ -43,6 +43,43 @@ fn placements_of<'a>(map: &'a ShardMap, policy: &Value) -> Vec<&'a [u8]> {
     rows(&policy["queues"]).iter().map(text).flat_map(of_pattern).collect()
 }
 
+/// The shards among which the limits of `queue`, or without a queue those of a policy, are divided.
+pub(in crate::live) fn sharers(map: &ShardMap, queue: Option<&str>, policy: &Value) -> Vec<u8> {
+    queue.map_or_else(|| union(&placements_of(map, policy)), |queue| map.shards_of(queue).to_vec())
+}
+
+/// A shard's version of an item, from those of the other shards. It gets the share of one of them, because shares differ by
+/// at most one. It keeps its `own` share if that is as good, or if no other shard has one.
+pub(in crate::live) fn like(
+    map: &ShardMap,
+    queue: Option<&str>,
+    others: &[(u8, Value)],
+    (shard, own): (u8, Option<&Value>),
+) -> Value {
+    let sharers = sharers(map, queue, &others[0].1);
+    let sharer = others.iter().rev().find(|(other, _)| sharers.contains(other));
+    let mut body = sharer.unwrap_or(&others[0]).1.clone();
+    for (object, key) in LIMITS {
+        let limit = |version: &Value| version.pointer(object)?.get(key).filter(|it| it.is_number()).cloned();
+        let is_close = |own: &Value| {
+            limit(&body).and_then(|it| Some((it.as_f64()? - own.as_f64()?).abs())).is_some_and(|it| it <= 1.0)
+        };
+        let kept = own.and_then(limit).filter(|own| sharer.is_none() || is_close(own));
+        match kept.filter(|_| sharers.contains(&shard)) {
+            Some(kept) => object.split('/').skip(1).fold(&mut body, |it, name| &mut it[name])[key] = kept,
+            None if sharers.contains(&shard) || limit(&body).is_none_or(|limit| limit == 0) => {}
+            None => remove(&mut body, object, key),
+        }
+    }
+    body
+}
+
+/// Removes a limit. A backlog without limits is invalid, so it goes as a whole.
+fn remove(body: &mut Value, object: &str, key: &str) {
+    let (object, key) = if object == BACKLOG { ("/options", "maxBacklog") } else { (object, key) };
+    body.pointer_mut(object).and_then(Value::as_object_mut).map(|object| object.remove(key));
+}
+
 /// One shard's version of the options or group limits of `queue`, or without a queue, of a policy. The shares add up to
 /// the total. A shard that holds none of a policy's queues gets the policy without its limits.
 pub(in crate::live) fn share(
@@ -77,15 +114,12 @@ pub(in crate::live) fn share(
                 "{name} = {limit} is too small to divide among {count} shards; use at least {least}"
             )));
         }
-        let (object, key) =
-            if position.is_none() && object == BACKLOG { ("/options", "maxBacklog") } else { (object, key) };
-        let Some(Value::Object(object)) = body.pointer_mut(object) else { continue };
-        match position {
-            Some(index) => {
-                object.insert(key.into(), unit(amount / count + u64::from((index as u64) < amount % count)))
+        match (position, body.pointer_mut(object)) {
+            (Some(index), Some(object)) => {
+                object[key] = unit(amount / count + u64::from((index as u64) < amount % count))
             }
-            None => object.remove(key),
-        };
+            _ => remove(&mut body, object, key),
+        }
     }
     Ok(body)
 }

@@ -35,8 +35,18 @@ fn field(key: &str, mut parts: Parts<'_>) -> Value {
     parts.retain(|(_, part)| !part.is_null());
     // A shard that lacks an item describes it with defaults.
     let is_absent = |part: &Value| ["exists", "existed", "found"].iter().any(|flag| part[flag] == false);
-    if !parts.iter().all(|(_, part)| is_absent(part)) {
+    if parts.iter().any(|(_, part)| is_absent(part)) && !parts.iter().all(|(_, part)| is_absent(part)) {
+        let all = parts.clone();
         parts.retain(|(_, part)| !is_absent(part));
+        let mut present = field(key, parts);
+        // Such a shard still gets its share of a limit, without which the total would seem to shrink.
+        if let Some(Value::Array(changes)) = present.get_mut("changes") {
+            let every =
+                field("changes", all.iter().map(|(shard, part)| (*shard, &part["changes"])).collect());
+            changes.retain(|change| !is_in(SUMS, last_name(change)));
+            changes.extend(rows(&every).iter().filter(|change| is_in(SUMS, last_name(change))).cloned());
+        }
+        return present;
     }
     let values = || parts.iter().map(|(_, part)| *part);
     let Some(first) = values().next() else { return Value::Null };
@@ -113,18 +123,27 @@ fn list(key: &str, parts: &Parts<'_>) -> Value {
     }
 }
 
-/// One row if all shards change a value in the same way, and otherwise a row for each shard that changes it.
+fn last_name(change: &Value) -> &str {
+    text(&change["key"]).rsplit('.').next().unwrap_or_default()
+}
+
+/// One row if all shards change a value in the same way, and otherwise a row for each shard that changes it. A limit that is
+/// only divided anew has no row.
 fn change(rows: &Parts<'_>, shards: usize) -> Vec<Value> {
-    let mut total = rows[0].1.clone();
-    let key = text(&rows[0].1["key"]).rsplit('.').next().unwrap_or_default();
+    let (mut total, is_sum) = (rows[0].1.clone(), is_in(SUMS, last_name(rows[0].1)));
     let mut is_uniform = rows.len() == shards;
     for side in ["from", "to"] {
         let values = rows.iter().map(|(_, row)| &row[side]);
-        if is_in(SUMS, key) && values.clone().all(Value::is_number) {
-            total[side] = sum(values);
+        let shares = values.clone().filter(|value| !value.is_null());
+        if is_sum && shares.clone().next().is_some() && shares.clone().all(Value::is_number) {
+            total[side] = sum(shares);
         } else {
             is_uniform &= values.into_iter().all(|value| *value == total[side]);
         }
     }
-    if is_uniform { vec![total] } else { rows.iter().map(with_shard).collect() }
+    match is_uniform {
+        _ if is_sum && total["from"].is_number() && total["from"] == total["to"] => Vec::new(),
+        true => vec![total],
+        false => rows.iter().map(with_shard).collect(),
+    }
 }

@@ -7,9 +7,11 @@
 pub(super) mod differences;
 pub(super) mod limits;
 mod merge;
+mod missing;
 mod routes;
 pub(crate) mod spread;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ use hyper::{Method, Response};
 use serde_json::Value;
 
 pub(super) use self::merge::merge;
+pub(super) use self::missing::Patience;
 pub(super) use self::routes::call;
 use super::client::{NoResponse, Pool};
 use super::{Client, Connection, Route};
@@ -41,6 +44,8 @@ pub(super) struct Known {
     map: Option<Arc<ShardMap>>,
     /// The URLs of each shard. One that fails moves to the end.
     urls: Vec<Vec<String>>,
+    /// The URLs that have not responded to a liveness probe yet.
+    silent: BTreeSet<String>,
     /// Connections with TLS, if the given URL has none.
     secure: Option<Pool>,
 }
@@ -72,7 +77,11 @@ impl Known {
         {
             return Ok(());
         }
-        self.urls = map.shards.iter().map(|shard| shard.urls.clone()).collect();
+        self.urls = map
+            .shards
+            .iter()
+            .map(|shard| if shard.is_removed() { Vec::new() } else { shard.urls.clone() })
+            .collect();
         // The given URL can be a tunnel or a proxy, and the only way to its shard.
         let own = response["shard"].as_u64().and_then(|own| map.shards.get(own as usize));
         let id = self.given_id.get_or_insert_with(|| own.map(|own| own.id.clone()).unwrap_or_default());
@@ -96,24 +105,38 @@ fn misdirection(response: &Response<Bytes>) -> Option<Value> {
 impl Client {
     /// A client for the whole deployment of this URL, or for the shard that `--shard` selects.
     pub(crate) fn routing(url: &str, connection: &Connection) -> Result<Client, Failure> {
-        let mut client = Client::new(url, connection)?;
-        client.scope = Scope::All(Arc::new(Mutex::new(Known {
-            connection: connection.clone(),
-            given: client.url.clone(),
-            given_id: None,
-            has_responded: false,
-            is_inactive: false,
-            map: None,
-            urls: Vec::new(),
-            secure: None,
-        })));
+        let client = Client::with_map(url, connection, None)?;
         let Some(shard) = connection.only_shard else { return Ok(client) };
         let cause = match client.discover()? {
-            Some(map) if usize::from(shard) < map.shards.len() => return Ok(client.shard(shard)),
+            Some(map) if map.numbers().contains(&shard) => return Ok(client.shard(shard)),
+            Some(map) if usize::from(shard) < map.shards.len() => format!("shard {shard} has been removed"),
             Some(map) => format!("there is no shard {shard}; use --shard 0 to {}", map.shards.len() - 1),
             None => format!("{} is not an active shard, or rejects the token; remove --shard", client.url),
         };
         Err(Failure::Plain(cause))
+    }
+
+    /// A client for a whole deployment. Without a map, it learns one from the URL.
+    pub(super) fn with_map(
+        url: &str,
+        connection: &Connection,
+        map: Option<&ShardMap>,
+    ) -> Result<Client, Failure> {
+        let mut client = Client::new(url, connection)?;
+        let mut known = Known {
+            connection: connection.clone(),
+            given: client.url.clone(),
+            given_id: None,
+            has_responded: map.is_some(),
+            is_inactive: false,
+            map: None,
+            urls: Vec::new(),
+            silent: BTreeSet::new(),
+            secure: None,
+        };
+        known.adopt(&serde_json::json!({"map": map}))?;
+        client.scope = Scope::All(Arc::new(Mutex::new(known)));
+        Ok(client)
     }
 
     /// The map, if this client addresses a whole deployment and has learnt that.
@@ -145,9 +168,10 @@ impl Client {
 
     /// Takes the map of the given URL, or a newer one of another shard: a daemon that was replaced by a restored copy
     /// and started again still serves its old map.
-    fn learn(&self, known: &Mutex<Known>, response: &Value) -> Result<(), Failure> {
+    fn learn(&self, known: &Arc<Mutex<Known>>, response: &Value) -> Result<(), Failure> {
         lock(known).adopt(response)?;
         let urls = lock(known).urls.concat();
+        let probes = self.probe(known, urls.iter().filter(|url| **url != self.url));
         let ask = |url: &String| {
             let mut other = self.alone();
             (other.url, other.pool, other.timeout) =
@@ -158,6 +182,7 @@ impl Client {
         std::thread::scope(|scope| {
             urls.iter().filter(|url| **url != self.url).for_each(|url| drop(scope.spawn(|| ask(url))));
         });
+        probes.wait();
         Ok(())
     }
 
@@ -193,7 +218,8 @@ impl Client {
         partition: Option<&str>,
     ) -> Result<Vec<Client>, Failure> {
         let shards = self.discover()?.map_or(vec![0], |map| holders(&map, queue, partition));
-        Ok(shards.into_iter().map(|shard| self.shard(shard)).collect())
+        let client = self.among(&shards);
+        Ok(shards.into_iter().map(|shard| client.shard(shard)).collect())
     }
 
     /// Splits items, each with its shard, into batches for one shard.
@@ -209,9 +235,10 @@ impl Client {
         shards: &[u8],
         each: impl Fn(u8, &Client) -> T + Sync,
     ) -> Vec<(u8, T)> {
+        let client = &self.among(shards);
         std::thread::scope(|scope| {
             let each = &each;
-            let start = |&shard: &u8| scope.spawn(move || (shard, each(shard, &self.shard(shard))));
+            let start = |&shard: &u8| scope.spawn(move || (shard, each(shard, &client.shard(shard))));
             let threads: Vec<_> = shards.iter().map(start).collect();
             let results = threads.into_iter().map(|thread| thread.join());
             results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
@@ -270,7 +297,7 @@ impl Client {
             let map = lock(known).map.clone();
             map.and_then(|map| Some(format!("{}/{}", map.shards.get(shard)?.id, map.version)))
         };
-        let (sent_header, urls) = (header(), lock(known).urls.get(shard).cloned().unwrap_or_default());
+        let (sent_header, urls) = (header(), self.responsive_urls(&lock(known), shard)?);
         let version = lock(known).map.as_ref().map(|map| map.version);
         let mut outcome = Err(Failure::Unavailable("the map no longer has this shard".into()));
         for url in &urls {
@@ -343,7 +370,7 @@ pub(super) fn shard_of(item: &Value) -> u8 {
 
 /// The shards that can hold a partition, a queue, or without a name anything. The rule's first shard comes first.
 pub(super) fn holders(map: &ShardMap, queue: Option<&str>, partition: Option<&str>) -> Vec<u8> {
-    let Some(queue) = queue else { return (0..map.shards.len() as u8).collect() };
+    let Some(queue) = queue else { return map.numbers() };
     // Each shard has automatic partitions with the same names.
     let is_automatic =
         |name: &str| is_keyless(name) && map.rule(queue).is_some_and(|rule| rule.auto_partitions);
@@ -360,7 +387,7 @@ fn placements<'a>(map: &'a ShardMap, prefix: &str) -> Vec<&'a [u8]> {
 }
 
 fn union(lists: &[&[u8]]) -> Vec<u8> {
-    lists.concat().into_iter().collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    lists.concat().into_iter().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// `shard 1`, `shards 0, 2`.

@@ -88,6 +88,11 @@ pub(in crate::live) fn call(
         _ => filter.as_deref(),
     };
     let plan = request.plan(&path, queue, &names)?;
+    let client = &match &plan {
+        Plan::Each(shards) | Plan::Pages(shards, _) => client.among(shards),
+        _ => client.clone(),
+    };
+    let request = Request { client, ..request };
     let bodies = match &plan {
         Plan::Each(shards) => request.divided(&path, queue, shards)?,
         _ => BTreeMap::new(),
@@ -210,7 +215,9 @@ impl Request<'_> {
         let send =
             |shard| self.send::<Value>(shard, self.route, bodies.get(&shard).unwrap_or(self.body).clone());
         if !self.changes() {
-            return Ok(merge(&complete(self.client.on_each(shards, |shard, _| send(shard)))?).to_string());
+            return Ok(
+                merge(&self.client.gather(self.client.on_each(shards, |shard, _| send(shard)))?).to_string()
+            );
         }
         let mut results = Vec::new();
         // A pause is an emergency measure, so it goes to every shard that responds.
@@ -285,7 +292,8 @@ impl Request<'_> {
         };
         let (mut list, mut all, mut rests, mut next) =
             (String::new(), Vec::new(), Vec::new(), BTreeMap::new());
-        for (shard, page) in complete(self.client.on_each(&Vec::from_iter(positions.keys().copied()), read))?
+        for (shard, page) in
+            self.client.gather(self.client.on_each(&Vec::from_iter(positions.keys().copied()), read))?
         {
             let mut rest = json!({});
             for (name, member) in page {

@@ -1,4 +1,4 @@
-//! What a client must do for a spread queue, because shards never call each other.
+//! What a client must do for a spread queue, because each shard only knows its own part.
 
 use clap::Args;
 use comb::unstable::shards::{ShardMap, is_keyless, routing_key};
@@ -88,6 +88,18 @@ pub(crate) fn route(map: &ShardMap, queue: &str, partition: &str, id: &mut Strin
     map.owner_of_message(queue, partition, id)
 }
 
+/// The options to send to a shard that would otherwise have `own`, so that it has those of `model`.
+pub(in crate::live) fn options_like(model: &Value, own: &Value) -> Value {
+    let mut options = model.clone();
+    // An option that is off must not get this daemon's default, and the default delay must not be enforced.
+    for (key, off) in queues::optional_options() {
+        if options[key].is_null() && (key == "retryDelayEnforced" || !own[key].is_null()) {
+            options[key] = off;
+        }
+    }
+    options
+}
+
 /// Copies a spread queue to the shards that lack it. If none has it, `may_create` creates it, on the rule's first shard
 /// first. A shard that is down gets it later.
 pub(crate) fn configure(client: &Client, queue: &str, may_create: bool) -> Result<(), Failure> {
@@ -111,15 +123,7 @@ pub(crate) fn configure(client: &Client, queue: &str, may_create: bool) -> Resul
         };
         let mut body = body.clone();
         if let Some(existing) = existing {
-            body["options"] = existing["own"].clone();
-            // An option that is off must not get this daemon's default, and the default delay must not be enforced.
-            for (key, off) in queues::optional_options() {
-                if body["options"][key].is_null()
-                    && (key == "retryDelayEnforced" || !preview["own"][key].is_null())
-                {
-                    body["options"][key] = off;
-                }
-            }
+            body["options"] = options_like(&existing["own"], &preview["own"]);
         }
         client.shard(*shard).change(Method::POST, &Route::api(&["configure"]), body)?;
     }

@@ -1,5 +1,6 @@
 //! `combctl shards`: joins daemons or clusters into a deployment, and changes its map (`docs/adr/0102`).
 
+mod admission;
 mod rejoin;
 mod status;
 mod survey;
@@ -8,7 +9,7 @@ use clap::{Args, Subcommand};
 use comb::unstable::shards::{Rule, Shard, ShardMap};
 use serde_json::json;
 
-use self::survey::{Found, Survey};
+use self::survey::{Found, Purpose, Survey};
 use super::{Confirm, Connection, Plan};
 use crate::cluster::trial::ShardTrial;
 use crate::failure::Failure;
@@ -23,12 +24,19 @@ pub(crate) enum Command {
         #[arg(value_name = "URL", value_delimiter = ',')]
         urls: Vec<String>,
     },
-    /// Add empty daemons or clusters as shards. Only later rules use them.
+    /// Add empty daemons or clusters as shards, with the policies of the others. Only later rules use them.
     #[command(after_help = "Example:\n  combctl shards add https://b1:6632,https://b2:6632,https://b3:6632")]
     Add {
         /// The URLs at which clients reach the nodes. Those of one cluster become one shard.
         #[arg(required = true, value_name = "URL", value_delimiter = ',')]
         urls: Vec<String>,
+    },
+    /// Remove a shard that no rule names. It need not be running.
+    Remove {
+        /// The number of the shard.
+        shard: u8,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Pin a prefix of queue names, key namespaces and lock names to a shard, or spread it. A rule never changes.
     #[command(after_help = "\
@@ -55,7 +63,7 @@ Examples:
         #[arg(required = true, value_name = "URL", value_delimiter = ',')]
         urls: Vec<String>,
     },
-    /// Give restored or salvaged shards the newest map, so that they take writes again.
+    /// Let restored, salvaged or outdated shards take writes again, or declare an unconfirmed shard current.
     #[command(after_help = "\
 Examples:
   combctl shards rejoin https://b1:6632
@@ -99,27 +107,10 @@ impl Command {
             Command::Init { urls } => init(urls, connection)?,
             Command::Add { urls } => add(Survey::from(seed()?, connection)?, urls, connection)?,
             Command::Sync => Survey::from(seed()?, connection)?.commit(|_| ())?,
-            Command::Urls { shard, urls } => {
-                let found = Found::one(urls, connection)?;
-                let (url, needs_tls) = (&found.client.url, found.client.url.starts_with("https:"));
-                let survey = found
-                    .map
-                    .clone()
-                    .map(|map| Survey::from_outdated(map, needs_tls, connection))
-                    .transpose()?;
-                let is_named = |survey: &Survey<'_>| {
-                    survey.map.shards.get(usize::from(*shard)).is_some_and(|it| it.id == found.id)
-                };
-                let mut survey = survey.filter(is_named).ok_or_else(|| {
-                    Failure::Plain(format!(
-                        "{url} is not shard {shard}; if it was restored, run `combctl shards rejoin {url}`"
-                    ))
-                })?;
-                let (number, entry) = (usize::from(*shard), found.entry());
-                survey.shards[number].iter().try_for_each(|old| old.check_same(&found))?;
-                survey.shards[number] = Ok(found);
-                survey.commit(|map| map.shards[number] = entry)?
+            Command::Remove { shard, confirm } => {
+                return remove(Survey::from(seed()?, connection)?, *shard, *confirm, output);
             }
+            Command::Urls { shard, urls } => relocate(*shard, Found::one(urls, connection)?, connection)?,
         };
         status::changed(&survey, output)
     }
@@ -133,13 +124,16 @@ pub(crate) fn join(urls: &[String], connection: &Connection) -> Result<(), Failu
 
 fn init<'a>(urls: &[String], connection: &'a Connection) -> Result<Survey<'a>, Failure> {
     let mut found = Found::one(urls, connection)?;
-    match found.shard {
+    match found.reported.shard {
         None => {
             let deployment = uuid::Uuid::new_v4().to_string();
-            found.assign(
-                0,
-                &ShardMap { deployment, version: 1, shards: vec![found.entry()], rules: Vec::new() },
-            )?;
+            found
+                .reported
+                .cause
+                .iter()
+                .for_each(|cause| warn(&format!("this begins a new deployment, although {cause}")));
+            let map = ShardMap { deployment, version: 1, shards: vec![found.entry()], rules: Vec::new() };
+            found.assign(0, &map, Purpose::Use)?;
         }
         Some(0) => {}
         Some(shard) => return Err(Failure::Plain(format!("{} is already shard {shard}", found.client.url))),
@@ -149,30 +143,127 @@ fn init<'a>(urls: &[String], connection: &'a Connection) -> Result<Survey<'a>, F
 
 fn add<'a>(mut survey: Survey<'a>, urls: &[String], connection: &Connection) -> Result<Survey<'a>, Failure> {
     for mut found in Found::all(urls, connection)? {
-        if survey.map.shards.iter().any(|known| known.id == found.id) {
+        if let Some(number) = survey.map.shards.iter().position(|known| known.id == found.reported.id) {
+            check_not_cloned(&survey, number, &found)?;
             continue;
         }
         survey.require(&[0])?;
-        let (number, entry) = (survey.map.shards.len(), found.entry());
+        survey.shards[0].iter().try_for_each(|first| admission::check_settings(&found, first))?;
+        let mut map = survey.map.clone();
+        let number = map.shards.iter().position(Shard::is_removed).unwrap_or(map.shards.len());
+        map.shards.splice(number..map.shards.len().min(number + 1), [found.entry()]);
         // The new shard goes first, because it checks that it is empty. It owns nothing yet, and its map keeps the current
         // version, so any change supersedes it if the command ends here.
-        let is_resumed = found.shard == Some(number as u8)
-            && found.map.as_ref().is_some_and(|map| map.deployment == survey.map.deployment);
-        if !(is_resumed && found.active) {
-            let mut map = survey.map.clone();
-            map.shards.push(entry.clone());
-            found.assign(number, &map)?;
+        let is_resumed =
+            found.reported.shard == Some(number as u8) && found.map_of(&map.deployment).is_some();
+        if !(is_resumed && found.reported.active) {
+            found.assign(number, &map, Purpose::Join)?;
         }
-        survey.shards.push(Ok(found));
-        survey = survey.commit(|map| map.shards.push(entry))?;
+        let donors = Vec::from_iter(survey.established().into_iter().map(|(number, _)| number));
+        survey.shards.splice(number..survey.shards.len().min(number + 1), [Ok(found)]);
+        admission::configure(&survey.client(&map)?, &map, number as u8, &donors)?;
+        survey = survey.commit(|old| *old = map)?;
+        admission::check_contact(&survey, number)?;
     }
-    let hosts = survey.map.shards.iter().flat_map(|Shard { urls, .. }| urls);
+    let hosts = survey.map.shards.iter().filter(|shard| !shard.is_removed()).flat_map(|shard| &shard.urls);
     let (local, remote): (Vec<_>, Vec<_>) =
         hosts.partition(|url| ["//127.", "//localhost", "//[::1]"].iter().any(|it| url.contains(it)));
     if let (Some(url), false) = (local.first(), remote.is_empty()) {
         warn(&format!("clients on other machines cannot reach {url}; change it with `combctl shards urls`"));
     }
     survey.commit(|_| ())
+}
+
+/// Fails unless a daemon with the id of a shard is that shard. Machines that are cloned after their first start share it.
+fn check_not_cloned(survey: &Survey<'_>, number: usize, found: &Found) -> Result<(), Failure> {
+    let (url, urls) = (&found.client.url, &survey.map.shards[number].urls);
+    if found.reported.map.is_none()
+        || survey.shards[number].as_ref().is_ok_and(|known| known.check_same(found).is_err())
+    {
+        return Err(Failure::Plain(format!(
+            "{url} runs on a copy of the data directory of shard {number}, as a cloned machine does; to add it, stop it, \
+             delete its data directory and start it again"
+        )));
+    }
+    if !urls.contains(url) {
+        warn(&format!(
+            "{url} is already shard {number} at {}; change that with `combctl shards urls`",
+            urls.join(",")
+        ));
+    }
+    Ok(())
+}
+
+fn remove(survey: Survey<'_>, shard: u8, confirm: Confirm, output: Output) -> Result<bool, Failure> {
+    let Some(entry) = survey.map.shards.get(usize::from(shard)).cloned() else {
+        return Err(Failure::Plain(format!("there is no shard {shard}; see `combctl shards status`")));
+    };
+    if let Some(rule) = survey.map.rules.iter().find(|rule| rule.shards.contains(&shard)) {
+        return Err(Failure::Plain(format!(
+            "the rule for {:?} names shard {shard}, and rules never change; to give it other machines, use `combctl shards \
+             urls` or `rejoin`",
+            rule.prefix
+        )));
+    }
+    let mut planned = survey.map.clone();
+    planned.remove(shard);
+    planned.validate().map_err(Failure::Plain)?;
+    let action = format!(
+        "remove shard {shard} at {}, with any keys that start with comb-shard-{shard}:",
+        entry.urls.join(",")
+    );
+    let (plan, url) =
+        (Plan { action, details: String::new(), affected: json!(entry) }, planned.shards[0].urls[0].clone());
+    confirm
+        .only_if(!entry.is_removed())
+        .run_on(&url, output, plan, || status::changed(&survey.commit(|map| *map = planned)?, output))
+}
+
+/// Gives a shard the URLs of `found`.
+fn relocate(shard: u8, found: Found, connection: &Connection) -> Result<Survey<'_>, Failure> {
+    let (url, number) = (found.client.url.clone(), usize::from(shard));
+    let is_rejected =
+        |found: &Found| found.reported.shard == Some(shard) && !found.reported.active && !found.is("copy");
+    let rejection =
+        |found: &Found| Some(Failure::Plain(format!("{url}: {}", found.reported.cause.as_ref()?)));
+    if let Some(failure) = rejection(&found).filter(|_| is_rejected(&found)) {
+        return Err(failure);
+    }
+    let survey = found
+        .reported
+        .map
+        .clone()
+        .map(|map| Survey::from_outdated(map, url.starts_with("https:"), connection))
+        .transpose()?;
+    let is_named =
+        |survey: &Survey<'_>| survey.map.shards.get(number).is_some_and(|it| it.id == found.reported.id);
+    let mut survey = survey.filter(is_named).ok_or_else(|| {
+        Failure::Plain(format!(
+            "{url} is not shard {shard}; if it was restored, run `combctl shards rejoin {url}`"
+        ))
+    })?;
+    survey.shards[number].iter().try_for_each(|old| old.check_same(&found))?;
+    let entry = found.entry();
+    survey.shards[number] = Ok(found);
+    let mut survey = survey.commit(|map| map.shards[number] = entry)?;
+    let Some(found) = survey.shards[number].as_ref().ok().filter(|found| found.awaits_confirmation()) else {
+        return Ok(survey);
+    };
+    let mut found = admission::await_confirmation(found, connection)?;
+    // Where shards have never reached each other, this command is the only evidence of a move.
+    if found.is("copy") && !found.reported.checked {
+        found.assign(number, &survey.map, Purpose::Decide)?;
+    }
+    if let Some(cause) = found.unconfirmed_because().filter(|_| found.awaits_confirmation()) {
+        return Err(Failure::Unavailable(format!(
+            "the map has the new URLs, but {cause}; if you are sure that its data is current, run `combctl shards rejoin {url}`"
+        )));
+    }
+    if let Some(failure) = rejection(&found) {
+        return Err(failure.note("the map has the new URLs"));
+    }
+    survey.shards[number] = Ok(found);
+    Ok(survey)
 }
 
 impl NewRule {
@@ -186,7 +277,7 @@ impl NewRule {
             (Some(shard), ..) => vec![shard],
             // Shards may have been added since the command first ran.
             (None, [], Some(stored)) if stored.is_spread() => stored.shards.clone(),
-            (None, [], _) => (0..survey.map.shards.len() as u8).collect(),
+            (None, [], _) => survey.map.numbers(),
             (None, listed, _) => listed.to_vec(),
         };
         shards.sort_unstable();
@@ -212,8 +303,11 @@ impl NewRule {
             Plan { action, details: String::new(), affected: json!(rule) },
             survey.map.shards[0].urls[0].clone(),
         );
-        self.confirm
-            .only_if(is_new)
-            .run_on(&url, output, plan, || status::changed(&survey.commit(|map| *map = planned)?, output))
+        self.confirm.only_if(is_new).run_on(&url, output, plan, || {
+            admission::complete_policies(&survey, &rule)?;
+            let committed = survey.commit(|map| *map = planned)?;
+            admission::divide_policies(&committed, &rule)?;
+            status::changed(&committed, output)
+        })
     }
 }

@@ -6,8 +6,8 @@ use clap::Args;
 use comb::unstable::shards::ShardMap;
 use serde_json::json;
 
-use super::status;
-use super::survey::{Found, Survey, is_silent};
+use super::survey::{Found, Purpose, Survey, is_silent};
+use super::{admission, status};
 use crate::failure::Failure;
 use crate::live::client::if_supported;
 use crate::live::lost_interval::send_declaration;
@@ -42,7 +42,7 @@ impl Rejoin {
         let mut copies = BTreeMap::new();
         for found in Found::all(&self.urls, connection)? {
             let url = found.client.url.clone();
-            let number = found.shard.or(self.replaces).ok_or_else(|| {
+            let number = found.reported.shard.or(self.replaces).ok_or_else(|| {
                 Failure::Plain(format!(
                     "{url} has no map; check its data directory, or name its shard with --replaces"
                 ))
@@ -53,8 +53,11 @@ impl Rejoin {
                 )));
             }
         }
-        let newest =
-            copies.values().filter_map(|found| found.map.as_ref()).max_by_key(|map| map.version).cloned();
+        let newest = copies
+            .values()
+            .filter_map(|found| found.reported.map.as_ref())
+            .max_by_key(|map| map.version)
+            .cloned();
         let (mut survey, deployment) = match (self.new_deployment, newest) {
             (true, Some(map)) => fork(map, &copies, connection)?,
             (true, None) => {
@@ -74,45 +77,108 @@ impl Rejoin {
             }
         };
         let (mut map, mut details) = (ShardMap { deployment, ..survey.map.clone() }, String::new());
-        let mut unrestored = Vec::new();
-        for (number, found) in copies {
-            if map.shards[number].id != found.id {
-                let what = if found.map.is_some() { "a restored copy" } else { "a daemon without a map" };
-                details += &format!("shard {number}: {} is {what}\n", found.client.url);
-                unrestored.extend(found.map.is_none().then(|| found.client.clone()));
-                map.version += if number == 0 { LOST_VERSIONS } else { 0 };
+        let established =
+            Vec::from_iter(survey.established().into_iter().filter(|it| !copies.contains_key(&it.0.into())));
+        let (mut joining, mut undecided) = (Vec::new(), Vec::new());
+        for (&number, found) in &copies {
+            let url = &found.client.url;
+            if map.shards[number].id != found.reported.id || found.is("joining") {
+                let what =
+                    if found.reported.map.is_some() { "a restored copy" } else { "a daemon without a map" };
+                details += &format!("shard {number}: {url} is {what}\n");
+                established
+                    .iter()
+                    .take(1)
+                    .try_for_each(|(_, first)| admission::check_settings(found, first))?;
+                // After an interruption, it is unknown whether the daemon was empty.
+                joining.push((number, found.reported.map.is_none() || found.is("joining")));
+            } else if found.awaits_confirmation() {
+                details += &format!("shard {number}: {url} is not confirmed by another shard\n");
+                undecided.push(number);
             }
-            (map.shards[number], survey.shards[number]) = (found.entry(), Ok(found));
+            map.shards[number] = found.entry();
         }
-        map.version += u64::from(map != survey.map);
-        let action = match self.new_deployment {
-            true => "make these copies a separate deployment",
-            false => {
-                "replace these shards; what the copies lack is lost, and the old daemons must never start again"
+        let donors = Vec::from_iter(established.into_iter().map(|(number, _)| number));
+        let first_version = survey.map.version;
+        map.version = match joining.first() {
+            Some((0, _)) => first_version + LOST_VERSIONS + 1,
+            first => first_version + u64::from(first.is_some() || map != survey.map),
+        };
+        copies.into_iter().for_each(|(number, found)| survey.shards[number] = Ok(found));
+        let action = match (self.new_deployment, joining.is_empty()) {
+            (true, _) => "make these copies a separate deployment",
+            (false, false) => {
+                "replace these shards; what the copies lack is lost, and the old daemons become inactive"
+            }
+            (false, true) => {
+                "declare these shards current; if one has been replaced or is an old copy, its work is repeated or lost"
             }
         };
         let (confirm, url) = (self.confirm.only_if(!details.is_empty()), map.shards[0].urls[0].clone());
         let plan = Plan { action: action.to_owned(), details, affected: json!(map.shards) };
         confirm.run_on(&url, output, plan, || {
-            // An unrelated daemon must be rejected before the others send clients to it.
-            for (number, found) in survey.shards.iter_mut().enumerate().skip(1) {
-                if let Some(found) =
-                    found.as_mut().ok().filter(|it| it.map.is_none() && it.id == map.shards[number].id)
-                {
-                    found.assign(number, &map)?;
+            if self.new_deployment {
+                return status::changed(&survey.commit(|old| *old = map)?, output);
+            }
+            for &number in &undecided {
+                if let Ok(found) = &mut survey.shards[number] {
+                    found.assign(
+                        number,
+                        &found.reported.map.clone().unwrap_or_else(|| map.clone()),
+                        Purpose::Decide,
+                    )?;
                 }
             }
-            let committed = survey.commit(|old| *old = map)?;
-            // An empty daemon lacks the evidence of the shard that it replaces, and nothing else tells it so.
-            for client in &unrestored {
-                if_supported(send_declaration(client, "combctl", "this daemon replaces a lost shard"))
-                    .map_err(|error| {
-                        error.note("the shard is replaced; run `combctl contracts declare-restore` on it")
-                    })?;
+            if !undecided.is_empty() && map == survey.map {
+                return status::changed(&survey, output);
             }
-            status::changed(&committed, output)
+            status::changed(&admit(survey, map, &joining, &donors)?, output)
         })
     }
+}
+
+/// Commits a map with new daemons. Each of `joining` is a shard's number, and whether its daemon was empty.
+fn admit<'a>(
+    mut survey: Survey<'a>,
+    map: ShardMap,
+    joining: &[(usize, bool)],
+    donors: &[u8],
+) -> Result<Survey<'a>, Failure> {
+    let prepare = |survey: &Survey<'_>, map: &ShardMap, (number, was_empty): (usize, bool)| {
+        let client = survey.client(map)?;
+        // An empty daemon lacks the evidence of the shard that it replaces, and nothing else tells it so.
+        if was_empty {
+            if_supported(send_declaration(
+                &client.shard(number as u8),
+                "combctl",
+                "this daemon replaces a lost shard",
+            ))?;
+        }
+        admission::configure(&client, map, number as u8, donors)
+    };
+    // Like that of an addition, this map keeps the current version until the daemons are ready.
+    let (provisional, mut later) = (ShardMap { version: survey.map.version, ..map.clone() }, Vec::new());
+    for &(number, was_empty) in joining {
+        let Ok(found) = &mut survey.shards[number] else { continue };
+        if found.reported.state.is_some() {
+            found.assign(number, &provisional, Purpose::Join)?;
+            prepare(&survey, &provisional, (number, was_empty))?;
+            continue;
+        }
+        // An earlier release becomes active with its map. It must still reject that before the others send clients to it.
+        if was_empty && number > 0 {
+            found.assign(number, &map, Purpose::Use)?;
+        }
+        later.push((number, was_empty));
+    }
+    let committed = survey.commit(|old| *old = map)?;
+    for shard in later {
+        prepare(&committed, &committed.map, shard).map_err(|failure| {
+            failure.note("the shard is replaced; run `combctl contracts declare-restore` on it, and `combctl config apply`")
+        })?;
+    }
+    joining.iter().try_for_each(|(number, _)| admission::check_contact(&committed, *number))?;
+    Ok(committed)
 }
 
 /// The copies of all shards, and the id of their new deployment.
@@ -121,22 +187,30 @@ fn fork<'a>(
     copies: &BTreeMap<usize, Found>,
     connection: &'a Connection,
 ) -> Result<(Survey<'a>, String), Failure> {
-    if !copies.keys().copied().eq(0..map.shards.len()) {
-        let count = map.shards.len();
+    if !copies.keys().copied().eq(map.numbers().into_iter().map(usize::from)) {
+        let count = map.numbers().len();
         return Err(Failure::Plain(format!(
             "the deployment has {count} shards; name a restored copy of each"
         )));
     }
     // An interrupted run has left a map that names every copy.
-    let is_resumed = copies.values().zip(&map.shards).all(|(found, shard)| found.id == shard.id);
-    if let Some(found) = copies.values().find(|found| !is_resumed && found.active && found.map.is_some()) {
+    let is_resumed =
+        copies.iter().all(|(number, found)| found.reported.id == map.shards[*number].id && !found.is("copy"));
+    let is_active =
+        |found: &&Found| (found.reported.active || found.is("copy")) && found.reported.map.is_some();
+    if let Some(found) = copies.values().filter(|_| !is_resumed).find(is_active) {
         let url = &found.client.url;
         return Err(Failure::Plain(format!(
             "{url} is an active shard; make a copy of it with `combctl restore`"
         )));
     }
     let deployment = if is_resumed { map.deployment.clone() } else { uuid::Uuid::new_v4().to_string() };
-    let shards = copies.values().map(|found| found.reopen(connection)).collect();
+    let reopen = |number| {
+        copies
+            .get(&number)
+            .map_or(Err(Failure::Plain("it has been removed".into())), |it| it.reopen(connection))
+    };
+    let shards = (0..map.shards.len()).map(reopen).collect();
     Ok((Survey { connection, map, shards }, deployment))
 }
 
@@ -148,32 +222,47 @@ fn check_replacement(
 ) -> Result<(), Failure> {
     for (number, found) in copies {
         let url = &found.client.url;
-        let is_foreign = found.map.is_some() && found.map_of(&survey.map.deployment).is_none();
-        let Some(shard) = survey.map.shards.get(*number).filter(|_| !is_foreign) else {
+        let is_foreign = found.reported.map.is_some() && found.map_of(&survey.map.deployment).is_none();
+        let Some(shard) = survey.map.shards.get(*number).filter(|shard| !is_foreign && !shard.is_removed())
+        else {
             return Err(Failure::Plain(format!("{url} is not a copy of a shard of this deployment")));
         };
-        if shard.id != found.id && survey.fault(*number).is_none() {
-            return Err(Failure::Plain(format!(
-                "shard {number} still runs at {}; stop it for good first, or add --new-deployment if {url} is for staging",
-                shard.urls.join(",")
-            )));
-        }
-        if shard.id != found.id && !is_off && survey.shards[*number].as_ref().is_err_and(is_silent) {
-            return Err(Failure::Plain(format!(
-                "shard {number} does not respond, but may only hang, and would then confirm writes that the copy lacks; \
-                 kill it, or power its machines off and add --powered-off"
-            )));
-        }
-        if shard.id != found.id && found.active && found.map.is_some() {
+        let is_former = found.is("replaced")
+            || (shard.id != found.reported.id && found.reported.active && found.reported.map.is_some());
+        if is_former {
             return Err(Failure::Plain(format!(
                 "{url} is a former shard {number}, which has been replaced; stop it, and to use its data, rejoin a \
                  copy from `combctl restore`"
             )));
         }
+        if found.is("superseded") {
+            return Err(Failure::Unavailable(format!(
+                "{url} has just found that it is not current; repeat the command"
+            )));
+        }
+        survey.shards[*number].iter().try_for_each(|known| known.check_same(found))?;
+        if shard.id != found.reported.id && survey.fault(*number).is_none() {
+            return Err(Failure::Plain(format!(
+                "shard {number} still runs at {}; stop it for good first, or add --new-deployment if {url} is for staging",
+                shard.urls.join(",")
+            )));
+        }
+        if shard.id != found.reported.id && !is_off && survey.shards[*number].as_ref().is_err_and(is_silent) {
+            return Err(Failure::Plain(format!(
+                "shard {number} does not respond, but may only hang, and would then confirm writes that the copy lacks; \
+                 kill it, or power its machines off and add --powered-off"
+            )));
+        }
+    }
+    // The decision for an unconfirmed shard is needed exactly when the others are missing.
+    if copies
+        .iter()
+        .all(|(number, found)| found.awaits_confirmation() && survey.map.shards[*number] == found.entry())
+    {
+        return Ok(());
     }
     // Shard 0 has every change. Without it, any other shard may be the only one with the last.
-    let count = if copies.contains_key(&0) { survey.shards.len() } else { 1 };
-    survey.require(
-        &(0..count as u8).filter(|number| !copies.contains_key(&usize::from(*number))).collect::<Vec<_>>(),
-    )
+    let mut needed = if copies.contains_key(&0) { survey.map.numbers() } else { vec![0] };
+    needed.retain(|number| !copies.contains_key(&usize::from(*number)));
+    survey.require(&needed)
 }

@@ -1,5 +1,7 @@
 //! `combctl shards status`, which the other commands also print.
 
+use std::time::Duration;
+
 use comb::unstable::shards::Rule;
 use serde_json::{Value, json};
 
@@ -9,8 +11,11 @@ use crate::live::{Connection, print};
 use crate::output::Output;
 use crate::table::Table;
 
+/// The default timeout. A shard that has just started holds its response for up to two seconds.
+const STATUS_WAIT: Duration = Duration::from_secs(3);
+
 pub(super) fn run(seed: Found, connection: &Connection, output: Output) -> Result<bool, Failure> {
-    print(&Survey::from(seed, connection)?, output)
+    print(&Survey::from(seed, &connection.waiting(STATUS_WAIT))?, output)
 }
 
 pub(super) fn placement(rule: &Rule) -> String {
@@ -28,16 +33,18 @@ fn problem(survey: &Survey<'_>, number: usize) -> Option<String> {
     let stray = || {
         let others = shard.urls.iter().filter(|url| found.is_some_and(|found| found.client.url != **url));
         others.into_iter().find_map(|url| match Found::at(std::slice::from_ref(url), survey.connection) {
-            Ok(other) if other.id == shard.id => {
+            Ok(other) if other.reported.id == shard.id => {
                 found?.check_same(&other).err().map(|error| error.to_string())
             }
             Ok(_) => Some(format!("{url} is another daemon; check its data directory")),
             Err(error) => Some(error.to_string()),
         })
     };
-    let is_behind = found.is_some_and(|found| found.map.as_ref() != Some(&survey.map));
+    let is_behind = found.is_some_and(|found| found.reported.map.as_ref() != Some(&survey.map));
     let behind = || is_behind.then(|| "it lacks the newest map; run `combctl shards sync`".to_owned());
-    survey.fault(number).or_else(behind).or_else(stray)
+    let unconfirmed = || found.filter(|found| found.is("unconfirmed"))?.unconfirmed_because();
+    let inactive = || found?.reported.cause.clone();
+    survey.fault(number).or_else(inactive).or_else(behind).or_else(unconfirmed).or_else(stray)
 }
 
 /// Prints the result of a change, which has succeeded even if a node is down.
@@ -51,10 +58,10 @@ fn print(survey: &Survey<'_>, output: Output) -> Result<bool, Failure> {
         let shard = &map.shards[number];
         json!({"shard": number, "id": shard.id, "urls": shard.urls, "problem": problem(survey, number)})
     };
-    let rows: Vec<Value> = (0..map.shards.len()).map(row).collect();
+    let rows: Vec<Value> = map.numbers().into_iter().map(usize::from).map(row).collect();
     let (mut shards, mut rules) =
         (Table::new(&["shard", "urls", "state"]), Table::new(&["prefix", "placed"]));
-    for (row, shard) in rows.iter().zip(&map.shards) {
+    for (row, shard) in rows.iter().zip(map.shards.iter().filter(|shard| !shard.is_removed())) {
         shards.row([
             row["shard"].to_string(),
             shard.urls.join(","),

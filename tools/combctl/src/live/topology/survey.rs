@@ -3,31 +3,52 @@
 use comb::unstable::shards::{Shard, ShardMap};
 use hyper::Method;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::live::connection::base_url;
+use crate::live::print::text;
 use crate::live::{Client, Connection, Route, members};
 use crate::output::warn;
+
+/// Maximum size of the certificates that a shard stores.
+const AUTHORITIES_BYTES_MAX: usize = 16 << 10;
 
 /// A daemon or cluster, and what it says of itself.
 pub(super) struct Found {
     pub(super) client: Client,
     urls: Vec<String>,
+    pub(super) reported: Reported,
+    /// The certificates that it needs in order to reach the other shards.
+    authorities: Option<String>,
+}
+
+/// Daemons before 0.5.0 report only the fields up to `map`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Reported {
     pub(super) id: String,
     instance: String,
     pub(super) shard: Option<u8>,
     pub(super) active: bool,
     pub(super) map: Option<ShardMap>,
+    pub(super) state: Option<String>,
+    pub(super) cause: Option<String>,
+    #[serde(default)]
+    pub(super) checked: bool,
+    #[serde(default)]
+    unconfirmed_by: Vec<Value>,
+    pub(super) settings: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct Reported {
-    id: String,
-    instance: String,
-    shard: Option<u8>,
-    active: bool,
-    map: Option<ShardMap>,
+/// What a map means to the daemon that gets it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Use,
+    /// It stays inactive, if its release can.
+    Join,
+    /// The operator declares it current.
+    Decide,
 }
 
 /// Whether a request timed out, so that the daemon may only hang.
@@ -42,8 +63,10 @@ impl Found {
         for url in urls {
             let client = Client::new(url, connection)?;
             match client.get(&Route::api(&["shards"])) {
-                Ok(Reported { id, instance, shard, active, map }) => {
-                    return Ok(Found { client, urls: urls.to_vec(), id, instance, shard, active, map });
+                Ok(reported) => {
+                    let authorities =
+                        if url.starts_with("https:") { connection.authorities()? } else { None };
+                    return Ok(Found { client, urls: urls.to_vec(), reported, authorities });
                 }
                 Err(_) if is_silent(&failure) => {}
                 Err(error) => failure = error,
@@ -58,7 +81,7 @@ impl Found {
         for url in urls.iter().filter(|url| !url.trim().is_empty()) {
             let url = base_url(url)?;
             let found = Found::at(std::slice::from_ref(&url), connection)?;
-            match all.iter_mut().find(|known| known.id == found.id) {
+            match all.iter_mut().find(|known| known.reported.id == found.reported.id) {
                 Some(known) if known.urls.contains(&url) => {}
                 Some(known) => {
                     known.check_same(&found)?;
@@ -79,7 +102,7 @@ impl Found {
 
     /// Fails if `other` runs on a copy of the same directory.
     pub(super) fn check_same(&self, other: &Found) -> Result<(), Failure> {
-        match self.id == other.id && self.instance != other.instance {
+        match self.reported.id == other.reported.id && self.reported.instance != other.reported.instance {
             true => Err(Failure::Plain(format!(
                 "{} and {} run on copies of one data directory, so both would own its partitions; stop the outdated one \
                  for good, or repeat the command if a cluster has just changed its leader",
@@ -99,21 +122,49 @@ impl Found {
     }
 
     pub(super) fn entry(&self) -> Shard {
-        Shard { id: self.id.clone(), urls: self.urls.clone() }
+        Shard { id: self.reported.id.clone(), urls: self.urls.clone() }
     }
 
-    pub(super) fn assign(&mut self, shard: usize, map: &ShardMap) -> Result<(), Failure> {
-        let stored =
-            self.client.change_as(Method::PUT, &Route::api(&["shards"]), json!({"shard": shard, "map": map}));
-        let reported: Reported =
-            stored.map_err(|error| error.note(format!("this was {}", self.client.url)))?;
-        (self.shard, self.active, self.map) = (reported.shard, reported.active, reported.map);
+    pub(super) fn is(&self, state: &str) -> bool {
+        self.reported.state.as_deref() == Some(state)
+    }
+
+    /// Whether it needs another shard or the operator to say that it is current.
+    pub(super) fn awaits_confirmation(&self) -> bool {
+        self.is("copy") || self.is("unconfirmed")
+    }
+
+    /// Why no other shard has confirmed it.
+    pub(super) fn unconfirmed_because(&self) -> Option<String> {
+        let cause = |it: &Value| format!("shard {} does not confirm it: {}", it["shard"], text(&it["cause"]));
+        let first =
+            self.reported.unconfirmed_by.first().map_or("no other shard has confirmed it".to_owned(), cause);
+        (self.awaits_confirmation() || (self.is("active") && !self.reported.checked)).then_some(first)
+    }
+
+    pub(super) fn assign(&mut self, shard: usize, map: &ShardMap, purpose: Purpose) -> Result<(), Failure> {
+        let mut body = json!({"shard": shard, "map": map});
+        if self.reported.state.is_some() {
+            (body["joining"], body["current"]) =
+                ((purpose == Purpose::Join).into(), (purpose == Purpose::Decide).into());
+            // A larger file is a copy of the system's certificates, which the daemon has too.
+            body["authorities"] =
+                self.authorities.clone().filter(|text| text.len() <= AUTHORITIES_BYTES_MAX).into();
+        }
+        let stored = self.client.change_as(Method::PUT, &Route::api(&["shards"]), body);
+        self.reported = stored.map_err(|error| error.note(format!("this was {}", self.client.url)))?;
         Ok(())
+    }
+
+    /// Whether it has this map, and nothing else to gain from getting it again.
+    fn is_in_sync(&self, map: &ShardMap) -> bool {
+        let may_lack_trust = self.authorities.is_some() && !self.reported.unconfirmed_by.is_empty();
+        self.reported.map.as_ref() == Some(map) && !self.is("joining") && !may_lack_trust
     }
 
     /// Its map, if that belongs to this deployment.
     pub(super) fn map_of(&self, deployment: &str) -> Option<&ShardMap> {
-        self.map.as_ref().filter(|map| map.deployment == deployment)
+        self.reported.map.as_ref().filter(|map| map.deployment == deployment)
     }
 }
 
@@ -128,12 +179,15 @@ impl<'a> Survey<'a> {
     /// Follows the map of an active shard.
     pub(super) fn from(seed: Found, connection: &'a Connection) -> Result<Survey<'a>, Failure> {
         let url = &seed.client.url;
-        match seed.map.clone() {
+        match seed.reported.map.clone() {
+            _ if !seed.reported.active && !seed.is("restored") && seed.reported.cause.is_some() => {
+                Err(Failure::Plain(format!("{url}: {}", seed.reported.cause.unwrap_or_default())))
+            }
             None => Err(Failure::Plain(format!("{url} is not a shard; run `combctl shards init` first"))),
-            Some(_) if !seed.active => Err(Failure::Plain(format!(
+            Some(_) if !seed.reported.active => Err(Failure::Plain(format!(
                 "{url} is a restored copy of shard {}, and takes no writes; run `combctl shards rejoin {url}`, with \
                  --new-deployment if it is a copy for staging",
-                seed.shard.unwrap_or_default()
+                seed.reported.shard.unwrap_or_default()
             ))),
             Some(map) => Ok(Survey::of(map, url.starts_with("https:"), connection)),
         }
@@ -146,7 +200,8 @@ impl<'a> Survey<'a> {
         connection: &'a Connection,
     ) -> Result<Survey<'a>, Failure> {
         let is_named = connection.url.is_some() || Connection::is_in_environment();
-        let named = is_named.then(|| Found::at(&[connection.live_url()], connection).ok()?.map).flatten();
+        let named =
+            is_named.then(|| Found::at(&[connection.live_url()], connection).ok()?.reported.map).flatten();
         if named.as_ref().is_some_and(|named| named.deployment != map.deployment) {
             return Err(Failure::Plain(format!(
                 "{} belongs to another deployment than the given daemons; nothing was changed: check their URLs, and --url \
@@ -167,30 +222,68 @@ impl<'a> Survey<'a> {
         loop {
             let find =
                 |shard: &Shard| match shard.urls.iter().find(|url| needs_tls && !url.starts_with("https:")) {
+                    _ if shard.is_removed() => Err(Failure::Plain("it has been removed".into())),
                     Some(url) => {
                         Err(Failure::Plain(format!("{url} does not use TLS, so it is not contacted")))
                     }
                     None => Found::at(&shard.urls, connection),
                 };
-            let shards: Vec<_> = map.shards.iter().map(find).collect();
-            let maps = shards.iter().flatten().filter_map(|found| found.map_of(&map.deployment));
+            let shards: Vec<_> = std::thread::scope(|scope| {
+                let threads = Vec::from_iter(map.shards.iter().map(|shard| scope.spawn(|| find(shard))));
+                threads
+                    .into_iter()
+                    .map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                    .collect()
+            });
+            // A joining daemon has a map that is not committed, under the version of the committed one.
+            let (joining, others): (Vec<_>, Vec<_>) =
+                shards.iter().flatten().partition(|found| found.is("joining"));
+            let is_provisional = |other: &ShardMap| {
+                *other != map && joining.iter().any(|it| it.reported.map.as_ref() == Some(&map))
+            };
             // Of equal versions, that of shard 0 wins: a shard whose addition was interrupted has a longer list.
-            let newest = maps.rev().max_by_key(|other| other.version);
-            match newest.filter(|other| (other.version, map.shards.len()) > (map.version, other.shards.len()))
-            {
+            let newest = others
+                .iter()
+                .filter_map(|found| found.map_of(&map.deployment))
+                .rev()
+                .max_by_key(|it| it.version);
+            match newest.filter(|other| {
+                (other.version, map.shards.len()) > (map.version, other.shards.len())
+                    || (other.version == map.version && is_provisional(other))
+            }) {
                 Some(newer) => map = newer.clone(),
                 None => return Survey { connection, map, shards },
             }
         }
     }
 
+    /// A client that routes by a map of this deployment.
+    pub(super) fn client(&self, map: &ShardMap) -> Result<Client, Failure> {
+        let mut map = map.clone();
+        // The URL that has responded comes first.
+        for (shard, found) in map.shards.iter_mut().zip(&self.shards) {
+            shard.urls.sort_by_key(|url| !found.as_ref().is_ok_and(|found| found.client.url == *url));
+        }
+        Client::with_map(&map.shards[0].urls[0], self.connection, Some(&map))
+    }
+
+    /// The shards that respond and are active, with shard 0 first.
+    pub(super) fn established(&self) -> Vec<(u8, &Found)> {
+        let responding =
+            (0..).zip(&self.shards).filter_map(|(number, found)| Some((number, found.as_ref().ok()?)));
+        responding
+            .filter(|(number, found)| found.reported.active && self.fault(usize::from(*number)).is_none())
+            .collect()
+    }
+
     /// Why a shard cannot take the map.
     pub(super) fn fault(&self, number: usize) -> Option<String> {
         match &self.shards[number] {
             Err(error) => Some(error.to_string()),
-            Ok(found) if found.id == self.map.shards[number].id => None,
-            Ok(found) if !found.active => {
-                Some(format!("it was restored; run `combctl shards rejoin {}`", found.client.url))
+            Ok(found) if found.reported.id == self.map.shards[number].id => None,
+            Ok(found) if !found.reported.active && found.reported.map.is_some() && !found.is("replaced") => {
+                let what = if found.is("outdated") { "is an outdated copy" } else { "was restored" };
+                Some(format!("it {what}; run `combctl shards rejoin {}`", found.client.url))
             }
             Ok(found) => Some(format!("{} is another daemon; check its data directory", found.client.url)),
         }
@@ -215,10 +308,10 @@ impl<'a> Survey<'a> {
             self.require(&[0])?;
         }
         let mut missed = Vec::new();
-        for number in 0..self.shards.len() {
+        for number in self.map.numbers().into_iter().map(usize::from) {
             let sent = match (self.fault(number), &mut self.shards[number]) {
-                (None, Ok(found)) if found.map.as_ref() == Some(&self.map) => Ok(()),
-                (None, Ok(found)) => found.assign(number, &self.map),
+                (None, Ok(found)) if found.is_in_sync(&self.map) => Ok(()),
+                (None, Ok(found)) => found.assign(number, &self.map, Purpose::Use),
                 (fault, _) => Err(Failure::Plain(fault.unwrap_or_default())),
             };
             match sent {

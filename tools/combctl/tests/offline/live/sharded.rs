@@ -276,6 +276,9 @@ async fn stale_maps_wrong_urls_and_restored_shards_are_not_followed() {
     // Shard 0's first URLs lead to nothing, and to a daemon that is not a shard.
     let [stopped, stranger] = [(); 2].map(|()| Arc::new(Daemon::start(SMALL_FILES)));
     stopped.kill();
+    // An empty daemon would report that it stands in the place of a shard.
+    Cli::of(&Lane::on(Arc::clone(&stranger), "orders")).text("queues configure own");
+    stranger.kill_and_restart_in_place();
     map["version"] = 3.into();
     map["shards"][0]["urls"] = json!([stopped.url(), stranger.url(), lanes[0].api.daemon.url()]);
     for (shard, lane) in lanes.iter().enumerate() {
@@ -283,7 +286,7 @@ async fn stale_maps_wrong_urls_and_restored_shards_are_not_followed() {
     }
     cli.text("push unruled 1");
     assert_eq!(cli.json("status")["state"], "ready");
-    assert!(Cli::of(&Lane::on(stranger, "orders")).rows("queues list").is_empty());
+    assert_eq!(Cli::of(&Lane::on(stranger, "orders")).rows("queues list").len(), 1);
 
     let directory = tempfile::tempdir().unwrap();
     let copy = directory.path().join("copy");
