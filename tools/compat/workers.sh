@@ -19,6 +19,8 @@ declare -A outdated=([0.2.0]="--deselect test_python.py::test_mistakes_are_repor
     --deselect test_effects.py::test_a_slow_call_keeps_its_lease_with_heartbeats")
 # Since 0.5.0, the first call after a restore waits for the timeout and the grace, which is longer than this test waits.
 outdated[0.4.0]="--deselect test_shards.py::test_an_effect_repeats_its_start_up_only_on_a_shard_that_was_replaced"
+# Since 0.5.0, an empty daemon at the URL of a shard rejects the push with which this test prepares it.
+outdated[0.4.0]+=" --deselect test_shards.py::test_another_daemon_at_the_url_of_a_shard_is_not_used"
 
 with_test_python
 with_node_modules

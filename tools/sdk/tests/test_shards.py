@@ -514,7 +514,12 @@ async def test_another_daemon_at_the_url_of_a_shard_is_not_used(
 ) -> None:
     first, second = deployment.shards
     await configure(first, second)
-    second.nodes[0].start(Node(deployment).data)
+    other = Shard(deployment, [Node(deployment)])
+    if not is_staging:  # a daemon that starts there without a queue becomes inactive
+        other.start()
+        await configure(other)
+        other.kill()
+    second.nodes[0].start(other.nodes[0].data)
     if is_staging:
         staging = Deployment(shop.directory, deployment.cleanup, deployment.http)
         staging.shards = [staging.add_daemon(), second]
