@@ -56,6 +56,8 @@ class ChainedShop(Shop):
         self.stages = [self.billing, self.paying, Stage("reminders", "mailing")]
         self.workers: list[Process] = []
         self.waiting_for: list[str] = []
+        self.exit_status: int | None = None
+        """That of the last `combctl`."""
         self.interrupted_at = 0.0
         """When the last calls from before a loss began."""
 
@@ -109,6 +111,7 @@ class ChainedShop(Shop):
             stderr=asyncio.subprocess.PIPE,
         )
         output, errors = (each.decode() for each in await process.communicate())
+        self.exit_status = process.returncode
         command = f"combctl {' '.join(map(str, arguments))}: status {process.returncode}"
         self.books.note(f"  {command}".replace(f"{self.directory}/", ""))
         assert process.returncode in statuses, f"{command}\n{output[-1000:]}{errors}"

@@ -9,7 +9,7 @@ from databases import Postgres, running_postgres
 from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
-pytest.register_assert_rewrite("chained_shop", "producers", "recurring", "time_travel")
+pytest.register_assert_rewrite("chained_shop", "producers", "recurring", "shard_histories", "time_travel")
 pytest_plugins = ["outboxes"]
 
 LIBRARIES = ["python", "rust", "typescript"]
@@ -19,7 +19,7 @@ SYNCHRONOUS = re.compile(
     "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
     "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push|is_not_cancelled"
 )
-SLOWEST = re.compile("test_kills|test_tutorial|drawn_history|a_failover|containment")
+SLOWEST = re.compile("test_kills|test_tutorial|drawn_history|history_of_a|a_failover|containment")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--outage", type=float, default=3, help="seconds for which a shard of the shop is down")
     parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
     parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults and of the first history")
-    parser.addoption("--histories", type=int, default=1, help="number of restore histories for each library")
+    parser.addoption("--histories", type=int, default=1, help="number of histories of each kind for each library")
     parser.addoption("--language", action="append", choices=LANGUAGES, help="test only this library; repeatable")
 
 

@@ -1,9 +1,12 @@
 """A deployment of real daemons or clusters. It uses plain HTTP, so that it does not rely on a library's routing."""
 
+import asyncio
 import contextlib
+import copy
 import itertools
 import os
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -48,7 +51,7 @@ class Node:
     """A daemon that keeps its port and its data across restarts."""
 
     def __init__(self, deployment: "Deployment", *flags: str, member: bool = False) -> None:
-        self._deployment, self.flags = deployment, [*SMALL_FILES, *flags]
+        self._deployment, self.flags = deployment, [*SMALL_FILES, *deployment.flags, *flags]
         self.data = deployment.directory / f"node-{uuid.uuid4().hex[:8]}"
         self.log = self.data.with_suffix(".log")
         self.process: Process | None = None
@@ -61,14 +64,22 @@ class Node:
 
     def relocate(self) -> None:
         """Takes another port for the next start."""
-        self._port = self._deployment.reserve_port()
+        self.port = self._deployment.reserve_port()
+
+    @property
+    def url(self) -> str:
         scheme = "https" if any(flag.startswith("--tls") for flag in self.flags) else "http"
-        self.url = f"{scheme}://127.0.0.1:{self._port}"
+        return f"{scheme}://127.0.0.1:{self.port}"
+
+    def twin(self) -> "Node":
+        """Another daemon with the port and the paths of this stopped one."""
+        self._deployment.cleanup.callback((twin := copy.copy(self)).kill)
+        return twin
 
     def start(self, data: Path | None = None) -> None:
         """Starts or restarts it, optionally with another directory."""
         self.kill()
-        command = [os.environ["COMBD"], f"--data={data or self.data}", f"--port={self._port}", *self.flags]
+        command = [os.environ["COMBD"], f"--data={data or self.data}", f"--port={self.port}", *self.flags]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
@@ -77,9 +88,20 @@ class Node:
             kill(self.process)
             self.process = None
 
-    def _remove(self) -> None:
+    async def stop(self) -> None:
+        self.process.terminate()
+        assert await exit_status(self.process) == 0
+
+    async def freeze(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+        await asyncio.to_thread(os.waitpid, self.process.pid, os.WUNTRACED)
+
+    def wipe(self) -> None:
         self.kill()
         shutil.rmtree(self.data, ignore_errors=True)
+
+    def _remove(self) -> None:
+        self.wipe()
         if self.log.exists():
             print(f"--- {self.url}\n{self.log.read_text()[-1000:]}", file=sys.stderr)
 
@@ -152,10 +174,10 @@ class Shard:
         """Waits until all nodes of the cluster are ready."""
 
         async def find() -> Node | None:
-            roles = {}
+            roles, http, tls = {}, self._deployment.http, self._deployment.tls
             with contextlib.suppress(aiohttp.ClientError):
                 for node in self.nodes:
-                    async with self._deployment.http.get(f"{node.url}/health", raise_for_status=True) as response:
+                    async with http.get(f"{node.url}/health", raise_for_status=True, ssl=tls) as response:
                         roles[(await response.json())["raft"]["role"]] = node
                 return roles.get("leader")
             return None
@@ -183,6 +205,8 @@ class Deployment:
     def __init__(self, directory: Path, cleanup: contextlib.AsyncExitStack, http: aiohttp.ClientSession) -> None:
         self.directory, self.cleanup, self.http = directory, cleanup, http
         self.tls: ssl.SSLContext | bool = True
+        self.flags: list[str] = []
+        """For every new node."""
         self.shards: list[Shard] = []
         self._map: Table = {"deployment": uuid.uuid4().hex, "version": 0, "rules": []}
         self._ids: dict[Shard, str] = {}
@@ -196,11 +220,22 @@ class Deployment:
         held.bind(("127.0.0.1", 0))
         return int(held.getsockname()[1])
 
-    async def combctl(self, *arguments: object) -> None:
+    async def combctl(self, *arguments: object, statuses: tuple[int, ...] = (0,)) -> tuple[int, str]:
         with (log := self.directory / "combctl.log").open("wb") as output:
             process = subprocess.Popen([os.environ["COMBCTL"], *map(str, arguments)], stdout=output, stderr=output)
         self.cleanup.callback(kill, process)
-        assert await exit_status(process) == 0, log.read_text()
+        assert await exit_status(process) in statuses, log.read_text()
+        return process.returncode, log.read_text()
+
+    async def healthy(self, url: str) -> None:
+        """Waits until `combctl status` exits with 0."""
+
+        async def is_healthy() -> bool:
+            status, output = await self.combctl("status", f"--url={url}", statuses=(0, 1, 5))
+            print(output if status else "", end="")
+            return status == 0
+
+        await until(is_healthy)
 
     def add_daemon(self, *flags: str) -> Shard:
         """Starts a daemon, which the next `publish` makes a shard."""

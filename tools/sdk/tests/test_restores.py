@@ -7,10 +7,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import shard_histories
 from chained_books import GRACE, charge_of
 from chained_shop import ChainedShop
 from doubles import DECLINED, LOST_REQUEST, Behaviour, serve
 from histories import Player, draw
+from shards import deployment_in
+from shop import kill
 from time_travel import TimeTravel
 
 LIBRARIES = ["python", "rust", "typescript"]
@@ -215,4 +218,18 @@ async def test_a_drawn_history(shop: ChainedShop, language: str, history: int, p
     print(f"repeat with: -k drawn_history --language {language} --seed {seed}", *actions, sep="\n")
     shop.books.become_unreliable(number)
     await Player(shop).play(actions)
+    assert shop.books.charged and len(shop.books.charged) == len(set(shop.books.charged))
+
+
+async def test_a_history_of_a_deployment(
+    shop: ChainedShop, language: str, history: int, pytestconfig: pytest.Config
+) -> None:
+    seed = pytestconfig.getoption("seed") + history
+    number = seed + 1000 * LIBRARIES.index(language)
+    actions = shard_histories.draw(number)
+    print(f"repeat with: -k history_of_a_deployment --language {language} --seed {seed}", *actions, sep="\n")
+    shop.books.become_unreliable(number)
+    kill(shop.daemon)
+    async with deployment_in(shop.directory) as deployment:
+        await shard_histories.ShardPlayer(shop, deployment).play(actions)
     assert shop.books.charged and len(shop.books.charged) == len(set(shop.books.charged))
