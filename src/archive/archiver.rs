@@ -248,6 +248,7 @@ impl Shared {
         }
         let parts = object::encode(name, header, body);
         store.create(name, &parts)?;
+        self.status.meters().erasure.is_versioned.set(store.is_versioned().into());
         self.meters().uploaded_bytes.add_shared(parts.iter().map(|part| part.len() as u64).sum());
         Ok(())
     }

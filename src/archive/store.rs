@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -69,6 +70,8 @@ pub(super) struct Store {
     /// Set for a directory archive that was opened for writing.
     directory: Option<(PathBuf, OsFs)>,
     is_directory: bool,
+    /// The last upload received a version id.
+    is_versioned: AtomicBool,
     runtime: Runtime,
     policy: Policy,
 }
@@ -99,7 +102,8 @@ impl Store {
         };
         let runtime =
             tokio::runtime::Builder::new_current_thread().thread_name("archive-io").enable_all().build()?;
-        Ok(Store { objects, directory: None, is_directory: location.directory().is_some(), runtime, policy })
+        let (is_directory, is_versioned) = (location.directory().is_some(), AtomicBool::new(false));
+        Ok(Store { objects, directory: None, is_directory, is_versioned, runtime, policy })
     }
 
     /// Opens an archive for writing. A directory is created only here, so one that disappears later is an outage.
@@ -121,6 +125,11 @@ impl Store {
 
     pub(super) fn is_directory(&self) -> bool {
         self.is_directory
+    }
+
+    /// Whether the bucket keeps deleted objects. It is known after an upload.
+    pub(super) fn is_versioned(&self) -> bool {
+        self.is_versioned.load(Relaxed)
     }
 
     fn run<T>(&self, request: impl Future<Output = T>) -> Result<T> {
@@ -151,7 +160,12 @@ impl Store {
                         return Err(ArchiveError::Exists(name.to_owned()));
                     }
                 }
-                result => return result.map(drop).map_err(failure),
+                result => {
+                    // A bucket whose versioning is suspended gives the id "null".
+                    let version = result.map_err(failure)?.version;
+                    self.is_versioned.store(version.is_some_and(|id| id != "null"), Relaxed);
+                    return Ok(());
+                }
             }
         }
         Err(ArchiveError::Store(format!(

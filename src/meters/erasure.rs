@@ -43,4 +43,6 @@ pub(crate) struct ErasureMeters {
     pub(crate) raft_erased: Number,
     /// A round, and the copies that held segments of the archive when it was requested.
     pub(crate) holds: Mutex<(u64, Vec<String>)>,
+    /// 1 if the archive's bucket keeps deleted objects as versions.
+    pub(crate) is_versioned: Number,
 }

@@ -54,6 +54,9 @@ codes! {
     ShardUnchecked "shard_unchecked" Warning "no-other-shard-confirms-this-one"
         "no other shard confirms this one, so it would not notice that it has been replaced"
         "let the shards reach each other at the URLs in the map. With a private CA, run `combctl shards sync --ca-cert`";
+    ShardStray "shard_stray" Critical "a-former-shard-has-accepted-writes"
+        "a replaced or outdated daemon accepted writes before it found that out, and the deployment lacks them"
+        "copy them with `combctl replay --since`, and then stop that daemon";
     DiskFull "disk_full" Critical "full-disk"
         "the disk is full, so pushes are rejected"
         "enlarge it, or delete messages";

@@ -51,8 +51,9 @@ impl Service {
     }
 
     /// Locates messages by offset, and waits for them if the fetch asks for that.
-    pub(crate) async fn fetch(&self, fetch: Fetch) -> Result<Vec<Fetched>, Error> {
-        self.within(Duration::from_micros(fetch.wait_us), self.handle()?.read_by_offset(fetch)).await
+    pub(crate) async fn fetch(&self, fetch: Fetch, is_inspection: bool) -> Result<Vec<Fetched>, Error> {
+        self.within(Duration::from_micros(fetch.wait_us), self.handle()?.read_by_offset(fetch, is_inspection))
+            .await
     }
 
     pub(crate) async fn offsets_at(&self, queries: Vec<TimeQuery>) -> Result<Vec<TimeFound>, Error> {

@@ -12,6 +12,7 @@ use crate::format::attribute::lost_interval::Position;
 use crate::format::attribute::shards::Activity;
 use crate::io::Clock;
 use crate::sync::Mutex;
+use crate::types::WallTime;
 
 /// What this run has established about the log. The durable `Activity` applies as well.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +41,16 @@ pub(crate) struct PeerView {
     pub(crate) has_restarted: bool,
 }
 
+/// A replaced or outdated daemon that accepted writes before it found that out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stray {
+    pub(crate) shard: u8,
+    /// The writes are from after this time.
+    pub(crate) since: WallTime,
+    /// The boot time until which the report counts.
+    pub(crate) until_us: u64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ShardStatus {
     membership: ArcSwapOption<Membership>,
@@ -54,6 +65,16 @@ pub(crate) struct ShardStatus {
     pub(crate) began_empty_us: AtomicU64,
     /// The highest version of the map that another shard has reported.
     pub(crate) newest_version: AtomicU64,
+    /// The boot time until which it counts as just started, because it may not have heard of a newer map yet.
+    pub(crate) starting_until_us: AtomicU64,
+    /// The version of a newer map that a request has named, and the boot time until which that counts.
+    pub(crate) claimed_version: Mutex<(u64, u64)>,
+    /// The boot time until which a request counts that has named commits which this log lacks.
+    pub(crate) contradicted_until_us: AtomicU64,
+    /// The shard that a deployment expects here, until the file beside the data directory says so.
+    pub(crate) expected: Mutex<Option<u8>>,
+    /// The last report of a former shard with writes that the deployment lacks.
+    pub(crate) stray: Mutex<Option<Stray>>,
     pub(crate) peers: Mutex<Vec<PeerView>>,
     /// Wakes the comparison.
     pub(crate) changed: Notify,
@@ -133,6 +154,10 @@ impl ShardStatus {
         let is_held =
             |own: Arc<Membership>| own.activity != Activity::Active || self.verdict() != Verdict::Current;
         self.membership().is_some_and(is_held)
+    }
+
+    pub(crate) fn stray(&self) -> Option<Stray> {
+        self.stray.lock().filter(|stray| Clock::system().boot_us() < stray.until_us)
     }
 
     /// For each other shard that does not confirm this one, its number and the cause.

@@ -81,12 +81,13 @@ impl Membership {
                  urls`, and otherwise stop it"
             ),
             Activity::Outdated => format!(
-                "this is an outdated copy of shard {shard}, because its original has run since; start the original, or \
-                 accept the loss with `combctl shards rejoin`"
+                "this is an outdated copy of shard {shard}, which has run on another directory since, or had not stopped \
+                 cleanly when it was copied; export anything that only this copy has, and use the other directory. If that is \
+                 lost, accept the loss with `combctl shards rejoin`"
             ),
             Activity::Replaced => format!(
-                "this daemon was shard {shard}, and has been replaced or removed; stop it for good. If it has accepted \
-                 pushes since then, while no other shard responded, copy them with `combctl replay --since`"
+                "this daemon was shard {shard}, and has been replaced or removed; stop it for good, unless \
+                 `combctl status` of the deployment reports `shard_stray`. Its machine can be added again with an empty directory"
             ),
         })
     }
@@ -131,6 +132,8 @@ pub(crate) enum ChangeShard {
     Saw(Vec<PeerPosition>),
     /// Another shard has seen this run at the URLs in the map.
     Confirmed,
+    /// Forgets an unconfirmed start if nothing was written since.
+    Settle,
     /// The data directory is a copy that may have been moved.
     Copied,
     /// Takes this incarnation, and with it another id, so that only `combctl shards rejoin` makes it a shard again.
@@ -144,20 +147,27 @@ impl ChangeShard {
         if !Membership::of(cx.state).is_some_and(|own| own.takes_part()) {
             return Ok(());
         }
-        let (log, mut map) = (cx.state.log(), Vec::new());
+        let (log, stamp, mut map) = (cx.state.log(), cx.state.last_stamp.max(WallTime(1)), Vec::new());
         if let ChangeShard::Replaced(newer) = self {
             StoredAssignment(Arc::clone(newer)).encode(&mut map);
         }
         let change = |history: &mut ShardHistory| {
             history.activity = match self {
                 ChangeShard::Begin => {
+                    if history.was_confirmed && history.activity == Activity::Active {
+                        history.unconfirmed_since.get_or_insert(stamp);
+                    }
                     let unlisted = keeper.run.filter(|run| history.runs.list.last() != Some(run));
                     return unlisted.into_iter().for_each(|run| history.runs.push(run));
                 }
                 ChangeShard::Saw(peers) => return history.peers.clone_from(peers),
                 ChangeShard::Confirmed => {
-                    history.was_confirmed = true;
+                    (history.was_confirmed, history.unconfirmed_since) = (true, None);
                     Activity::Active
+                }
+                ChangeShard::Settle => {
+                    history.unconfirmed_since.take_if(|since| *since >= stamp);
+                    return;
                 }
                 ChangeShard::Copied => Activity::Copy,
                 ChangeShard::Outdated(incarnation) => {

@@ -85,7 +85,7 @@ impl Assign {
                 (history.activity, history.activity_of) =
                     (Activity::Joining, id_of_log(log, history.incarnation));
             } else if is_admitted || self.is_current {
-                history.activity = Activity::Active;
+                (history.activity, history.unconfirmed_since) = (Activity::Active, None);
             }
         };
         change_history(cx, &change, bytes)?;
@@ -123,7 +123,7 @@ impl Assign {
         if *shard > 0 {
             return match old.is_none().then(|| self.held_under(state, "")).flatten() {
                 Some(held) => Err(format!(
-                    "a new shard must be empty, but this one has {held}; use a new data directory"
+                    "a new shard must be empty, but this one has {held}; export any messages that it has accepted, and use a new data directory"
                 )),
                 None => Ok(()),
             };

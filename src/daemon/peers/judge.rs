@@ -101,6 +101,7 @@ mod tests {
             id: id(0).unwrap_or_default(),
             version: theirs.version,
             behind: false,
+            starting: false,
             position: None,
             caller_id: id(1),
             caller_position: seen.map(str::to_owned),

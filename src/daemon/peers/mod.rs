@@ -7,6 +7,7 @@
 
 mod client;
 mod judge;
+mod stray;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,8 +40,8 @@ use crate::types::Seq;
 const INTERVAL_US: u64 = 1_000_000;
 /// The pause after a failure. It is short, so that an empty daemon at that address soon learns that it must not serve.
 const RETRY_US: u64 = 200_000;
-/// How long an empty daemon on a public address waits for such a request before it serves.
-const EMPTY_START_WAIT: Duration = Duration::from_micros(2 * RETRY_US + 100_000);
+/// How long a daemon that has just started waits for such a request, where nothing else can tell it that it is not current.
+const START_WAIT_US: u64 = 2 * RETRY_US + 100_000;
 /// The minimum pause, which applies while a restarted shard waits for its confirmation.
 const PAUSE_US: u64 = 20_000;
 /// Maximum time that requests wait for the first round, and for one change of the history.
@@ -91,31 +92,34 @@ pub(super) fn start(settings: &Settings, handle: &Handle) -> BoxFuture<'static, 
 
 async fn run(handle: Handle, tls: Option<TlsSettings>, marker: Option<PathBuf>) {
     let (status, began_us) = (&handle.status().shard, now_us());
-    if status.membership().is_none() && read(&handle).await.is_some_and(|state| !state.has_queues) {
+    if status.membership().is_some() {
+        status.starting_until_us.store(began_us + START_WAIT_US, Ordering::Release);
+    } else if read(&handle).await.is_some_and(|state| !state.has_queues) {
         status.began_empty_us.store(began_us, Ordering::Release);
-        let _ = timeout(EMPTY_START_WAIT, status.wait_for(|verdict| *verdict != Verdict::Checking)).await;
+        let _ = timeout(
+            Duration::from_micros(START_WAIT_US),
+            status.wait_for(|verdict| *verdict != Verdict::Checking),
+        )
+        .await;
     }
     loop {
         let Some(own) = status.membership().filter(|own| own.takes_part()) else {
+            // After a restart it may have queues, and would no longer give way. The request's text is not stored.
+            if let Some(shard) = status.expected.lock().take() {
+                mark(marker.clone(), shard, "unknown".to_owned());
+            }
             status.peers.lock().clear();
             status.due_us.store(0, Ordering::Release);
             status.decide(Verdict::Current, |verdict| {
                 matches!(verdict, Verdict::Checking | Verdict::Unconfirmed)
             });
-            status.changed.notified().await;
+            tokio::select! {
+                () = status.changed.notified() => {}
+                () = stray::announce(&handle, tls.as_ref()) => {}
+            }
             continue;
         };
-        if let Some(path) = marker.clone() {
-            tasks::spawn_blocking({
-                let own = Arc::clone(&own.assignment);
-                move || {
-                    if let Err(error) = shard_marker::write(&path, own.shard, &own.map.deployment) {
-                        let path = path.display();
-                        info!(%error, "cannot write {path}, so only the other shards can notice a missing volume");
-                    }
-                }
-            });
-        }
+        mark(marker.clone(), own.assignment.shard, own.assignment.map.deployment.clone());
         change(&handle, ChangeShard::Begin).await;
         match read(&handle).await {
             Some(state) => Comparison::new(&handle, tls.as_ref(), own, state).run().await,
@@ -128,6 +132,16 @@ async fn run(handle: Handle, tls: Option<TlsSettings>, marker: Option<PathBuf>) 
     }
 }
 
+fn mark(marker: Option<PathBuf>, shard: u8, deployment: String) {
+    let Some(path) = marker else { return };
+    tasks::spawn_blocking(move || {
+        if let Err(error) = shard_marker::write(&path, shard, &deployment) {
+            let path = path.display();
+            info!(%error, "cannot write {path}, so only the other shards can notice a missing volume");
+        }
+    });
+}
+
 async fn read(handle: &Handle) -> Option<ShardState> {
     timeout(Duration::from_micros(ROUND_US), handle.run(ReadShard)).await.ok()?.ok()
 }
@@ -135,6 +149,17 @@ async fn read(handle: &Handle) -> Option<ShardState> {
 /// Returns whether the change is durable. It fails while a cluster is being upgraded, or if the disk does not respond.
 async fn change(handle: &Handle, change: ChangeShard) -> bool {
     timeout(Duration::from_micros(ROUND_US), handle.run(change)).await.is_ok_and(|result| result.is_ok())
+}
+
+async fn connect(
+    own: &Assignment,
+    authorities: Option<String>,
+    tls: Option<TlsSettings>,
+) -> Result<reqwest::Client, String> {
+    let uses_tls = own.map.shards.iter().flat_map(|it| &it.urls).any(|url| url.starts_with("https:"));
+    let built =
+        tasks::spawn_blocking(move || client::build(uses_tls, authorities.as_deref(), tls.as_ref())).await;
+    built.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// When and where to ask one shard.
@@ -248,6 +273,9 @@ impl<'a> Comparison<'a> {
         let has_shard_0 = peers.iter().filter(|peer| peer.shard == 0).all(has_responded);
         drop(peers);
         let is_waiting = |verdict: &Verdict| matches!(verdict, Verdict::Checking | Verdict::Unconfirmed);
+        let [is_starting, is_contradicted] =
+            [&self.status.starting_until_us, &self.status.contradicted_until_us]
+                .map(|until_us| now_us < until_us.load(Ordering::Acquire));
         match self.confirmed_us {
             Some(since_us) if has_shard_0 || now_us >= since_us + SHARD_0_WAIT_US => {
                 let was_held = self.status.verdict() == Verdict::Unconfirmed;
@@ -255,6 +283,18 @@ impl<'a> Comparison<'a> {
                     info!("another shard has confirmed this one");
                 }
             }
+            // It cannot reach that shard, or the response would have shown the same.
+            None if is_complete && is_contradicted => {
+                if self
+                    .status
+                    .decide(Verdict::Unconfirmed, |it| matches!(it, Verdict::Checking | Verdict::Current))
+                {
+                    error!(
+                        "another shard has seen commits that this daemon lacks, so it is probably an older copy; see `combctl status`"
+                    );
+                }
+            }
+            None if is_starting => {}
             // Shards of earlier releases never called each other, so their network may not allow it.
             None if is_complete && !self.state.history.was_confirmed => {
                 _ = self.status.decide(Verdict::Current, is_waiting)
@@ -323,19 +363,7 @@ impl<'a> Comparison<'a> {
     }
 
     async fn build_client(&mut self) -> Result<reqwest::Client, String> {
-        let uses_tls = self
-            .own
-            .assignment
-            .map
-            .shards
-            .iter()
-            .flat_map(|it| &it.urls)
-            .any(|url| url.starts_with("https:"));
-        let (authorities, tls) = (self.state.authorities.clone(), self.tls.cloned());
-        let built =
-            tasks::spawn_blocking(move || client::build(uses_tls, authorities.as_deref(), tls.as_ref()))
-                .await;
-        let client = built.unwrap_or_else(|error| Err(error.to_string()));
+        let client = connect(&self.own.assignment, self.state.authorities.clone(), self.tls.cloned()).await;
         self.client.insert((client, now_us())).0.clone()
     }
 
@@ -360,9 +388,14 @@ impl<'a> Comparison<'a> {
                     history: self.state.run.map(|run| (run, &self.state.history.runs)),
                     last: Seq(self.handle.status().positions().2),
                 };
+                let is_early = response.starting && self.status.verdict() != Verdict::Current;
                 match judge(&own, peer.shard, response, &mut next.sightings) {
+                    Finding::Confirmed if is_early => {
+                        (next.is_pending, pause_us) = (true, PAUSE_US);
+                        Err("it has just started".to_owned())
+                    }
                     Finding::Confirmed => {
-                        self.note_confirmation().await;
+                        self.note_confirmation(position.is_some()).await;
                         Ok(())
                     }
                     Finding::NotSeen => {
@@ -407,11 +440,14 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    async fn note_confirmation(&mut self) {
-        if self.state.run.is_some()
-            && (!self.state.history.was_confirmed || self.own.activity == Activity::Copy)
-        {
-            self.state.history.was_confirmed |= change(self.handle, ChangeShard::Confirmed).await;
+    /// A peer without a position may be a cluster that is being upgraded, whose next leader cannot confirm anything.
+    async fn note_confirmation(&mut self, has_position: bool) {
+        let history = &mut self.state.history;
+        let is_new = (has_position && !history.was_confirmed)
+            || history.unconfirmed_since.is_some()
+            || self.own.activity == Activity::Copy;
+        if self.state.run.is_some() && is_new && change(self.handle, ChangeShard::Confirmed).await {
+            (history.was_confirmed, history.unconfirmed_since) = (true, None);
         }
         self.confirmed_us.get_or_insert_with(now_us);
     }
@@ -431,6 +467,7 @@ impl<'a> Comparison<'a> {
             error!("{cause}");
         }
         self.status.due_us.store(0, Ordering::Release);
+        change(self.handle, ChangeShard::Settle).await;
         let is_held =
             !is_outdated || self.handle.run(ReportLoss::new(Loss::certain(LossCause::Copy))).await.is_ok();
         if !(is_held && change(self.handle, retirement).await) {

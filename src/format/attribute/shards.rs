@@ -98,9 +98,14 @@ pub(crate) struct ShardHistory {
     pub(crate) runs: Runs,
     /// At most one for each other shard.
     pub(crate) peers: Vec<PeerPosition>,
+    /// The newest stamp at a start that no other shard has confirmed since. Later writes may be outside the deployment.
+    pub(crate) unconfirmed_since: Option<WallTime>,
 }
 
-attribute!(ShardHistory = 107, "shardHistory" { incarnation, activity, activity_of, was_confirmed, runs, peers });
+attribute!(ShardHistory = 107, "shardHistory" {
+    incarnation, activity, activity_of, was_confirmed, runs, peers,
+    unconfirmed_since: or_zero(WallTime),
+});
 
 /// PEM certificates that a shard trusts when it connects to the others, besides those of the system.
 #[derive(Clone, Debug, PartialEq, Eq)]

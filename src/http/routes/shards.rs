@@ -23,6 +23,7 @@ use crate::service::shards::peers::{PeerRequest, PeerResponse};
 use crate::service::shards::{Assign, GroupStart, RegisterGroup, Verdict};
 use crate::service::time::{bad_time, instant};
 use crate::shards::{Assignment, Rule, Shard, ShardMap};
+use crate::types::WallTime;
 
 /// Longer than any valid time.
 const TIME_BYTES_MAX: usize = 100;
@@ -143,11 +144,13 @@ parameters!(PeerQuery<'a> {
     "position" position: Option<&'a str>,
     /// The latest position at which it has seen this shard.
     "seen" seen: Option<&'a str>,
+    /// It is no longer that shard, and has writes from after this time, in microseconds since the Unix epoch.
+    "straySince" stray_since: Option<u64>,
 });
 
 async fn respond_to_peer(request: &mut Request) -> Reply {
     let query = request.query()?;
-    let PeerQuery { deployment, from, to, version, position, seen } = PeerQuery::read(&query)?;
+    let PeerQuery { deployment, from, to, version, position, seen, stray_since } = PeerQuery::read(&query)?;
     let [from, to] = [from, to].map(|number| u8::try_from(number?).ok());
     let (Some(deployment), Some(from), Some(to), Some(version)) = (deployment, from, to, version) else {
         return Err(ApiError::bad_request(
@@ -155,9 +158,9 @@ async fn respond_to_peer(request: &mut Request) -> Reply {
         ));
     };
     let [position, seen] = [position, seen].map(|text| Position::parse(text?));
-    Ok(json_value(
-        &request.app.respond_to_peer(PeerRequest { deployment, from, to, version, position, seen }).await?,
-    ))
+    let asked =
+        PeerRequest { deployment, from, to, version, position, seen, stray_since: stray_since.map(WallTime) };
+    Ok(json_value(&request.app.respond_to_peer(asked).await?))
 }
 
 async fn show(request: &mut Request) -> Reply {

@@ -3,6 +3,7 @@
 pub(crate) mod peers;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Error, ErrorKind, Service};
@@ -10,7 +11,7 @@ pub(crate) use crate::broker::delivery::registration::{GroupStart, RegisterGroup
 use crate::broker::evidence::request::{Action, AnyStep};
 use crate::broker::operation::steps::Step;
 use crate::broker::protocol::{RequestError, WrongShard};
-pub(crate) use crate::broker::runtime::shard_status::Verdict;
+pub(crate) use crate::broker::runtime::shard_status::{Stray, Verdict};
 pub(crate) use crate::broker::shards::Assign;
 use crate::broker::shards::membership::ReadShard;
 pub(crate) use crate::broker::shards::membership::{Membership, ShardState};
@@ -40,6 +41,9 @@ impl Service {
     pub(crate) async fn assign(&self, task: Assign) -> Result<(), Error> {
         task.new.map.validate().map_err(Error::bad_request)?;
         let is_current = self.run(task).await?;
+        if is_current {
+            self.status.shard.contradicted_until_us.store(0, Ordering::Release);
+        }
         self.status.shard.decide(Verdict::Current, |_| is_current);
         // The certificates to trust may have changed.
         self.status.shard.peers.lock().iter_mut().for_each(|peer| peer.has_restarted = true);

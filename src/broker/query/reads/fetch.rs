@@ -75,6 +75,8 @@ pub struct Fetched {
 #[derive(Debug)]
 pub struct FetchWork {
     pub(in crate::broker) fetch: Fetch,
+    /// The caller keeps no offsets, so the queue need not keep its idle partitions for it.
+    pub(in crate::broker) is_inspection: bool,
     /// When it is answered with whatever is there. Set when it begins.
     pub(super) ends: Option<LogTime>,
     /// It waited, and something changed in one of its partitions.
@@ -113,6 +115,7 @@ impl FetchWork {
     pub fn new(fetch: Fetch) -> FetchWork {
         FetchWork {
             fetch,
+            is_inspection: false,
             ends: None,
             woken: false,
             found: Vec::new(),
@@ -135,7 +138,7 @@ impl FetchWork {
     /// The same from the beginning, with the same end. What was found is let go of: whoever waits keeps no bytes in
     /// memory.
     pub(super) fn anew(&self) -> FetchWork {
-        FetchWork { ends: self.ends, ..FetchWork::new(self.fetch.clone()) }
+        FetchWork { ends: self.ends, is_inspection: self.is_inspection, ..FetchWork::new(self.fetch.clone()) }
     }
 }
 
@@ -158,7 +161,9 @@ impl Waiting {
                 && let Some((_, Some(partition))) = find_partition(cx.state, &entry.queue, &entry.partition)
             {
                 let (queue, partition) = (partition.queue, partition.id);
-                mark_fetched(cx, queue);
+                if !work.is_inspection {
+                    mark_fetched(cx, queue);
+                }
                 work.open = None;
                 retention.expire_before_read(cx, keeper, partition, entry.offset)?;
             }

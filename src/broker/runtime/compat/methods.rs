@@ -80,7 +80,7 @@ methods! {
     /// Lists the names of traces.
     fn trace_names(page: NamesWork) -> NamesPage = list_trace_names(page);
     /// Reads by offset. Dropping the future ends the fetch.
-    fn fetch(fetch: Fetch) -> Vec<Fetched> = read_by_offset(fetch);
+    fn fetch(fetch: Fetch) -> Vec<Fetched> = read_by_offset(fetch, false);
     /// Finds the first message at or after each time.
     fn times(queries: Vec<TimeQuery>) -> Vec<TimeFound> = run(TimesWork::new(queries));
     /// Lists partitions that were written to.

@@ -83,9 +83,11 @@ impl Handle {
     }
 
     /// Runs a fetch. Dropping the future cancels it.
-    pub(crate) fn read_by_offset(&self, fetch: Fetch) -> impl Pending<Vec<Fetched>> {
+    pub(crate) fn read_by_offset(&self, fetch: Fetch, is_inspection: bool) -> impl Pending<Vec<Fetched>> {
         let guard = PollGuard { handle: self, ticket: fetch.ticket, presence: Some(Arc::default()) };
-        guard.during(self.run(FetchWork::new(fetch)))
+        let mut work = FetchWork::new(fetch);
+        work.is_inspection = is_inspection;
+        guard.during(self.run(work))
     }
 
     /// Returns the undelivered claims of a lease in these partitions.

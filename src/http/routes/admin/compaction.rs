@@ -81,8 +81,11 @@ struct ErasureStatus {
     /// What the leader's own files wait for.
     waits_for: Option<String>,
     members: Vec<MemberErasure>,
-    /// When the archive's retention will have deleted what the last round erased. Null without an archive.
+    /// When the archive's retention will have deleted what the last round erased. Null without an archive, and if
+    /// its bucket keeps versions.
     archive_until: Option<Timestamp>,
+    /// The archive's bucket keeps deleted objects as versions, which only its own lifecycle rule removes.
+    archive_keeps_versions: bool,
     /// The copies that keep offloaded segments until their holds are released. Null until the archive has responded.
     holds: Option<Vec<String>>,
 }
@@ -135,7 +138,11 @@ async fn status(request: &mut Request) -> Reply {
         erased_before: time(erased.covers_us),
         recovery_window_until: time(erased.history_until_us),
     });
-    let archived_us = limits.archived_seconds.filter(|_| own.round > 0).map(|seconds| seconds * 1_000_000);
+    let archive_keeps_versions = meters.is_versioned.get() > 0;
+    let archived_us = limits
+        .archived_seconds
+        .filter(|_| own.round > 0 && !archive_keeps_versions)
+        .map(|seconds| seconds * 1_000_000);
     Ok(json_value(&CompactionStatus {
         reclaimable_bytes: app.meters().rewrites.reclaimable_bytes.get(),
         recovery_window_seconds: limits.recovery_window_seconds,
@@ -152,6 +159,7 @@ async fn status(request: &mut Request) -> Reply {
             waits_for: meters.obstacle.lock().clone(),
             members: members.collect(),
             archive_until: archived_us.and_then(|us| time(own.finished_us + us)),
+            archive_keeps_versions,
             holds: (limits.archived_seconds.is_none() || listed >= own.round).then_some(holds),
         },
     }))

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::config::Limits;
 use crate::http::App;
 use crate::http::codec::page;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::queue::{
     ChangesResponse, OffsetAtTime, OffsetsResponse, PartitionChange, QueueChanges,
@@ -38,6 +39,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("fetch")
             .summary("Read messages by offset")
+            .query::<FetchQuery>()
             .body::<FetchRequest>()
             .returns::<FetchResponse>()
             .example_body(FETCH_EXAMPLE)
@@ -156,6 +158,11 @@ envelope!(
     }
 );
 
+parameters!(FetchQuery {
+    /// The client stores no offsets, so the queue goes on removing its idle partitions.
+    "inspect" inspect: bool,
+});
+
 /// The entries of a body: there, and not too many.
 fn entries<T>(entries: Option<Items<T>>, what: &str) -> Result<Vec<T>, ApiError> {
     let Some(Items(entries)) = entries else {
@@ -189,6 +196,7 @@ fn bounded(bytes: Option<i64>, default: u64, most: u64) -> u64 {
 
 /// Reads messages by offset, or waits for some.
 async fn fetch(request: &mut Request) -> Reply {
+    let FetchQuery { inspect } = FetchQuery::read(&request.query()?)?;
     let received = request.json_body().await?;
     let app = &*request.app;
     let mut fetch = read_fetch(&received.bytes, app.fetch_ticket()?, &app.config.limits)?;
@@ -200,7 +208,7 @@ async fn fetch(request: &mut Request) -> Reply {
     drop(received);
     keep_only(entries.iter().map(names).sum());
     let wait = Duration::from_micros(fetch.wait_us);
-    let call = std::pin::pin!(app.fetch(fetch));
+    let call = std::pin::pin!(app.fetch(fetch, inspect));
     let found =
         if wait.is_zero() { call.await? } else { before_client_gives_up(wait, Duration::MAX, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);

@@ -9,7 +9,7 @@ use crate::http::routes::observe::health::phase;
 use crate::memory::mib;
 use crate::problems::{Code, Problem};
 use crate::service::Phase;
-use crate::service::shards::Verdict;
+use crate::service::shards::{Stray, Verdict};
 
 const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
     storage,
@@ -61,6 +61,13 @@ fn shard(app: &App, list: &mut Vec<Problem>) {
     }
     if let Some(cause) = status.inactivity(status.membership().as_deref()) {
         return list.push(Code::ShardInactive.because(cause).split_remedy());
+    }
+    if let Some(Stray { shard, since, .. }) = status.stray() {
+        let since = crate::http::wire_time(since);
+        let cause = format!(
+            "a former daemon of shard {shard} accepted writes after {since}, which the deployment lacks"
+        );
+        list.push(Code::ShardStray.because(cause));
     }
     let failures = status.failures();
     let code = match status.verdict() {

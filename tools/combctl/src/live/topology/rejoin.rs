@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::live::client::if_supported;
 use crate::live::lost_interval::send_declaration;
 use crate::live::{Confirm, Connection, Plan};
-use crate::output::Output;
+use crate::output::{Output, warn};
 
 /// Clients may know versions that only the lost shard 0 had, and they adopt only a higher one.
 const LOST_VERSIONS: u64 = 1000;
@@ -97,6 +97,13 @@ impl Rejoin {
                 undecided.push(number);
             }
             map.shards[number] = found.entry();
+        }
+        let uninformed = map.numbers().len().saturating_sub(copies.len() + established.len());
+        if !self.new_deployment && !joining.is_empty() && (uninformed > 0 || copies.len() > 1) {
+            warn(
+                "an original learns of its replacement only from a shard that has the new map. If it starts together with a shard \
+                 that is also replaced or is down now, it can repeat work; disable its service or move its data directory away",
+            );
         }
         let donors = Vec::from_iter(established.into_iter().map(|(number, _)| number));
         let first_version = survey.map.version;

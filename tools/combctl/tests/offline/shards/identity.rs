@@ -19,7 +19,12 @@ fn replace(one: &Api, home: &TempDir) -> Api {
 
 /// Kills and starts a daemon, and drops the client's connection to the old process.
 async fn restart(api: &Api) {
-    api.daemon.kill_and_restart_in_place();
+    api.daemon.kill();
+    start(api).await;
+}
+
+async fn start(api: &Api) {
+    api.daemon.restart_in_place();
     eventually(async || api.try_get("/health").await).await;
 }
 
@@ -208,4 +213,64 @@ async fn a_stranger_learns_nothing_from_a_shard_and_cannot_stop_a_daemon_with_da
         assert_eq!((response.status.as_u16(), response.json().get("map")), (409, None));
         assert_eq!(push(api, "mine").await, 201);
     }
+}
+
+#[tokio::test]
+async fn a_replaced_shard_reports_the_pushes_that_it_took_without_a_peer() {
+    for pushes in [false, true] {
+        let ([zero, one], home) = (&deployment(), TempDir::new().unwrap());
+        until(async || one.get("/api/v1/shards").await.json()["checked"] == true).await;
+        let _successor = replace(one, &home);
+        zero.daemon.kill();
+        start(one).await;
+        expect(one, "shard_unconfirmed").await;
+        if pushes {
+            assert_eq!(push(one, "one").await, 201);
+        }
+        start(zero).await;
+        until(async || state(one).await == "replaced").await;
+        match pushes {
+            true => drop(expect(zero, "shard_stray").await),
+            false => expect_none(zero, "shard_stray").await,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_shard_that_has_missed_a_replacement_does_not_confirm_the_original() {
+    let ([zero, one], two, home) = (&deployment(), &daemon(), TempDir::new().unwrap());
+    run(here(), &on(zero, &format!("add {}", two.daemon.url())), 0);
+    until(async || two.get("/api/v1/shards").await.json()["checked"] == true).await;
+    let successor = start_on(&restore(two, &home, "two"));
+    [one, two].iter().for_each(|api| api.daemon.kill());
+    fails(here(), &format!("shards rejoin --yes {}", successor.daemon.url()), 5, "disable its service");
+    zero.daemon.kill();
+    start(one).await;
+    start(two).await;
+    let is_rejected =
+        async || two.get("/api/v1/shards").await.json().to_string().contains("lacks the newest map");
+    until(is_rejected).await;
+    until(async || state(two).await == "unconfirmed").await;
+}
+
+#[tokio::test]
+async fn a_shard_that_cannot_ask_holds_its_work_if_a_peer_has_seen_more() {
+    let api = daemon();
+    let own = json!({"id": api.get("/api/v1/shards").await.json()["id"], "urls": [api.daemon.url()]});
+    let map = json!({"deployment": "d", "version": 1, "shards": [own, {"id": "b", "urls": ["http://127.0.0.1:1"]}]});
+    assert_eq!(api.put("/api/v1/shards", &json!({"shard": 0, "map": map})).await.status, 200);
+    expect(&api, "shard_unchecked").await;
+    api.get("/api/v1/shards/peer?deployment=d&from=1&to=0&version=1&seen=1.ff.1").await;
+    expect(&api, "shard_unconfirmed").await;
+}
+
+#[tokio::test]
+async fn an_empty_daemon_remembers_that_a_deployment_expects_a_shard_there() {
+    let api = daemon();
+    assert_eq!(push(&api, "early").await, 201);
+    api.get("/api/v1/shards/peer?deployment=d&from=1&to=0&version=1").await;
+    let marker = api.daemon.data().with_extension("shard");
+    until(async || std::fs::read_to_string(&marker).is_ok_and(|text| text.ends_with('\n'))).await;
+    restart(&api).await;
+    assert_eq!(push(&api, "early").await, 503);
 }
