@@ -194,7 +194,7 @@ step_console() { tools/console/check.sh; }
 step monitoring main build "alerts and dashboard"
 step_monitoring() { tools/monitoring/check.sh; }
 
-step upgrade main "build last-release" "a rolling upgrade from the last release"
+step upgrade main "build last-release" "a rolling upgrade of a cluster and of shards from the last release"
 step_upgrade() { tools/compat/upgrade.sh "$work/$(last_release)/debug"; }
 
 step followers main build "the published clients' own tests against a follower"

@@ -82,6 +82,22 @@ impl Client {
         Ok(others)
     }
 
+    /// Whether a shard other than this one accepts the token.
+    pub(super) fn is_accepted_elsewhere(&self, known: &Mutex<Known>, shard: usize) -> bool {
+        let mut urls = lock(known).urls.clone();
+        urls.get_mut(shard).map(std::mem::take);
+        let mut client = self.alone();
+        client.timeout = PROBE_WAIT;
+        urls.iter().flatten().any(|url| {
+            let request = (&Method::GET, &Route::api(&["shards"]), Bytes::new());
+            let response = self
+                .pool_for(known, url)
+                .ok()
+                .and_then(|pool| client.exchange(&pool, url, None, request).ok());
+            response.is_some_and(|response| response.status().is_success())
+        })
+    }
+
     /// The client for a request to these shards.
     pub(super) fn among(&self, shards: &[u8]) -> Client {
         let mut client = self.clone();

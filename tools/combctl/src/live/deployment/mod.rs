@@ -274,6 +274,10 @@ impl Client {
                     Some(body) if body["code"] == "wrong_shard" => self.learn(known, &body)?,
                     Some(_) => {
                         lock(known).is_inactive = true;
+                        crate::output::warn(&format!(
+                            "{} is not an active shard, so only its own data is shown",
+                            self.url
+                        ));
                         return exchange(None);
                     }
                 }
@@ -308,6 +312,12 @@ impl Client {
                     Err(NoResponse { failure, is_sent }) => (Err(failure), is_sent),
                     Ok(response) => match misdirection(&response) {
                         None if response.status() == 503 => (Ok(response), true),
+                        None if response.status() == 401 && self.is_accepted_elsewhere(known, shard) => {
+                            let cause = format!(
+                                "{url} rejects a token that another shard accepts; check its auth settings"
+                            );
+                            (Err(Failure::Unavailable(cause)), false)
+                        }
                         None => return Ok(response),
                         Some(body)
                             if body["owner"].is_object() && body["map"]["version"].as_u64() < version =>

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use comb::unstable::shards::ShardMap;
+use comb::unstable::shards::{ShardMap, compare_settings};
 use serde_json::{Value, json};
 
 use super::{OVERVIEW, Report, Status};
@@ -11,7 +11,7 @@ use crate::live::deployment::{self, differences};
 use crate::live::lost_interval;
 use crate::live::print::{self, Column, plain, rows, size, text};
 use crate::live::problems::{self, Found};
-use crate::live::{Route, Session};
+use crate::live::{Client, Route, Session};
 
 const SUMMARY: &[Column] = &[
     ("deployment", "/deployment", plain),
@@ -53,8 +53,23 @@ fn whole(session: &Session, reports: &[Value]) -> Result<(Value, Found), Failure
     };
     let mut found: Vec<Value> = differences::find(&session.client)?.into_iter().map(problem).collect();
     let newest = session.client.map_version();
-    for own in session.client.shards(None, None)? {
-        if own.get::<Value>(&Route::api(&["shards"]))?["map"]["version"].as_u64() < newest {
+    let ask = |own: Client| Ok((own.get::<Value>(&Route::api(&["shards"]))?, own));
+    let shards =
+        session.client.shards(None, None)?.into_iter().map(ask).collect::<Result<Vec<_>, Failure>>()?;
+    for (reported, own) in &shards {
+        // Admission has compared them, but a shard can restart with others.
+        let lacks_tokens = |(other, _): &(Value, Client)| {
+            let compared = compare_settings(text(&reported["settings"]), text(&other["settings"]));
+            compared.is_some_and(|(weaker, _)| weaker.iter().any(|name| name == "auth.enabled"))
+        };
+        if shards.iter().any(lacks_tokens) {
+            found.push(json!({
+                "code": "shards_differ", "severity": "critical", "remedy": "restart it with their auth settings",
+                "cause": own.label("it serves requests without a token, unlike the other shards"),
+                "runbook": "docs/SCALING.md#set-up-a-deployment",
+            }));
+        }
+        if reported["map"]["version"].as_u64() < newest {
             found.push(json!({
                 "code": "shard_map_outdated", "severity": "critical", "remedy": "run `combctl shards sync`",
                 "cause": own.label("it lacks the newest map, so it rejects the names of newer rules"),

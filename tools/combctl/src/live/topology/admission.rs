@@ -51,7 +51,7 @@ pub(super) fn check_settings(found: &Found, established: &Found) -> Result<(), F
 }
 
 /// Gives a shard the policies of the `donors`, and what they have of the spread queues that it shares with them. `client`
-/// has a map that names the shard. Nothing is deleted from it.
+/// has a map that names the shard. Nothing is deleted from it, because it may have been set for that shard alone.
 pub(super) fn configure(client: &Client, map: &ShardMap, shard: u8, donors: &[u8]) -> Result<(), Failure> {
     let mut wanted = Vec::from_iter(differences::versions(client, map, donors)?);
     wanted.retain(|((kind, name, _), _)| *kind == "policy" || map.shards_of(name).contains(&shard));
@@ -60,6 +60,16 @@ pub(super) fn configure(client: &Client, map: &ShardMap, shard: u8, donors: &[u8
         ["policy", "queue", "registration"].iter().position(|it| it == kind).unwrap_or(3)
     });
     let (own, present) = (client.shard(shard), differences::items(&client.shard(shard), map)?);
+    for item @ (kind, name, _) in present.keys().filter(|item| wanted.iter().all(|(other, _)| other != *item))
+    {
+        let is_known = |donor: &u8| *kind == "policy" || map.shards_of(name).contains(donor);
+        if ["policy", "pause", "limits"].contains(kind) && donors.iter().any(is_known) {
+            warn(&format!(
+                "only shard {shard} has {}, and it stays in force there; if it was removed after the backup, remove it again now",
+                differences::name_of(item)
+            ));
+        }
+    }
     for (item @ (kind, name, _), versions) in &wanted {
         let queue = (*kind != "policy").then_some(name.as_str());
         let version = match *kind {

@@ -110,7 +110,14 @@ impl Command {
             Command::Remove { shard, confirm } => {
                 return remove(Survey::from(seed()?, connection)?, *shard, *confirm, output);
             }
-            Command::Urls { shard, urls } => relocate(*shard, Found::one(urls, connection)?, connection)?,
+            Command::Urls { shard, urls } => {
+                let survey = relocate(*shard, Found::one(urls, connection)?, connection)?;
+                crate::output::warn(
+                    "if you have copied the shard's directory, delete the old one or disable its service; old shards that start \
+                     together confirm each other and repeat their work",
+                );
+                survey
+            }
         };
         status::changed(&survey, output)
     }

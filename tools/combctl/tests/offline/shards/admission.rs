@@ -157,3 +157,13 @@ async fn a_shard_that_no_rule_names_can_be_removed_and_its_number_is_used_again(
     run(here(), &on(zero, &format!("add {}", four.daemon.url())), 0);
     assert_eq!(four.get("/api/v1/shards").await.json()["shard"], 2);
 }
+
+#[tokio::test]
+async fn a_rejoin_names_a_policy_that_was_deleted_after_the_backup() {
+    let ([zero, one], home) = (&deployment(), TempDir::new().unwrap());
+    put_policy(one).await;
+    let successor = start_on(&restore(one, &home, "one"));
+    one.daemon.kill();
+    let said = run(here(), &on(zero, &format!("rejoin --yes {}", successor.daemon.url())), 0);
+    assert!(said.error.contains("only shard 1 has policy \"shop\""), "{said:?}");
+}
