@@ -127,8 +127,10 @@ pub(super) fn open_log<F: Fs>(
         Ok(Some(log)) => log,
         Ok(None) if has_data(&place.fs, &place.layout).map_err(refused)? => {
             return Err(Exit::Refused(format!(
-                "{root} holds the data of a single node; make it the first node of a cluster with `combctl cluster init`, \
-                 or use an empty directory to join a cluster"
+                "{root} has data but no Raft log. If it was a member and its cluster still runs, move the directory away, \
+                 start with an empty one and run `combctl cluster add {address}`; `cluster init` would make a second cluster \
+                 with the same work. If it holds the data of a single node or a restore, make it the first node of a cluster \
+                 with `combctl cluster init`"
             )));
         }
         Ok(None) => RaftLog::create_blank(place).map_err(refused)?,

@@ -20,6 +20,10 @@ use crate::log::files::{prepare, scrub};
 use crate::log::tail::{Findings, UNWRITTEN_COMMITS_MAX, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
+/// No later frame shows whether the last commit was durable, so its corruption looks like an interrupted write.
+const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. A disk that has \
+    corrupted the last confirmed write looks the same, so check the disk if it has reported errors";
+
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// Fails if replay stopped at a frame of a newer version. Returns the ends of the segment and cursor lanes.
     pub(super) fn reject_newer_frames(&mut self) -> Result<[(usize, u64); 2], RecoveryError> {
@@ -150,7 +154,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             Verdict::CutInFlight => {
                 tracing::warn!(
                     "recovering from an interrupted write: discarding seq {stop} and later commits at {} \
-                     byte {cursor_from}; none of it was acknowledged, and copies are saved in {}",
+                     byte {cursor_from}. Copies are saved in {}. {CUT_ADVICE}",
                     cursor.display(),
                     self.layout.quarantine_dir().display()
                 );
@@ -158,8 +162,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             Verdict::TornTail => {
                 tracing::warn!(
-                    "discarding a torn tail (an interrupted write) at seq {stop}, {} byte {cursor_from}: it \
-                     was never acknowledged, so no action is needed",
+                    "discarding a torn tail (an interrupted write) at seq {stop}, {} byte {cursor_from}. \
+                     {CUT_ADVICE}",
                     cursor.display()
                 );
                 self.report.cut = Some(stop);
@@ -317,7 +321,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// Copies a stretch to quarantine, durably, then zeroes it. A start needs no free space: where there is none for
-    /// the copy, the stretch, which was never acknowledged, goes without one.
+    /// the copy, the stretch goes without one.
     fn cut(&mut self, kind: FileKind, index: usize, from: u64, to: u64) -> Result<(), RecoveryError> {
         let files = match kind {
             FileKind::Segment => &self.segments,

@@ -44,7 +44,7 @@ impl Output {
             None => Ok(()),
         };
         if let Some(cut) = directory.report.cut {
-            let _ = write!(text, "; the next startup discards seq {cut}, which was never acknowledged");
+            let _ = write!(text, "; the next startup discards seq {cut}, which is incomplete");
         }
         text.push_str("\n\n");
         text

@@ -291,8 +291,8 @@ impl Check {
             };
             let kind = if kind == "seg" { FileKind::Segment } else { FileKind::Cursor };
             let path = self.layout.path(kind, FileNumber(number.parse().unwrap_or(0)));
-            let what = format!("a torn tail: seq {cut} was being written when the process died");
-            let cost = "nothing: it was never acknowledged, and startup discards it";
+            let what = format!("a torn tail: seq {cut} is incomplete, as after an interrupted write");
+            let cost = "nothing, unless the disk corrupted it after it was confirmed; startup discards it";
             self.find_harmless(&path, position.parse().unwrap_or(0), what, cost);
         }
         Ok(())
