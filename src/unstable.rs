@@ -102,3 +102,9 @@ pub fn set_open_indexes_max<F: crate::io::Fs>(
 ) {
     worker.serve_storage(&std::sync::Arc::default(), files);
 }
+
+/// The copy of a message frame in the body of a cursor frame, and where it belongs.
+#[must_use]
+pub fn frame_copy(body: &[u8]) -> Option<(crate::format::frame::MessageRef, &[u8])> {
+    crate::cursor::read_copy(body)
+}

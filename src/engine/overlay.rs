@@ -53,6 +53,8 @@ pub struct Horizon {
     pub ends: HashMap<PathBuf, u64>,
     /// Files that are there, under these headers and as long as those say, whatever the disk has of them.
     pub made_up: HashMap<PathBuf, FileHeader>,
+    /// Frames that replace what a file has at their positions, unless those are behind its end.
+    pub patches: HashMap<PathBuf, Vec<(u64, Bytes)>>,
     /// Files that were opened before a daemon could remove them: their names may be gone.
     pub held: HashMap<PathBuf, Arc<Content<DirectFile>>>,
     /// If set, retired files appear at their original paths.
@@ -131,7 +133,17 @@ impl View {
         let nodes = Mutex::new(made_up.collect());
         let shared =
             Arc::new(Shared { horizon, nodes, scratch: OnceLock::new(), scratch_bytes: AtomicU64::new(0) });
-        View { disk: OsFs::buffered(), shared }
+        let view = View { disk: OsFs::buffered(), shared };
+        for (path, frames) in view.shared.horizon.patches.iter().filter(|(path, _)| view.is_there(path)) {
+            // Whoever reads the file gets the error.
+            let Ok(node) = view.touch(path) else { continue };
+            let end = view.shared.horizon.ends.get(path).copied().unwrap_or(u64::MAX);
+            for (position, frame) in frames.iter().filter(|(position, _)| *position < end) {
+                let blocks = frame.chunks(BLOCK_BYTES).map(|block| Block::InMemory(frame.slice_ref(block)));
+                node.changes.lock().blocks.extend((position / BLOCK..).zip(blocks));
+            }
+        }
+        view
     }
 
     /// The same files without what was written to this view.

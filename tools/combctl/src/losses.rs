@@ -5,18 +5,15 @@ use std::fmt;
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
-use comb::format::file_header::FileKind;
-use comb::format::frame::FrameKind;
 use comb::format::index::RunRow;
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
-use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, PartitionId};
 
 use crate::failure::Failure;
+use crate::frame_copies::each_commit;
 use crate::messages::Messages;
-use crate::scan::Scan;
 use crate::table::size;
 use crate::view::View;
 
@@ -47,6 +44,7 @@ impl fmt::Display for Loss {
         }
         let count = format!("{} message{}", self.messages, if self.messages == 1 { "" } else { "s" });
         match self.is_minimum {
+            true if self.uncounted_bytes == 0 => write!(f, "at least {count}"),
             true => write!(
                 f,
                 "at least {count} (one for each unindexed commit, {} in total)",
@@ -78,20 +76,15 @@ pub(crate) fn count(
     if losses.values().all(|loss| !loss.is_minimum) {
         return Ok(losses.into_values().fold(Loss::default(), Loss::plus));
     }
-    for number in layout.numbers(view, FileKind::Cursor)?.0 {
-        let file = view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read)?;
-        let Ok(mut scan) = Walk::open(file, log, FileKind::Cursor, number).map(Scan::new) else { continue };
-        while let Some(found) = scan.next()? {
-            if found.header.kind == FrameKind::Commit
-                && let Ok((Some(reference), _)) = read_body(&found.body)
-                && let Some(loss) = losses.get_mut(&reference.segment).filter(|loss| loss.is_minimum)
-                && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
-            {
-                loss.messages += 1;
-                loss.uncounted_bytes += u64::from(reference.body_bytes);
-            }
+    each_commit(view, layout, log, |found| {
+        if let Ok((Some(reference), _)) = read_body(&found.body)
+            && let Some(loss) = losses.get_mut(&reference.segment).filter(|loss| loss.is_minimum)
+            && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
+        {
+            loss.messages += 1;
+            loss.uncounted_bytes += u64::from(reference.body_bytes);
         }
-    }
+    })?;
     Ok(losses.into_values().fold(Loss::default(), Loss::plus))
 }
 

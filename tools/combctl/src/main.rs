@@ -27,6 +27,7 @@ mod dump;
 mod evidence;
 mod export;
 mod failure;
+mod frame_copies;
 mod groups;
 mod headers;
 mod help;

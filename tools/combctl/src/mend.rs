@@ -16,13 +16,14 @@ use comb::format::index::SpanRow;
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, DirectFile, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, create_data_dir};
 use comb::log::walk::Walk;
-use comb::types::{FileNumber, LogId, Seq};
+use comb::types::{Epoch, FileNumber, LogId, Seq};
 use comb::unstable::tables::{expected_messages, replay_unchecked};
 use comb::unstable::{Content, check_index, gather_index};
 use comb::wiring::broker_settings;
 
 use crate::directory::{checkpoint_info, freeze};
 use crate::failure::Failure;
+use crate::frame_copies::{last_segment, patches};
 use crate::history::dropped_segments;
 use crate::scan::headed;
 use crate::view::{Horizon, View};
@@ -30,9 +31,16 @@ use crate::view::{Horizon, View};
 /// Returns the files that need a header, and a horizon with those headers and with the indexes that were made.
 pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, Horizon), Failure> {
     let mut segments = sealed_segments(layout, block);
-    let mended = files(layout, block, &segments)?;
-    let made_up = mended.iter().map(|file| (file.path.clone(), file.header)).collect();
-    let plain = Horizon { made_up, ..Horizon::default() };
+    let horizon = |files: &[Mended]| Horizon {
+        made_up: files.iter().map(|file| (file.path.clone(), file.header)).collect(),
+        ..Horizon::default()
+    };
+    let cursors = files(layout, block, FileKind::Cursor, &[], None)?;
+    let last = last_segment(&View::new(horizon(&cursors)), layout, block.log)?;
+    let mut mended = files(layout, block, FileKind::Segment, &segments, last)?;
+    mended.extend(cursors);
+    let mut plain = horizon(&mended);
+    plain.patches = patches(&View::new(plain.clone()), layout, block.log)?;
     let view = View::new(plain.clone());
     segments.retain(|segment| needs_index(&view, layout, block.log, *segment));
     if segments.is_empty() {
@@ -120,54 +128,62 @@ pub(crate) struct Mended {
     pub(crate) why: String,
 }
 
-/// Finds such files, and headers for them. Frames are looked for behind them as behind any damage.
-fn files(layout: &Layout, block: &Superblock, sealed: &[FileNumber]) -> Result<Vec<Mended>, Failure> {
+/// Finds such files of one kind, and headers for them. Frames are looked for behind them as behind any damage.
+/// The `sealed` segments must exist, and `named` is the newest one that a commit refers to.
+fn files(
+    layout: &Layout,
+    block: &Superblock,
+    kind: FileKind,
+    sealed: &[FileNumber],
+    named: Option<FileNumber>,
+) -> Result<Vec<Mended>, Failure> {
     let disk = OsFs::buffered();
-    let mut mended = Vec::new();
-    for kind in [FileKind::Segment, FileKind::Cursor] {
-        let numbers = layout.numbers(&disk, kind)?.0;
-        let (mut template, mut broken) = (None, Vec::new());
-        for number in numbers.iter().copied() {
-            let path = layout.path(kind, number);
-            let file = Content::open(&disk, &path, OpenMode::Read)?;
-            let bytes = file.bytes()?;
-            let own = file.read_at(0, BLOCK_BYTES).ok();
-            let own = own.and_then(|bytes| FileHeader::decode(&bytes, kind, number).ok());
-            match Walk::open(file, block.log, kind, number) {
-                Ok(walk) => template = Some(*walk.header()),
-                Err(error) => {
-                    broken.push((number, own.filter(|own| own.log == block.log), bytes, error.to_string()))
-                }
+    let numbers = layout.numbers(&disk, kind)?.0;
+    let (mut template, mut broken, mut mended) = (None, Vec::new(), Vec::new());
+    for number in numbers.iter().copied() {
+        let path = layout.path(kind, number);
+        let file = Content::open(&disk, &path, OpenMode::Read)?;
+        let bytes = file.bytes()?;
+        let own = file.read_at(0, BLOCK_BYTES).ok();
+        let own = own.and_then(|bytes| FileHeader::decode(&bytes, kind, number).ok());
+        match Walk::open(file, block.log, kind, number) {
+            Ok(walk) => template = Some(*walk.header()),
+            Err(error) => {
+                broken.push((number, own.filter(|own| own.log == block.log), bytes, error.to_string()))
             }
         }
-        let mut wanted = needed(layout, block, kind, numbers.first(), template.as_ref());
-        if kind == FileKind::Segment {
-            // An index goes with its segment, so one that is alone misses it.
-            wanted.extend(layout.indexes(&disk)?);
-            wanted.extend(sealed.iter().copied());
-        }
-        let missing = wanted.into_iter().filter(|number| numbers.binary_search(number).is_err());
-        broken.extend(missing.map(|number| (number, None, 0, "the file is missing".to_owned())));
-        for (number, own, bytes, why) in broken {
-            let Some(header) = own.or(template) else { continue };
-            let header = FileHeader { number, ..header };
-            let lost = match bytes < header.file_bytes {
-                true => (bytes, header.file_bytes),
-                false => (0, BLOCK_BYTES as u64),
-            };
-            mended.push(Mended { path: layout.path(kind, number), header, lost, why });
-        }
+    }
+    let oldest = numbers.first().copied().into_iter().chain(named).min();
+    let mut wanted = needed(layout, block, kind, oldest, named.max(template.map(|header| header.number)));
+    if kind == FileKind::Segment {
+        // An index goes with its segment, so one that is alone misses it.
+        wanted.extend(layout.indexes(&disk)?);
+        wanted.extend(sealed.iter().copied());
+    }
+    // The copies in the cursor files need a segment, even if none is left.
+    let engine = broker_settings(&Config::defaults()).engine;
+    let template = template.or(named.map(|number| engine.header(kind, block.log, number, Epoch(1), Seq(0))));
+    let missing = wanted.into_iter().filter(|number| numbers.binary_search(number).is_err());
+    broken.extend(missing.map(|number| (number, None, 0, "the file is missing".to_owned())));
+    for (number, own, bytes, why) in broken {
+        let Some(header) = own.or(template) else { continue };
+        let header = FileHeader { number, ..header };
+        let lost = match bytes < header.file_bytes {
+            true => (bytes, header.file_bytes),
+            false => (0, BLOCK_BYTES as u64),
+        };
+        mended.push(Mended { path: layout.path(kind, number), header, lost, why });
     }
     Ok(mended)
 }
 
-/// Files that must be there, up to the last one with a header: a daemon removes only what is in front of its checkpoints.
+/// Files that must be there, up to the last one that is known: a daemon removes only what is in front of its checkpoints.
 fn needed(
     layout: &Layout,
     block: &Superblock,
     kind: FileKind,
-    oldest: Option<&FileNumber>,
-    last: Option<&FileHeader>,
+    oldest: Option<FileNumber>,
+    last: Option<FileNumber>,
 ) -> BTreeSet<FileNumber> {
     let info = |seq| checkpoint_info(&OsFs::buffered(), layout, block.log, seq).ok();
     let mut whole = [block.checkpoint, block.previous_checkpoint].into_iter().filter_map(info);
@@ -175,7 +191,7 @@ fn needed(
         FileKind::Cursor => whole.next().map(|info| FileNumber(info.cursor_file)),
         FileKind::Segment | FileKind::Checkpoint => whole.next_back().map(|info| info.segment),
     };
-    let first = first.or(oldest.copied().filter(|_| block.checkpoint == Seq(0)));
+    let first = first.or(oldest.filter(|_| block.checkpoint == Seq(0)));
     let Some((first, last)) = first.zip(last) else { return BTreeSet::new() };
-    (first.0..=last.number.max(first).0).map(FileNumber).collect()
+    (first.0..=last.max(first).0).map(FileNumber).collect()
 }

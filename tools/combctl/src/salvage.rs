@@ -598,6 +598,12 @@ impl<'a> Rest<'a> {
         };
         let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
         let mut loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
+        // A lost commit can have held delayed messages, or have named a segment that is missing too.
+        let cursors = relative(self.layout, &self.layout.dir(FileKind::Cursor));
+        let is_cursor_file = |lost: &Value| {
+            lost.get("file").and_then(Value::as_str).is_some_and(|name| name.starts_with(&cursors))
+        };
+        loss.is_minimum |= restored.is_none() || groups > 0 || self.lost.iter().any(is_cursor_file);
         crate::remote::check_reachable()?;
         let mut document = json!({
             "restoredTo": restored.map(|_| target.display().to_string()),

@@ -95,6 +95,11 @@ fn what_salvage_does_not_name_as_lost_is_saved_whatever_is_damaged() {
             let missing: Vec<&String> = wanted.difference(&saved).collect();
             let is_named = !said.json()["lost"].as_array().unwrap().is_empty();
             assert!(missing.is_empty() || is_named, "{case}: {missing:?} are missing: {said:?}");
+            let is_counted = said.json()["lostMessages"].as_u64() >= Some(missing.len() as u64);
+            assert!(
+                is_counted || said.json()["lostMessagesIsMinimum"] == true,
+                "{case}: {missing:?}: {said:?}"
+            );
         }
     }
 }

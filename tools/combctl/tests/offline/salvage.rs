@@ -40,7 +40,9 @@ async fn everything_but_the_damaged_group_is_there_again_and_once() {
     let daemon = Arc::new(Daemon::start(SHARED));
     let lane = Lane::on(Arc::clone(&daemon), "torn");
     for id in ["a", "b", "c", "d", "e"] {
-        lane.push(&[id]).await;
+        // A smaller commit has a copy in the cursor file.
+        let item = json!({"queue": lane.queue, "transactionId": id, "payload": "x".repeat(20_000)});
+        lane.api.push_items(json!([item])).await;
     }
     lane.partition("later").push(&["f"]).await;
     daemon.terminate(Duration::from_secs(20));
@@ -66,6 +68,33 @@ async fn everything_but_the_damaged_group_is_there_again_and_once() {
     }
     let there = messages(&new.data(), &lane.queue);
     assert_eq!(there, ["a", "b", "d", "e", "f"].map(|id| (id.to_owned(), 1)).into());
+}
+
+#[tokio::test]
+async fn small_commits_are_saved_from_their_copies_in_the_cursor_file() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "copied");
+    for number in 0..20 {
+        lane.push(&[&format!("m{number}")]).await;
+    }
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    let data = lane.api.daemon.data();
+    let dump = ctl(&data, &["--json", "dump"]).out;
+    let lines = dump.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let third = lines.filter(|line| line["kind"] == "message").nth(2).unwrap();
+    let damaged = copy(&data);
+    write(damaged.path(), FIRST_SEGMENT, third["position"].as_u64().unwrap(), b"damage");
+    let (_home, target, said) = salvage(damaged.path());
+    assert_eq!((said.status, messages(&target, &lane.queue).len()), (0, 20), "{said:?}");
+    assert_eq!(ctl(&target, &["verify"]).status, 0);
+
+    for file in fs::read_dir(damaged.path().join("segments")).unwrap() {
+        fs::remove_file(file.unwrap().path()).unwrap();
+    }
+    let (_home, target, said) = salvage(damaged.path());
+    let report = said.json();
+    let restored = if report["lastSeq"].is_null() { 0 } else { messages(&target, &lane.queue).len() };
+    assert_eq!((said.status, report["messages"].as_u64().unwrap() + restored as u64), (1, 20), "{said:?}");
+    assert_eq!(report["lostMessagesIsMinimum"], true);
 }
 
 #[tokio::test]
