@@ -1,8 +1,9 @@
-//! Finds the messages of an import that the target skipped as duplicates although it holds another payload.
+//! Finds the messages of an import that the target skipped as duplicates although it holds another payload, or none.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::destination::{Item, Status, Verdict};
 use crate::live::{Client, fetch};
@@ -26,9 +27,26 @@ struct Conflict {
     place: String,
     transaction_id: String,
     is_ambiguous: bool,
+    is_gone: bool,
 }
 
-fn is_same_json(a: &str, b: &str) -> bool {
+/// What the target has under the id of a duplicate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    Same,
+    Other,
+    /// It was deleted or has expired, and only its id is left.
+    Gone,
+    Unknown,
+}
+
+impl Stored {
+    fn compared(stored: &RawValue, item: &Item) -> Stored {
+        if is_same_json(stored.get(), &item.payload) { Stored::Same } else { Stored::Other }
+    }
+}
+
+pub(crate) fn is_same_json(a: &str, b: &str) -> bool {
     let parse = |text| serde_json::from_str::<Value>(text).ok();
     // An export replaces line breaks between tokens.
     a.replace(['\n', '\r'], " ") == b.replace(['\n', '\r'], " ")
@@ -40,32 +58,36 @@ impl Conflicts {
     pub(crate) fn note(&mut self, client: Option<&Client>, items: &[Item], verdicts: &[Verdict]) {
         let duplicates: Vec<_> =
             items.iter().zip(verdicts).filter(|(_, verdict)| verdict.status == Status::Duplicate).collect();
-        let differs = self.compare(client, &duplicates);
-        for ((item, verdict), differs) in duplicates.into_iter().zip(differs) {
+        let stored = self.compare(client, &duplicates);
+        for ((item, verdict), stored) in duplicates.into_iter().zip(stored) {
             let position = (item.queue.clone(), item.partition.clone(), verdict.offset);
-            if item.repeat_id.is_some() {
+            let is_missing = match stored {
+                Stored::Unknown => item.is_ambiguous || verdict.payload_differs,
+                stored => stored != Stored::Same,
+            };
+            if item.repeat_id.is_some() && stored != Stored::Gone {
                 // A repeated import: the message that an earlier line met is this later one of the same input.
                 self.found.entry(position).and_modify(|found| found.retain(|conflict| conflict.is_ambiguous));
-            } else if differs.unwrap_or(item.is_ambiguous || verdict.payload_differs) {
+            } else if is_missing {
                 let Item { place, transaction_id, is_ambiguous, .. } = item;
                 let conflict = Conflict {
                     place: place.clone(),
                     transaction_id: transaction_id.clone(),
                     is_ambiguous: *is_ambiguous,
+                    is_gone: stored == Stored::Gone,
                 };
                 self.found.entry(position).or_default().push(conflict);
             }
         }
     }
 
-    /// For each duplicate: whether the stored payload differs, if it can be read.
-    fn compare(&mut self, client: Option<&Client>, duplicates: &[(&Item, &Verdict)]) -> Vec<Option<bool>> {
-        let mut differs = vec![None; duplicates.len()];
+    /// What the target has for each duplicate.
+    fn compare(&mut self, client: Option<&Client>, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
+        let mut differs = vec![Stored::Unknown; duplicates.len()];
         let Some(client) = client else { return differs };
         let mut unread: Vec<_> = duplicates
             .iter()
             .zip(&mut differs)
-            .filter(|((item, _), _)| item.repeat_id.is_none())
             .filter_map(|((item, verdict), differs)| Some((*item, verdict.offset?, differs)))
             .collect();
         while !unread.is_empty() && !self.is_unreadable {
@@ -83,16 +105,21 @@ impl Conflicts {
             for ((item, offset, differs), entry) in page.into_iter().zip(entries) {
                 match entry.records.first() {
                     Some(stored) if stored.transaction_id == item.transaction_id => {
-                        *differs = Some(!is_same_json(stored.payload.get(), &item.payload))
+                        *differs = Stored::compared(&stored.payload, item)
                     }
                     // The response was full.
                     None if has_advanced && entry.error.is_none() => unread.push((item, offset, differs)),
                     // With autoPartitions, the offset can belong to another partition.
                     _ if item.partition.starts_with(comb::types::DEFAULT_PARTITION) => {
-                        let stored = fetch::routed_payload(client, &item.queue, &item.transaction_id, offset);
-                        *differs = stored.map(|stored| !is_same_json(stored.get(), &item.payload));
+                        if let Ok(stored) =
+                            fetch::routed_payload(client, &item.queue, &item.transaction_id, offset)
+                        {
+                            *differs = stored.map_or(Stored::Gone, |stored| Stored::compared(&stored, item));
+                        }
                     }
-                    _ => {}
+                    // The message exists, but is corrupt or lacks its key.
+                    _ if entry.error.is_some_and(|error| error != "OFFSET_OUT_OF_RANGE") => {}
+                    _ => *differs = Stored::Gone,
                 }
             }
         }
@@ -103,19 +130,29 @@ impl Conflicts {
     pub(crate) fn report(&self, unit: &str) -> u64 {
         let all =
             || self.found.iter().flat_map(|(at, found)| found.iter().map(move |conflict| (at, conflict)));
-        for ((queue, partition, _), Conflict { place, transaction_id, .. }) in all().take(NAMED_MAX) {
+        for ((queue, partition, _), Conflict { place, transaction_id, is_gone, .. }) in all().take(NAMED_MAX)
+        {
+            let cause = if *is_gone { "no longer has its message" } else { "has another payload" };
             warn(&format!(
-                "{unit} {place} is not stored: partition {partition:?} of queue {queue:?} has another payload with the \
+                "{unit} {place} is not stored: partition {partition:?} of queue {queue:?} {cause} with the \
                  transaction id {transaction_id:?}"
             ));
         }
-        let count = all().count();
+        let gone = all().filter(|(_, conflict)| conflict.is_gone).count();
+        if gone > 0 {
+            warn(&format!(
+                "messages that were deleted or have expired, and whose ids are still deduplicated: {gone}. They may have been \
+                 processed. To store them again, use --into with another queue, wait for the queue's dedupWindowSeconds to \
+                 pass, or set that to 0 while you repeat this and no producer runs"
+            ));
+        }
+        let count = all().count() - gone;
         if count > 0 {
             warn(&format!(
                 "messages that are not stored because of their transaction id: {count}; to store them, import their lines \
                  with another transactionId, or with \"repeatsId\":true"
             ));
         }
-        count as u64
+        (count + gone) as u64
     }
 }

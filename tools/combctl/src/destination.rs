@@ -32,8 +32,10 @@ pub(crate) struct Item {
     pub(crate) repeat_id: Option<String>,
     /// An earlier line has the same transaction id and another payload, and neither says that they are two messages.
     pub(crate) is_ambiguous: bool,
-    /// The value of `--skip` or `--after` that resumes after this item.
+    /// Its line number, or its partition and offset.
     pub(crate) place: String,
+    /// The value of `--skip` or `--after` that resumes after this item.
+    pub(crate) resume: String,
     /// Only a running daemon takes such an item, and not in one request with the others.
     pub(crate) delay: Option<Delay>,
 }

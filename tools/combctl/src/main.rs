@@ -38,6 +38,7 @@ mod index;
 mod inside;
 mod inspect;
 mod keys;
+mod left_behind;
 mod listing;
 mod live;
 mod losses;

@@ -22,13 +22,14 @@ use serde_json::json;
 use crate::conflicts::Conflicts;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
-use crate::export::{Order, ProgressFile, Selection, each_message};
+use crate::export::{After, Exported, Order, ProgressFile, Selection, each_message};
 use crate::failure::Failure;
 use crate::headers::Headers;
 use crate::import_guard::ImportGuard;
 use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
+use crate::left_behind::LeftBehind;
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
@@ -166,7 +167,7 @@ impl<'a> Pusher<'a> {
         Ok(payload)
     }
 
-    /// `is_repeat`: a different message had its transaction id. `place` is the value of `--skip` or `--after` that resumes after it.
+    /// `is_repeat`: a different message had its transaction id.
     fn item(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<Item, Failure> {
         let (queue, unit) = (self.target.into.as_ref().unwrap_or(&line.queue), self.unit);
         let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
@@ -180,18 +181,25 @@ impl<'a> Pusher<'a> {
             headers,
             repeat_id: keeps_id.then(|| line.identity()),
             is_ambiguous: is_repeat && !keeps_id,
+            resume: place.clone(),
             place,
             delay: None,
         })
     }
 
     /// Adds a message, and sends the batch if it is full.
-    fn add(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<(), Failure> {
-        let mut item = self.item(line, is_repeat, place)?;
+    fn add(
+        &mut self,
+        line: &Line<'_>,
+        is_repeat: bool,
+        place: String,
+        resume: String,
+    ) -> Result<(), Failure> {
+        let mut item = Item { resume, ..self.item(line, is_repeat, place)? };
         self.guard.prepare(line, &mut item);
         let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
-            self.read_place = Some(item.place);
+            self.read_place = Some(item.resume);
             return Ok(());
         }
         // Within one request a repeated id is dropped, even by a queue without a deduplication window.
@@ -199,7 +207,7 @@ impl<'a> Pusher<'a> {
             self.send()?;
         }
         self.bytes += item.bytes();
-        self.read_place = Some(item.place.clone());
+        self.read_place = Some(item.resume.clone());
         self.items.push(item);
         if keeps_id || self.items.len() >= self.target.batch.unwrap_or(100) as usize {
             self.send()?;
@@ -253,7 +261,7 @@ impl<'a> Pusher<'a> {
             self.stored += count as u64;
             self.duplicates +=
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
-            let last_place = self.items.drain(..count).next_back().map(|item| item.place);
+            let last_place = self.items.drain(..count).next_back().map(|item| item.resume);
             match version {
                 None => self.stored_place = last_place,
                 Some(_) if !self.items.is_empty() => self.ahead.add(shard, count),
@@ -362,7 +370,7 @@ impl<'a> Pusher<'a> {
             let is_repeat = !line.transaction_id.is_empty()
                 && repeats.note(partition, &line.transaction_id, &line.identity());
             if number > skip {
-                self.add(&line, is_repeat, number.to_string())?;
+                self.add(&line, is_repeat, number.to_string(), number.to_string())?;
             }
         }
         self.send()
@@ -493,7 +501,9 @@ pub(crate) fn replay(
         true => Ok(0),
         false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
             let line = Line::parse(message.line)?;
-            pusher.add(&line, line.repeats_id, format!("{}:{}", message.partition, message.offset))
+            let Exported { partition, offset, seen, .. } = *message;
+            let resume = After { partition: partition.to_owned(), offset, seen: Some(seen) };
+            pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
         }),
     };
     let pushed = pushed.and_then(|lost| {
@@ -502,9 +512,10 @@ pub(crate) fn replay(
     });
     // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());
-    let start = start.map(|after| format!("{}:{}", after.partition, after.offset.0));
+    let start = start.map(After::to_string);
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
+    LeftBehind::of(&directory.state, &selection, true).report(&selection.queue);
     Ok(pusher.end(output)? && is_whole)
 }

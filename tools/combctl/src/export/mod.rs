@@ -7,6 +7,7 @@ mod render;
 mod resume;
 mod stretches;
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::str::FromStr;
@@ -21,11 +22,12 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-pub(crate) use self::pipeline::each_message;
+pub(crate) use self::pipeline::{Exported, each_message};
 pub(crate) use self::resume::{OutputFile, ProgressFile};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
+use crate::left_behind::LeftBehind;
 use crate::output::Lines;
 use crate::partitions::Loading;
 use crate::progress::Progress;
@@ -52,7 +54,7 @@ pub(crate) struct Selection {
     /// Only messages of these commits, as shown by `dump`; available back to the oldest restore point.
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true)]
     pub(crate) seq: Option<Range>,
-    /// Resume after this message, in partition and offset order.
+    /// Resume after this message, in partition and offset order. Use the value that an interrupted command prints.
     #[arg(long, value_name = "PARTITION:OFFSET")]
     pub(crate) after: Option<After>,
 }
@@ -100,6 +102,26 @@ impl Order {
 pub(crate) struct After {
     pub(crate) partition: String,
     pub(crate) offset: Offset,
+    /// A time at which the partition existed. It tells the partition from a later one with the same name.
+    pub(crate) seen: Option<WallTime>,
+}
+
+impl After {
+    /// The position of a name is its place in the order of creation, so it means nothing once the name is reused.
+    pub(crate) fn lost(&self) -> Failure {
+        Failure::Plain(format!(
+            "cannot resume after offset {} of partition {:?}: that message is gone, and its partition may have been created \
+             again, so later messages could be skipped; start again without --after, and with a new --output or --progress-file",
+            self.offset, self.partition
+        ))
+    }
+}
+
+impl fmt::Display for After {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.partition, self.offset)?;
+        self.seen.map_or(Ok(()), |time| write!(f, "@{}", time.0))
+    }
 }
 
 impl FromStr for After {
@@ -108,12 +130,20 @@ impl FromStr for After {
     fn from_str(text: &str) -> Result<After, String> {
         // Names may hold colons.
         let place = text.rsplit_once(':').and_then(|(partition, offset)| {
-            Some(After { partition: partition.to_owned(), offset: Offset(offset.parse().ok()?) })
+            let (offset, seen) =
+                offset.split_once('@').map_or((offset, None), |(offset, seen)| (offset, Some(seen)));
+            let seen = seen.map(str::parse).transpose().ok()?.map(WallTime);
+            Some(After { partition: partition.to_owned(), offset: Offset(offset.parse().ok()?), seen })
         });
         place.ok_or_else(|| {
             format!("{text:?} is not a message position: use partition:offset, such as customer-42:7")
         })
     }
+}
+
+/// Reads a time from a line or a response.
+pub(crate) fn parse_time(text: &str) -> Option<WallTime> {
+    text.parse::<jiff::Timestamp>().ok()?.as_microsecond().try_into().ok().map(WallTime)
 }
 
 /// A message and where it was.
@@ -261,5 +291,6 @@ pub(crate) fn run(
         Ok(lines.put(message.line)?)
     })?;
     lines.end()?;
+    LeftBehind::of(&directory.state, selection, false).report(&selection.queue);
     Ok(lost == 0)
 }

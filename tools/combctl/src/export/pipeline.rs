@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use comb::encryption::Keyring;
-use comb::types::Offset;
+use comb::types::{Offset, WallTime};
 use comb::unstable::RemoteSegments;
 
 use super::earlier::EarlierIds;
@@ -32,6 +32,8 @@ const JOBS_PER_WORKER: usize = 3;
 pub(crate) struct Exported<'a> {
     pub(crate) partition: &'a str,
     pub(crate) offset: Offset,
+    /// A time at which the partition existed.
+    pub(crate) seen: WallTime,
     pub(crate) line: &'a str,
 }
 
@@ -108,7 +110,7 @@ pub(crate) fn each_message(
                         {
                             super::mark_repeat(&mut line);
                         }
-                        each(&Exported { partition, offset, line: &line })?;
+                        each(&Exported { partition, offset, seen: stretch.last_pushed, line: &line })?;
                     }
                     Outcome::Lost(cause) => losses.add(partition, offset.0..offset.0 + 1, cause),
                     Outcome::Failed(error) => return Err(error),

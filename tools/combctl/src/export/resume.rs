@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use comb::io::with_path;
-use comb::types::Offset;
+use comb::types::{Offset, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::{After, Printer, Selection};
@@ -26,7 +26,9 @@ pub(crate) struct OutputFile {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Place {
+    created_at: String,
     queue: String,
     partition: String,
     offset: u64,
@@ -54,8 +56,10 @@ impl OutputFile {
             let line = read(&file, line_start(&file, end - 1)?, end)?;
             let place =
                 serde_json::from_slice::<Place>(&line).ok().filter(|place| place.queue == selection.queue);
-            let Place { partition, offset, .. } = place.ok_or_else(foreign)?;
-            selection.after = Some(After { partition, offset: Offset(offset) });
+            let Place { partition, offset, created_at, .. } = place.ok_or_else(foreign)?;
+            // A line has whole milliseconds.
+            let seen = Some(WallTime(super::parse_time(&created_at).ok_or_else(foreign)?.0 + 999));
+            selection.after = Some(After { partition, offset: Offset(offset), seen });
         } else if !br#"{"createdAt":"#.starts_with(&read(&file, 0, bytes.min(13))?) {
             return Err(foreign());
         }

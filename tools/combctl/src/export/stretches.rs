@@ -8,7 +8,7 @@ use std::sync::Arc;
 use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::format::run::{RunForm, Runs};
-use comb::types::{FileNumber, Offset, PartitionId, Seq};
+use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::span_bytes;
 use comb::unstable::tables::load_named;
 
@@ -25,6 +25,7 @@ use crate::range::Range;
 pub(super) struct Stretch {
     pub(super) partition: PartitionId,
     pub(super) name: String,
+    pub(super) last_pushed: WallTime,
     /// The partition's first retained offset.
     pub(super) start: Offset,
     pub(super) first: Offset,
@@ -67,6 +68,11 @@ impl<'a> Stretches<'a> {
         let after =
             selection.after.as_ref().map(|after| named(&after.partition).map(|id| (id, after.offset)));
         let after = after.transpose()?;
+        if let Some((place, (id, _))) = selection.after.as_ref().zip(after)
+            && place.seen.zip(state.partitions.get(&id)).is_some_and(|(seen, it)| it.created > seen)
+        {
+            return Err(place.lost());
+        }
         let first = only.max(after.map(|(id, _)| id)).unwrap_or_default();
         let walk = PartitionWalk::between(queue, first, only.unwrap_or(PartitionId(u64::MAX)));
         let total = walk.remaining(state).count() as u64;
@@ -99,7 +105,8 @@ impl<'a> Stretches<'a> {
             end = end.min(messages.first_since(state, partition, before)?.end);
         }
         let (name, start) = (partition.name.to_string(), partition.start);
-        let stretch = Arc::new(Stretch { partition: id, name, start, first, end });
+        let last_pushed = partition.last_created.max(partition.created);
+        let stretch = Arc::new(Stretch { partition: id, name, last_pushed, start, first, end });
         let parts = partition.spans.iter().map(|span| Part {
             stretch: Arc::clone(&stretch),
             segment: span.segment(),

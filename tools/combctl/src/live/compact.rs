@@ -158,6 +158,16 @@ fn remaining_copies(erasure: &Value) -> String {
     lines.extend(erasure["archiveUntil"].as_str().map(|time| format!("The archive keeps it until {time}.")));
     let held = |hold| format!("The hold {} keeps offloaded segments until it is released.", plain(hold));
     lines.extend(rows(&erasure["holds"]).iter().map(held));
+    if erasure["archiveKeepsVersions"] == true {
+        lines.push(
+            "The archive's bucket keeps versions, so it has the data until a lifecycle rule removes them."
+                .to_owned(),
+        );
+    }
+    lines.push(
+        "A deleted queue's traces stay for log.trace_retention_seconds, and its timers until they fire."
+            .to_owned(),
+    );
     lines.push("Earlier backups and exports still have it, as does any archive that this log was restored or moved from.".to_owned());
     print::sections(&[print::sparse_table(MEMBERS, rows(&erasure["members"])), lines.join("\n")])
 }

@@ -1,15 +1,20 @@
 //! `combctl export --url`: the same lines as from a data directory, read from a running daemon.
 
+use std::collections::VecDeque;
+
 use comb::http::wire_time;
 use comb::types::WallTime;
+use serde_json::Value;
 
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
-use super::{Client, Connection, deployment, input};
-use crate::export::{Head, Printer, Selection};
+use super::print::number;
+use super::{Client, Connection, Route, Session, contracts, deployment, groups, input, schedules, timers};
+use crate::export::{Head, Printer, Selection, parse_time};
 use crate::failure::Failure;
-use crate::output::warn;
+use crate::left_behind::LeftBehind;
+use crate::output::{Output, warn};
 use crate::repeats::Repeats;
 
 struct Exporter<'a> {
@@ -43,6 +48,15 @@ pub(crate) fn export(
         for name in only.into_iter().chain([&*after.partition]) {
             Partitions { only: Some(name), ..partitions }.pages(None, |_| Ok(false))?;
         }
+        if let Some(seen) = after.seen {
+            // A listing does not say when a partition was created, but a message from that time proves its age.
+            let entry =
+                fetch::read(client, [(&*selection.queue, &*after.partition, after.offset.0)], 1)?.pop();
+            let time = entry.as_ref().and_then(|entry| entry.records.first()).map(created).transpose()?;
+            if time.is_none_or(|time| time > seen) {
+                return Err(after.lost());
+            }
+        }
     }
     let mut exporter = Exporter { client, selection, printer, has_skipped: false };
     // Partitions are listed in the order of their creation, to which `--after` refers.
@@ -51,17 +65,41 @@ pub(crate) fn export(
         if let Some(since) = selection.since {
             partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
         }
+        let mut selected = VecDeque::new();
         for (partition, start) in page.into_iter().zip(starts) {
             let resumed = after.take_if(|after| after.partition == partition.name);
             if after.is_none() && only.is_none_or(|name| name == partition.name) {
                 let first = partition.next.max(resumed.map_or(0, |after| after.offset.0.saturating_add(1)));
-                exporter.partition(Partition { next: start, ..partition }, first)?;
+                let first = first.max(selection.offsets.first);
+                let end = partition.end.min(selection.offsets.last.saturating_add(1));
+                selected
+                    .extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
             }
         }
-        Ok(true)
+        exporter.page(selected).map(|()| true)
     })?;
     exporter.printer.end()?;
+    match left_behind(client, &selection.queue) {
+        Ok(left) => left.report(&selection.queue),
+        Err(failure) => {
+            warn(&format!("only messages are copied, and what else the queue has is unknown: {failure}"))
+        }
+    }
     Ok(!exporter.has_skipped)
+}
+
+fn left_behind(client: &Client, queue: &str) -> Result<LeftBehind, Failure> {
+    let session = Session { client: client.clone(), output: Output { is_json: true } };
+    let details: Value = client.get(&Route::api(&["resources", "queues", queue]))?;
+    let mut left = LeftBehind {
+        groups: groups::matching(client, Some(queue), None)?.len() as u64,
+        contracts: contracts::matching(client, Some(queue), None)?.len() as u64,
+        dead_letters: number(&details["totals"]["deadLetter"]),
+        ..LeftBehind::default()
+    };
+    schedules::each(&session, Some(queue), |_| left.schedules += 1)?;
+    timers::each(&session, queue, "", |_| left.timers += 1)?;
+    Ok(left)
 }
 
 /// Whether the archive responds but lacks an object, or has a corrupt one. An outage has the same error code.
@@ -73,6 +111,30 @@ impl Exporter<'_> {
     fn read(&self, partition: &Partition, bytes: u64) -> Result<Option<fetch::Entry>, Failure> {
         let place = (self.selection.queue.as_str(), partition.name.as_str(), partition.next);
         Ok(fetch::read(self.client, [place], bytes)?.pop())
+    }
+
+    /// Prints partitions, each from an offset on. One request reads the start of as many as fit into a response.
+    fn page(&mut self, mut selected: VecDeque<(Partition, u64)>) -> Result<(), Failure> {
+        let (queue, mut width) = (self.selection.queue.as_str(), fetch::ENTRIES_MAX);
+        while !selected.is_empty() {
+            let places = selected.iter().take(width).map(|(it, _)| (queue, it.name.as_str(), it.next));
+            // After a failure, a request for one partition finds the cause.
+            let entries = fetch::read(self.client, places, RESPONSE_BYTES).ok();
+            let mut entries: Vec<_> = entries
+                .into_iter()
+                .flatten()
+                .take_while(|entry| !entry.records.is_empty())
+                .map(Some)
+                .collect();
+            width = (2 * entries.len()).clamp(2, fetch::ENTRIES_MAX);
+            entries.resize_with(entries.len().max(1), || None);
+            for (entry, (partition, first)) in
+                entries.into_iter().zip(std::iter::from_fn(|| selected.pop_front()))
+            {
+                self.partition(partition, first, entry)?;
+            }
+        }
+        Ok(())
     }
 
     /// Moves past consecutive lost messages, and names those from the offset `first` on.
@@ -94,26 +156,30 @@ impl Exporter<'_> {
     }
 
     /// Prints the selected messages from the offset `first` on. It reads the earlier ones too, to recognize repeated
-    /// transaction ids.
-    fn partition(&mut self, mut partition: Partition, first: u64) -> Result<(), Failure> {
-        let Selection { queue, offsets, before, .. } = self.selection;
-        let (first, mut repeats) = (offsets.first.max(first), Repeats::default());
-        partition.end = partition.end.min(offsets.last.saturating_add(1));
-        let mut bytes = RESPONSE_BYTES;
+    /// transaction ids. `known` is the result of its first read, if that was made already.
+    fn partition(
+        &mut self,
+        mut partition: Partition,
+        first: u64,
+        mut known: Option<fetch::Entry>,
+    ) -> Result<(), Failure> {
+        let Selection { queue, before, .. } = self.selection;
+        let (mut bytes, mut repeats) = (RESPONSE_BYTES, Repeats::default());
         while partition.next.max(first) < partition.end {
-            let entry = match self.read(&partition, bytes) {
-                // Smaller and smaller responses save the messages before the loss.
-                Err(failure) if is_loss(&failure) && bytes > 1 => {
-                    bytes = bytes.div_ceil(16);
-                    continue;
-                }
-                Err(failure) if is_loss(&failure) => {
-                    self.skip_lost(&mut partition, first, &failure);
-                    bytes = RESPONSE_BYTES;
-                    continue;
-                }
-                entry => entry?,
-            };
+            let entry =
+                match known.take().map_or_else(|| self.read(&partition, bytes), |entry| Ok(Some(entry))) {
+                    // Smaller and smaller responses save the messages before the loss.
+                    Err(failure) if is_loss(&failure) && bytes > 1 => {
+                        bytes = bytes.div_ceil(16);
+                        continue;
+                    }
+                    Err(failure) if is_loss(&failure) => {
+                        self.skip_lost(&mut partition, first, &failure);
+                        bytes = RESPONSE_BYTES;
+                        continue;
+                    }
+                    entry => entry?,
+                };
             let is_gone = |entry: &fetch::Entry| {
                 entry.high_watermark <= partition.next || (entry.records.is_empty() && entry.error.is_none())
             };
@@ -147,8 +213,6 @@ impl Exporter<'_> {
 }
 
 fn created(record: &Record) -> Result<WallTime, Failure> {
-    let time =
-        record.ts.parse::<jiff::Timestamp>().ok().and_then(|time| time.as_microsecond().try_into().ok());
-    time.map(WallTime)
+    parse_time(&record.ts)
         .ok_or_else(|| Failure::Plain(format!("the daemon sent the invalid time {:?}", record.ts)))
 }

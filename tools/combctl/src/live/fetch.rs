@@ -73,7 +73,8 @@ pub(crate) fn read<'a>(
     let entry = |(queue, partition, offset)| json!({"queue": queue, "partition": partition, "offset": offset, "maxBytes": bytes});
     let entries: Value = places.into_iter().map(entry).collect();
     let request = json!({"entries": entries, "maxBytes": RESPONSE_BYTES});
-    let mut entries = client.query::<Fetched>(&Route::api(&["fetch"]), &request)?.entries;
+    let mut entries =
+        client.query::<Fetched>(&Route::api(&["fetch"]).with("inspect", true), &request)?.entries;
     // An export has the original id of a replayed message in its stored form, so that an import keeps it.
     for record in entries.iter_mut().flat_map(|entry| &mut entry.records) {
         record.headers.extend(
@@ -89,7 +90,7 @@ pub(crate) fn routed_payload(
     queue: &str,
     transaction_id: &str,
     offset: u64,
-) -> Option<Box<RawValue>> {
+) -> Result<Option<Box<RawValue>>, Failure> {
     #[derive(Deserialize)]
     struct Found {
         messages: Vec<Message>,
@@ -101,8 +102,8 @@ pub(crate) fn routed_payload(
         payload: Box<RawValue>,
     }
     let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
-    let mut messages = client.get::<Found>(&route).ok()?.messages.into_iter();
-    messages
+    let mut messages = client.get::<Found>(&route)?.messages.into_iter();
+    Ok(messages
         .find(|it| it.offset == offset && it.partition.starts_with(DEFAULT_PARTITION))
-        .map(|it| it.payload)
+        .map(|it| it.payload))
 }

@@ -8,9 +8,9 @@ use serde_json::value::RawValue;
 
 use super::input::{name, time};
 use super::print::{self, Column, Listing, Paging, count, number, plain, rows, short};
-use super::{Route, Session, queues};
+use super::{Client, Route, Session, queues, timers};
 use crate::failure::Failure;
-use crate::output::warn;
+use crate::output::{Output, warn};
 
 /// The last one is shown only if the message has headers.
 const MESSAGE: &[Column] = &[
@@ -139,6 +139,25 @@ fn describe(json: &RawValue) -> String {
 }
 
 impl Find {
+    /// Names the delayed pushes with the id, and returns whether there are any.
+    fn report_delayed(&self, client: &Client, output: Output) -> bool {
+        let session = Session { client: client.clone(), output };
+        let mut delayed =
+            timers::delayed(&session, self.queue.as_deref(), &self.value).unwrap_or_else(|failure| {
+                warn(&format!("delayed messages were not searched: {failure}"));
+                Vec::new()
+            });
+        delayed.retain(|timer| self.partition.as_ref().is_none_or(|name| timer["partition"] == **name));
+        for timer in &delayed {
+            let [queue, partition, due] = ["queue", "partition", "deliverAt"].map(|field| &timer[field]);
+            warn(&format!(
+                "this message is delayed until {}, and then enters partition {partition} of queue {queue}; see `combctl timers list`",
+                plain(due)
+            ));
+        }
+        !delayed.is_empty()
+    }
+
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
         let client = &client.skipping();
         let route = Route::api(&["messages"])
@@ -180,13 +199,16 @@ impl Find {
             }
             return Err(missing.note("only the other shards were searched"));
         }
+        if found == 0 && self.pointer.is_none() && self.report_delayed(client, *output) {
+            return if output.is_json { listing.finish().map(|_| false) } else { Ok(false) };
+        }
         if let Some(queue) = self.queue.as_ref().filter(|_| found == 0) {
             queues::require(client, queue)?;
         }
         listing.finish()?;
         if found == 0 && !output.is_json {
             warn(
-                "delayed messages are listed by `combctl timers list`, and expired ones in a review queue by `combctl operations find`",
+                "timers are listed by `combctl timers list`, and expired messages in a review queue by `combctl operations find`",
             );
         }
         if unreadable > 0 {

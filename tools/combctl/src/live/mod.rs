@@ -31,7 +31,7 @@ mod migrate;
 mod operations;
 mod partitions;
 mod policies;
-mod print;
+pub(crate) mod print;
 mod problems;
 mod push;
 mod queues;

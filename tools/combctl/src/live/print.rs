@@ -29,7 +29,7 @@ pub(super) fn rows(value: &Value) -> &[Value] {
 }
 
 /// `1 message`, `2 messages`.
-pub(super) fn count(count: u64, noun: &str) -> String {
+pub(crate) fn count(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -1,7 +1,7 @@
 //! `combctl push`
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use super::input::{self, name};
 use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
 use super::{Client, Route, Session, deployment, timers};
+use crate::conflicts::is_same_json;
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
@@ -331,20 +332,31 @@ impl Push {
             _ => Ok(field.clone()),
         };
         let (id_field, partition_field) = (column(&self.id_field)?, column(&self.partition_field)?);
+        let place = |index: usize| {
+            let line = sheet.as_ref().and_then(|sheet| sheet.lines.get(index));
+            line.map_or_else(|| format!("message {}", index + 1), |line| format!("line {line}"))
+        };
         let item = |(index, payload): (usize, &Cow<'_, str>)| {
             let value_of = |field: &String| {
                 id_in(payload, field).ok_or_else(|| {
-                    let line = sheet.as_ref().and_then(|sheet| sheet.lines.get(index));
-                    let place =
-                        line.map_or_else(|| format!("message {}", index + 1), |line| format!("line {line}"));
-                    invalid(&format!("{place} has no string or 64-bit integer in {field:?}"))
+                    invalid(&format!("{} has no string or 64-bit integer in {field:?}", place(index)))
                 })
             };
             let id = id_field.as_ref().map(value_of).transpose()?.or_else(|| self.transaction_id.clone());
             let partition = partition_field.as_ref().map_or_else(|| Ok(self.partition.clone()), value_of)?;
             Ok(Message { partition, id: id.unwrap_or_default(), payload: payload.to_string() })
         };
-        payloads.iter().enumerate().map(item).collect()
+        let messages = payloads.iter().enumerate().map(item).collect::<Result<Vec<_>, Failure>>()?;
+        match first_conflict(&messages) {
+            None => Ok(messages),
+            Some((earlier, later)) => Err(invalid(&format!(
+                "{} and {} have the id {:?} but different contents, so the second would be skipped as a duplicate; choose a \
+                 unique --id-field, or omit it",
+                place(earlier),
+                place(later),
+                messages[later].id
+            ))),
+        }
     }
 
     /// Whether the queue is known to have automatic partitions.
@@ -372,6 +384,16 @@ impl Push {
             .map_err(|cause| input::invalid(source, cause).note("nothing was pushed"))?;
         Ok((text, Some(sheet)))
     }
+}
+
+/// The first two messages of one partition that have the same id and different payloads.
+fn first_conflict(messages: &[Message]) -> Option<(usize, usize)> {
+    let mut first = HashMap::new();
+    messages.iter().enumerate().filter(|(_, it)| !it.id.is_empty()).find_map(|(index, message)| {
+        let earlier = *first.entry((&message.partition, &message.id)).or_insert(index);
+        (earlier < index && !is_same_json(&messages[earlier].payload, &message.payload))
+            .then_some((earlier, index))
+    })
 }
 
 /// Splits text into JSON documents without reformatting them.

@@ -249,6 +249,42 @@ fn apply(client: &Client, operations: Value) -> Result<Value, Failure> {
     client.change(Method::POST, &Route::api(&["timers"]), json!({"operations": operations}))
 }
 
+/// The start of the keys of the delayed pushes with a transaction id. The daemon appends the partition.
+fn delayed_prefix(id: &str) -> String {
+    format!("push:{}:", id.replace('%', "%25").replace(':', "%3A"))
+}
+
+/// Visits the timers of a queue whose keys start with a prefix.
+pub(super) fn each(
+    session: &Session,
+    queue: &str,
+    prefix: &str,
+    mut visit: impl FnMut(Value),
+) -> Result<(), Failure> {
+    let route = Route::api(&["timers", queue]).optional("prefix", &Some(prefix).filter(|it| !it.is_empty()));
+    record::pages(session, route, PAGE_ROWS)
+        .walk(|timer| {
+            visit(timer.fields);
+            Ok(true)
+        })
+        .map(drop)
+}
+
+/// The delayed pushes with a transaction id, in one queue or in all that have timers.
+pub(super) fn delayed(session: &Session, queue: Option<&str>, id: &str) -> Result<Vec<Value>, Failure> {
+    let (mut queues, mut found) = (Vec::from_iter(queue.map(str::to_owned)), Vec::new());
+    if queue.is_none() {
+        record::pages(session, Route::api(&["resources", "timers"]), PAGE_ROWS).walk(|row| {
+            queues.push(text(&row.fields["queue"]).to_owned());
+            Ok(true)
+        })?;
+    }
+    for queue in queues {
+        each(session, &queue, &delayed_prefix(id), |timer| found.push(timer))?;
+    }
+    Ok(found)
+}
+
 /// Cancels a delayed push.
 fn withdraw(
     session: &Session,
@@ -260,8 +296,7 @@ fn withdraw(
     let message = format!("delayed message {id:?} of queue {queue:?}");
     let missing =
         || Failure::NotFound(format!("there is no {message}; it may have fired. See `combctl timers list`"));
-    // The daemon derives the timer's key from the id and the partition.
-    let prefix = format!("push:{}:", id.replace('%', "%25").replace(':', "%3A"));
+    let prefix = delayed_prefix(id);
     let (mut pending, responding) =
         (Vec::new(), Session { client: session.client.skipping(), output: session.output });
     record::pages(&responding, Route::api(&["timers", queue]).with("prefix", prefix), PAGE_ROWS).walk(

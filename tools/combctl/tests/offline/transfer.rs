@@ -167,8 +167,9 @@ async fn a_replay_that_stops_says_behind_which_message_it_goes_on() {
     let replay = ["replay", &from.queue, "--to", &url, "--batch", "3"];
     let stopped = ctl_beside(&old.data(), &replay).await;
     server.join().unwrap();
-    assert!(stopped.status == 2 && stopped.error.contains("--after \"one:2\""), "{stopped:?}");
-    let rest = ctl_still(&old.data(), &["export", &from.queue, "--after", "one:2"]);
+    assert!(stopped.status == 2 && stopped.error.contains("--after \"one:2@"), "{stopped:?}");
+    let place = stopped.error.rsplit('"').nth(1).unwrap();
+    let rest = ctl_still(&old.data(), &["export", &from.queue, "--after", place]);
     assert_eq!(ids(&rest), ["one-3", "two-0", "two-1", "two-2", "two-3"]);
 }
 

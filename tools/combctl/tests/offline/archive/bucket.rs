@@ -128,3 +128,14 @@ async fn an_expiry_does_not_list_the_log_that_it_keeps() {
     health_when(&lane, |_| !bucket.state().objects.contains_key(&first)).await;
     assert!(bucket.count("LIST log/") < 50, "{:?}", bucket.state().requests);
 }
+
+#[tokio::test]
+async fn erasure_promises_no_date_for_a_bucket_that_keeps_versions() {
+    let (archive, bucket) = Archive::in_bucket(&[]);
+    bucket.state().is_versioned = true;
+    let (_daemon, lane) = archive.start().await;
+    lane.push(&["a"]).await;
+    archived(&lane).await;
+    let said = crate::live::Cli::of(&lane).text("compact --erase");
+    assert!(said.contains("keeps versions") && !said.contains("The archive keeps it until"), "{said}");
+}

@@ -31,6 +31,7 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, Vec<u8>>,
     /// Each as `PUT key`, `GET key`, `HEAD key`, `LIST prefix` or `DELETE first-key`.
     pub(super) requests: Vec<String>,
+    pub(super) is_versioned: bool,
     fault: Option<Fault>,
 }
 
@@ -97,6 +98,9 @@ impl Bucket {
             Reply::Whole(status, body) => (status, body.len() as u64, body),
             Reply::Stalled(length) => (200, length, vec![0]),
         };
+        if self.state().is_versioned {
+            extra += "x-amz-version-id: v1\r\n";
+        }
         let head = format!(
             "HTTP/1.1 {status} -\r\nContent-Length: {length}\r\n{extra}ETag: \"1\"\r\nConnection: close\r\n\r\n"
         );

@@ -121,3 +121,83 @@ fn requests_that_are_too_large_are_split() {
         }
     }
 }
+
+#[test]
+fn a_copy_does_not_resume_in_a_partition_that_was_created_again() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "resumed");
+    let (cli, data) = (Cli::of(&lane), lane.api.daemon.data());
+    for partition in ["a", "b", "c"] {
+        cli.text(&format!("push Q 1 -p {partition}"));
+    }
+    let (file, all) = (data.with_file_name("resumed.ndjson"), cli.text("export Q"));
+    let resume = |status| {
+        [format!("--url {}", cli.url), format!("--data {}", data.display())].map(|source| {
+            std::fs::write(&file, format!("{}\n", all.lines().next().unwrap())).unwrap();
+            let said = cli.feed(&format!("export Q --resume -o {} {source}", file.display()), "", status);
+            (said.error.contains("cannot resume"), std::fs::read_to_string(&file).unwrap() == all)
+        })
+    };
+    assert_eq!(resume(0), [(false, true); 2]);
+    cli.text("queues delete-partition Q a --yes");
+    cli.text("push Q 2 -p a");
+    assert_eq!(resume(2), [(true, false); 2]);
+    let replay = format!("--data {} replay Q --into other --to {} --after a:0@1", data.display(), cli.url);
+    cli.fails(&replay, 2, "cannot resume");
+}
+
+#[test]
+fn an_import_of_deleted_messages_names_the_way_to_store_them() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "undone");
+    let cli = Cli::of(&lane);
+    cli.feed("push Q -p p --id-field id", "{\"id\":1}\n{\"id\":2}", 0);
+    let (lines, import) = (cli.text("export Q"), format!("import - --json --url {}", cli.url));
+    cli.text("queues delete-partition Q p --yes");
+    let said = cli.feed(&import, &lines, 1);
+    assert_eq!(said.json(), json!({"stored": 0, "duplicates": 0, "conflicts": 2}));
+    assert!(said.error.contains("dedupWindowSeconds"), "{said:?}");
+    cli.text("queues configure Q dedupWindowSeconds=0");
+    assert_eq!(cli.feed(&import, &lines, 0).json()["stored"], 2);
+}
+
+#[test]
+fn a_file_whose_ids_repeat_with_other_contents_is_not_pushed() {
+    let cli = Cli::of(&Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "repeats"));
+    let said = cli.feed("push Q --csv --id-field id", "id,total\n7,1\n8,1\n7,1\n8,2\n", 2);
+    assert!(
+        said.error.contains("line 3 and line 5") && said.error.contains("nothing was pushed"),
+        "{said:?}"
+    );
+    cli.feed("push Q --csv --id-field id --partition-field total", "id,total\n7,1\n7,1\n7,2\n", 0);
+}
+
+#[test]
+fn a_copy_counts_what_it_leaves_behind_and_find_names_a_delayed_message() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "behind");
+    let (cli, data) = (Cli::of(&lane), format!("--data {}", lane.api.daemon.data().display()));
+    for line in ["push Q 1", "pop Q -g G --start all --ack", "push Q 2 --id later --delay 1h"] {
+        cli.text(line);
+    }
+    for source in [format!("--url {}", cli.url), data.clone()] {
+        let said = cli.feed(&format!("export Q {source}"), "", 0);
+        assert!(said.error.contains("1 timer") && said.error.contains("1 consumer group"), "{said:?}");
+    }
+    let said = cli.feed(&format!("{data} replay Q --into other --to {}", cli.url), "", 0);
+    assert!(!said.error.contains("1 timer") && said.error.contains("1 consumer group"), "{said:?}");
+    cli.fails("find later", 1, "is delayed until");
+}
+
+#[tokio::test]
+async fn an_export_reads_many_partitions_at_once_and_looking_keeps_none() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "jobs");
+    let (cli, data) = (Cli::of(&lane), lane.api.daemon.data());
+    cli.text("queues configure Q autoPartitions=each");
+    cli.feed("push Q", "1\n".repeat(1200), 0);
+    let exported = cli.text("export Q");
+    assert_eq!((exported.lines().count(), &exported), (1200, &ctl(&data, &["export", &lane.queue]).out));
+    cli.text("peek Q");
+    let is_marked = || ctl(&data, &["dump"]).out.contains("firstOffset");
+    assert!(!is_marked());
+    let entries = json!({"entries": [{"queue": lane.queue, "partition": cli.json("peek Q --limit 1")["partition"], "offset": 0}]});
+    assert_eq!(lane.api.post("/api/v1/fetch", &entries).await.status, 200);
+    assert!(is_marked());
+}
