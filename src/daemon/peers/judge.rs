@@ -62,10 +62,10 @@ pub(super) fn judge(own: &Own<'_>, peer: u8, response: PeerResponse, sightings: 
     }
     let seen = response.caller_position.as_deref().and_then(Position::parse);
     let has_seen_this_run = own.history.is_none_or(|(run, _)| seen.is_some_and(|seen| seen.run == run));
-    if let Some(((_, runs), seen)) = own.history.zip(seen) {
-        if runs.lacks(seen, own.last) || (!has_seen_this_run && sightings.add(seen)) {
-            return Finding::Outdated;
-        }
+    if let Some(((_, runs), seen)) = own.history.zip(seen)
+        && (runs.lacks(seen, own.last) || (!has_seen_this_run && sightings.add(seen)))
+    {
+        return Finding::Outdated;
     }
     match (has_seen_this_run, response.behind) {
         (false, _) => Finding::NotSeen,

@@ -162,6 +162,9 @@ async fn connect(
     built.unwrap_or_else(|error| Err(error.to_string()))
 }
 
+/// The URL that responded and its response, or the cause of the failure.
+type Reply = Result<(String, PeerResponse), String>;
+
 /// When and where to ask one shard.
 #[derive(Default)]
 struct Schedule {
@@ -190,7 +193,7 @@ struct Comparison<'a> {
     client: Option<(Result<reqwest::Client, String>, u64)>,
     /// In the order of `ShardStatus::peers`.
     schedules: Vec<Schedule>,
-    requests: JoinSet<(usize, Result<(String, PeerResponse), String>)>,
+    requests: JoinSet<(usize, Reply)>,
 }
 
 impl<'a> Comparison<'a> {
@@ -285,10 +288,8 @@ impl<'a> Comparison<'a> {
             }
             // It cannot reach that shard, or the response would have shown the same.
             None if is_complete && is_contradicted => {
-                if self
-                    .status
-                    .decide(Verdict::Unconfirmed, |it| matches!(it, Verdict::Checking | Verdict::Current))
-                {
+                let is_unheld = |it: &Verdict| matches!(it, Verdict::Checking | Verdict::Current);
+                if self.status.decide(Verdict::Unconfirmed, is_unheld) {
                     error!(
                         "another shard has seen commits that this daemon lacks, so it is probably an older copy; see `combctl status`"
                     );
@@ -368,7 +369,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns false if the comparison has to begin again.
-    async fn receive(&mut self, index: usize, result: Result<(String, PeerResponse), String>) -> bool {
+    async fn receive(&mut self, index: usize, result: Reply) -> bool {
         let Some(mut peer) = self.status.peers.lock().get(index).cloned() else { return false };
         let Some(&Schedule { asked_us, sightings, .. }) = self.schedules.get(index) else { return false };
         let interval_us = INTERVAL_US.max(self.schedules.len() as u64 * INTERVAL_US / 10);

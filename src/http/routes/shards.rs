@@ -3,6 +3,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use hyper::header::USER_AGENT;
 use serde::Serialize;
 use serde_json::json;
 
@@ -16,6 +17,7 @@ use crate::http::app::profile;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::service::Error;
 use crate::service::configure::changes::ValueChange;
 use crate::service::error::clip;
 use crate::service::json::{Count, Items, Text, envelope, exact_time, parse};
@@ -151,15 +153,27 @@ parameters!(PeerQuery<'a> {
 async fn respond_to_peer(request: &mut Request) -> Reply {
     let query = request.query()?;
     let PeerQuery { deployment, from, to, version, position, seen, stray_since } = PeerQuery::read(&query)?;
-    let [from, to] = [from, to].map(|number| u8::try_from(number?).ok());
     let (Some(deployment), Some(from), Some(to), Some(version)) = (deployment, from, to, version) else {
         return Err(ApiError::bad_request(
             "deployment, version and the shard numbers from and to are required",
         ));
     };
+    let (Ok(from), Ok(to)) = (u8::try_from(from), u8::try_from(to)) else {
+        return Err(Error::conflict("shard_inactive", "no shard has such a number").into());
+    };
+    let is_from_daemon =
+        request.parts.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"combd/"));
     let [position, seen] = [position, seen].map(|text| Position::parse(text?));
-    let asked =
-        PeerRequest { deployment, from, to, version, position, seen, stray_since: stray_since.map(WallTime) };
+    let asked = PeerRequest {
+        deployment,
+        from,
+        to,
+        version,
+        position,
+        seen,
+        stray_since: stray_since.map(WallTime),
+        is_from_daemon,
+    };
     Ok(json_value(&request.app.respond_to_peer(asked).await?))
 }
 

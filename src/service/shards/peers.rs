@@ -34,6 +34,8 @@ pub(crate) struct PeerRequest<'a> {
     pub(crate) seen: Option<Position>,
     /// The sender is no longer that shard, and has writes from after this time.
     pub(crate) stray_since: Option<WallTime>,
+    /// Not a proof, but it keeps a link in a web page or an API explorer from stopping a new daemon.
+    pub(crate) is_from_daemon: bool,
 }
 
 /// What a shard knows of itself, and of the shard that asks.
@@ -62,7 +64,8 @@ impl Service {
     pub(crate) async fn respond_to_peer(&self, request: PeerRequest<'_>) -> Result<PeerResponse, Error> {
         let (state, status) = (self.run(ReadShard).await?, &self.status.shard);
         let (now_us, began_us) = (Clock::system().boot_us(), status.began_empty_us.load(Ordering::Acquire));
-        if state.membership.is_none() && began_us > 0 && (!state.has_queues || now_us < began_us + NEW_US) {
+        let is_new = began_us > 0 && (!state.has_queues || now_us < began_us + NEW_US);
+        if state.membership.is_none() && is_new && request.is_from_daemon {
             let cause = format!(
                 "shard {} of a deployment expects shard {1} at this address, but this daemon has started without data; \
                  {2}check its data directory, or run `combctl shards rejoin URL --replaces {1}` if the data is lost",

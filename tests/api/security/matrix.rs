@@ -13,7 +13,7 @@ const ROLES: [(&str, &[&str]); 5] = [
 ];
 
 /// Listed here so that no route becomes public unnoticed.
-const PUBLIC: [&str; 4] = ["/health", "/metrics", "/auth/", "/openapi.json"];
+const PUBLIC: [&str; 5] = ["/health", "/metrics", "/auth/", "/openapi.json", "/api/v1/shards/peer"];
 
 struct Case {
     request: String,

@@ -189,7 +189,9 @@ async fn every_example_works() {
         let answer = bench.send(&route.example()).await.unwrap();
         // What an example names may not be there; a seek says so with 404.
         let text = String::from_utf8_lossy(&answer.body);
-        let needs_others = text.contains("not_a_cluster") || text.contains("shard_map_rejected");
+        let needs_others = text.contains("not_a_cluster")
+            || text.contains("shard_map_rejected")
+            || text.contains("is not that shard");
         assert!(answer.status < 400 || answer.status == 404 || needs_others, "{route:?}: {answer:?}");
         let known = !String::from_utf8_lossy(&answer.body).contains("no_such_route");
         assert!(known, "{route:?}");

@@ -267,8 +267,14 @@ async fn a_shard_that_cannot_ask_holds_its_work_if_a_peer_has_seen_more() {
 #[tokio::test]
 async fn an_empty_daemon_remembers_that_a_deployment_expects_a_shard_there() {
     let api = daemon();
+    // A browser's request does not count.
+    api.get("/api/v1/shards/peer?deployment=d&from=0&to=1&version=1").await;
     assert_eq!(push(&api, "early").await, 201);
-    api.get("/api/v1/shards/peer?deployment=d&from=1&to=0&version=1").await;
+    let zero = daemon();
+    let own = json!({"id": zero.get("/api/v1/shards").await.json()["id"], "urls": [zero.daemon.url()]});
+    let map =
+        json!({"deployment": "d", "version": 1, "shards": [own, {"id": "b", "urls": [api.daemon.url()]}]});
+    assert_eq!(zero.put("/api/v1/shards", &json!({"shard": 0, "map": map})).await.status, 200);
     let marker = api.daemon.data().with_extension("shard");
     until(async || std::fs::read_to_string(&marker).is_ok_and(|text| text.ends_with('\n'))).await;
     restart(&api).await;
