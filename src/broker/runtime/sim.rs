@@ -20,6 +20,7 @@ use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
 use crate::broker::query::segments::FindSegment;
 use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::shards::membership::ChangeShard;
 use crate::broker::staging::task::STEPPED;
 pub use crate::engine::compression::Compressor;
 use crate::engine::compression::Mode;
@@ -79,6 +80,11 @@ pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, Pa
     handle.run(EndPolls).await.is_ok()
         && handle.run(FindSegment(FileNumber(1))).await.is_ok()
         && handle.run(ShortenLease { lease, last: vec![(partition, Offset(0))] }).await.is_ok()
+}
+
+/// Records the start of a shard and its confirmation by another, as the daemon does. Returns whether both succeed.
+pub async fn confirm_shard(handle: Handle) -> bool {
+    handle.run(ChangeShard::Begin).await.is_ok() && handle.run(ChangeShard::Confirmed).await.is_ok()
 }
 
 /// Reports a start on a copy of the data directory, as the daemon does. `Some` once that is durable.

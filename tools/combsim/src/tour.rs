@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use comb::auth::Signer;
-use comb::broker::sim::{run_internal_tasks, take_stepped_tasks};
+use comb::broker::sim::{confirm_shard, run_internal_tasks, take_stepped_tasks};
 use comb::config::{Settings, Startup};
 use comb::io::sim::Crash;
 use serde_json::{Value, json};
@@ -123,6 +123,9 @@ impl Tour {
             .trim_start_matches("WORKER ")
             .split_once(' ')
             .unwrap_or_default();
+        if (method, path) == ("INTERNAL", "SHARD") {
+            return Ok(self.server.call(confirm_shard));
+        }
         if method == "INTERNAL" {
             let lease = u128::from_str_radix(&path.replace('-', ""), 16).map_err(unexpected)?;
             let claim =
