@@ -49,9 +49,10 @@ impl Client {
     ) -> Probes {
         let ((running, ended), mut client) = (mpsc::channel(), self.alone());
         client.timeout = Duration::from_secs(86_400);
-        for url in urls.cloned() {
-            let Ok(pool) = self.pool_for(known, &url) else { continue };
-            let (client, known, running) = (client.clone(), Arc::clone(known), running.clone());
+        for url in urls {
+            let Ok(pool) = self.pool_for(known, url) else { continue };
+            let (url, client, known, running) =
+                (url.clone(), client.clone(), Arc::clone(known), running.clone());
             lock(&known).silent.insert(url.clone());
             std::thread::spawn(move || {
                 let _ = client.exchange(

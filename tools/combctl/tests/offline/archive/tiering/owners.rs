@@ -76,6 +76,7 @@ async fn a_clone_with_its_own_archive_leaves_the_holds_of_its_original() {
         });
         let (held, path) = (source.objects("holds"), if is_image { path } else { copy(&path).keep() });
         let clone = lane_on(Daemon::start_on(&path, &own.flags()), &lane);
+        archived(&clone).await;
         eventually(async || (!copy_of(&own, 3).is_empty()).then_some(())).await;
         eventually(async || (metric(&clone, "queen_tiering_foreign_segments").await == 0.0).then_some(()))
             .await;
