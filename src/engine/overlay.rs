@@ -135,7 +135,7 @@ impl View {
             Arc::new(Shared { horizon, nodes, scratch: OnceLock::new(), scratch_bytes: AtomicU64::new(0) });
         let view = View { disk: OsFs::buffered(), shared };
         for (path, frames) in view.shared.horizon.patches.iter().filter(|(path, _)| view.is_there(path)) {
-            // Whoever reads the file gets the error.
+            // A later attempt to open the file reports the error.
             let Ok(node) = view.touch(path) else { continue };
             let end = view.shared.horizon.ends.get(path).copied().unwrap_or(u64::MAX);
             for (position, frame) in frames.iter().filter(|(position, _)| *position < end) {
