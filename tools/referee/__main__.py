@@ -33,7 +33,7 @@ def main():
     arguments = parse()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
     if missing := undocumented(services.ROOT):
-        print(f"docs/PROTOCOL.md has no row for: {', '.join(missing)}", file=sys.stderr)
+        print(f"tools/referee/DIFFERENCES.md has no row for: {', '.join(missing)}", file=sys.stderr)
         return 2
     try:
         with services.both(arguments.keep_logs, arguments.combd, arguments.queen) as brokers:

@@ -1,6 +1,6 @@
 """Differences that are known and meant.
 
-Each names its row in the table "Coming from the first generation" of docs/PROTOCOL.md, which tells users the same.
+Each names its row in the table of DIFFERENCES.md, which tells users the same.
 Patterns are regular expressions over the whole route, place and value; a value is JSON or the word absent.
 """
 
@@ -10,14 +10,13 @@ import re
 from dataclasses import dataclass
 from typing import Callable
 
-SECTION = "## Coming from the first generation"
+DOCUMENT = "tools/referee/DIFFERENCES.md"
 
 
 def undocumented(root):
     """Rows that are named here and not in the document."""
-    page = (root / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")
-    section = page.partition(SECTION)[2].partition("\n## ")[0]
-    return sorted({known.row for known in EXPLAINED if f"| {known.row} |" not in section})
+    page = (root / DOCUMENT).read_text(encoding="utf-8")
+    return sorted({known.row for known in EXPLAINED if f"| {known.row} |" not in page})
 
 
 @dataclass(frozen=True)
