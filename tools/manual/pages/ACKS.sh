@@ -1,0 +1,2 @@
+start --data data
+block acknowledge-a-batch
