@@ -1,0 +1,3 @@
+start --data data
+block transactions
+block positions
