@@ -1,0 +1,4 @@
+start --data data
+block policies-and-quotas
+expect storedBytes
+block previews
