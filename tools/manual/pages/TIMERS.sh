@@ -1,0 +1,4 @@
+start --data data
+block delayed-pushes
+block replace-a-timer
+expect '"rows":.*session-9'
