@@ -1,0 +1,3 @@
+start --data data
+block schedules
+inline 'combctl schedules show reports nightly'
