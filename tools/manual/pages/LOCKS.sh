@@ -1,0 +1,2 @@
+start --data data
+block locks-and-semaphores
