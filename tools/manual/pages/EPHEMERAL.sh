@@ -1,0 +1,4 @@
+start --data data
+block ephemeral-queues
+block options
+expect dropOldest
