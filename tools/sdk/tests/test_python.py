@@ -41,7 +41,7 @@ async def test_a_client_works_on_one_event_loop_after_another(shop: Shop) -> Non
 
 
 async def test_the_first_example_of_the_manual_works_on_a_fresh_daemon(shop: Shop) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "libraries" / "WORKERS.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "libraries" / "EFFECTS.md").read_text()
     (shop.directory / "main.py").write_text(manual.split("```python")[1].split("```")[0])
     (shop.directory / "provider.py").write_text(PROVIDER)
     (shop.directory / "database.py").write_text("async def mark_paid(*row):\n    print('paid', *row, flush=True)")

@@ -1,0 +1,3 @@
+omit install 1 "it installs packages"
+start --data data
+block retries
