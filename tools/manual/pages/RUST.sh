@@ -1,0 +1,1 @@
+omit start-a-project 1 "it builds a crate"
