@@ -1,0 +1,2 @@
+start --data data
+block defaults-that-surprise
