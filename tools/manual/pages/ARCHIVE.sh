@@ -1,0 +1,2 @@
+block archive-every-commit
+expect '"state": "(snapshotting|ok)"'
