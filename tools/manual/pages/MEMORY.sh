@@ -1,0 +1,2 @@
+block memory
+expect 'memory limit'
