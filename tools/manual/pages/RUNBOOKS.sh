@@ -29,7 +29,9 @@ holds orders-recovered "2 0"
 block an-archive-object-is-lost 3
 test ! -s skip.sh
 
-inline 'combctl groups lag billing --queue orders'
+block a-partition-is-stuck
+expect '^orders +eu|^eu '
+inline 'combctl groups controls'
 settle orders billing dlq
 inline 'combctl dlq list orders'
 inline 'combctl dlq replay orders --scope group'
