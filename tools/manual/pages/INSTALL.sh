@@ -10,11 +10,8 @@ inline 'sudo -u comb combctl --data /var/lib/comb/data verify'
 
 replace 'chgrp comb' "chgrp $(id -g)"
 block first-secure-setup 1
-# Unlike the stand-in, systemctl returns only after recovery.
-replace 'combctl status' 'combctl status --wait 1m'
-block first-secure-setup 2
-block first-secure-setup 3
-COMB_TOKEN="$(cat "$HOME/output")"
-combctl push orders.eu 1
-run 'combctl push payments 1 || echo "status $?"'
+inline 'systemctl restart comb'
+export COMB_URL="https://localhost:$COMB_PORT" COMB_CA_CERT=cert.pem
+COMB_TOKEN="$(combctl token --secret-file token.secret --subject operator --role admin)" ready
+run 'combctl push orders 1 || echo "status $?"'
 expect '^status 4$'
