@@ -22,6 +22,7 @@ export const links = {
   messages: (filter: Params) => withQuery("/messages", filter),
   find: (filter: Params) => withQuery("/find", filter),
   timers: (queue?: string) => withQuery("/timers", { queue }),
+  schedules: (filter: Params) => withQuery("/schedules", filter),
   keys: (namespace?: string) => withQuery("/kv", { namespace }),
   deadLetters: (filter: Params) => withQuery("/dlq", filter),
   runbook: (reference: string) => `/runbooks/${encodeURIComponent(reference.split("#")[1] ?? "")}`,

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { startTrial } from "./daemon.js";
+import { assertFits } from "./screens.js";
 import { confirm, page, see, signIn } from "./user.js";
 
 const row = (text = "") => page.getByRole("row").filter({ hasText: text });
@@ -23,6 +24,7 @@ test("the cluster page transfers leadership, and shows a lost member and a lost 
   await row(third.address)
     .filter({ hasText: /Ready.*B\d+\.\d+\.\d+/s })
     .waitFor();
+  await assertFits(page, "cluster members");
 
   await row(third.address).getByRole("button", { name: "Make leader" }).click();
   await confirm("Transfer", "is now the leader");

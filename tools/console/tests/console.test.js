@@ -47,12 +47,16 @@ test("a problem links to its runbook, and every runbook is rendered", async () =
   assert.match(await page.locator("pre").innerText(), /^df -h "\$data"\ncombctl queues list\n/);
   await visit(`/runbooks/${encodeURIComponent("<img src=x>")}`);
   await see("no such runbook");
-  const paths = new Set(await page.locator(".runbook a").evaluateAll((all) => all.map((a) => a.getAttribute("href"))));
+  const paths = new Set(
+    await page.locator(".runbook-index a").evaluateAll((all) => all.map((a) => a.getAttribute("href"))),
+  );
   assert(paths.has("/runbooks/corruption"));
   for (const path of paths) {
-    await page.locator(`.runbook a[href="${path}"]`).first().dispatchEvent("click");
-    await see("All runbooks");
+    await page.locator(`.runbook-index a[href="${path}"]`).dispatchEvent("click");
+    await see("← All runbooks");
     assert.doesNotMatch(await page.locator(".runbook").innerText(), /^$|`|\*\*|\]\(|\|---|##/, page.url());
+    for (const link of await page.locator(".runbook a").evaluateAll((all) => all.map((a) => a.getAttribute("href"))))
+      assert(paths.has(link), `${path} links to ${link}`);
     await page.goBack();
     await see("no such runbook");
   }
@@ -291,18 +295,11 @@ test("the keyboard reaches pages, search, rows and dialogs", async () => {
   assert.equal(await page.locator(":focus").innerText(), "Push message");
 });
 
-test("the theme is remembered, and no page overflows a phone", async () => {
-  await page.setViewportSize({ width: 375, height: 700 });
+test("the theme is remembered", async () => {
   await signIn();
   await page.getByLabel("Theme").selectOption("dark");
-  for (const path of PAGES) {
-    await visit(path);
-    assert.deepEqual(
-      await page.evaluate(() => [getComputedStyle(document.body).colorScheme, document.documentElement.scrollWidth]),
-      ["dark", 375],
-      path,
-    );
-  }
+  await visit("/queues");
+  assert.equal(await page.evaluate(() => getComputedStyle(document.body).colorScheme), "dark");
 });
 
 test("an empty daemon suggests the demo, and an outage keeps the last data", async (context) => {

@@ -1,7 +1,9 @@
-// Diagnosis, controls, search, policies and the options form, beyond what the incidents use.
+// Diagnosis, controls, search, paging, policies and the options form, beyond what the incidents use.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
+import { loaded } from "./browser.js";
+import { startDaemon } from "./daemon.js";
 import { click, confirm, daemon, dialog, field, follow, page, pop, row, see, signIn, visit } from "./user.js";
 
 const push = (queue = "", transactionId = "", partition = "p") =>
@@ -128,4 +130,51 @@ test("a policy is reviewed and saved, and its team sees the quota but cannot cha
   await see("retentionSeconds: 7d");
   await click("Delete");
   await confirm("Delete", "No policies");
+});
+
+const pager = () => page.locator(".card footer a").allTextContents();
+
+test("a list offers a next page only if that has rows", async () => {
+  const pushMany = (queue = "", count = 0, payload = "match") =>
+    daemon.call("push", { items: Array.from({ length: count }, () => ({ queue, payload: { kind: payload } })) });
+  await push("single", "a");
+  await signIn("/messages?queue=single");
+  assert.deepEqual(await pager(), []);
+
+  // In the ledger and in the queue, a full page of matches is followed by something that does not match.
+  for (const queue of ["exact", "later"])
+    await daemon.call(`contracts/${queue}/billing`, { requiredEffect: "a" }, "PUT");
+  await pushMany("exact", 50);
+  await pushMany("later", 1);
+  for (const queue of ["exact", "later"]) await pop(queue, "billing", "batch=50&reserve=true");
+  await pushMany("mixed", 50);
+  await pushMany("mixed", 1, "other");
+  const search = "/find?by=payload&queue=mixed&pointer=/kind&value=match";
+  const rows = () => page.locator("tbody tr, article").count();
+  for (const path of ["/messages?queue=exact", "/operations?view=open&queue=exact", search]) {
+    await visit(path);
+    assert.deepEqual([await rows(), await pager()], [50, []], path);
+  }
+
+  await daemon.call("push", { items: [{ queue: "exact", partition: "next", payload: 1 }] });
+  await pop("exact", "billing", "batch=1&reserve=true");
+  await pushMany("mixed", 1);
+  for (const path of ["/messages?queue=exact", "/operations?view=open&queue=exact", search]) {
+    await visit(path);
+    await follow("Next");
+    await loaded(page);
+    assert.equal(await rows(), 1, path);
+    assert.match((await pager()).join(), /^(Previous|First page)$/, path);
+  }
+});
+
+test("a page of messages that large payloads cut short offers the rest", async (context) => {
+  const own = await startDaemon({ authenticated: false, settings: ["--limits-page-bytes=64KiB"] });
+  context.after(() => own.stop());
+  for (const partition of ["a", "b"])
+    await own.call("push", { items: [{ queue: "scans", partition, payload: "x".repeat(50_000) }] });
+  await page.goto(`${own.url}/messages?queue=scans`);
+  await follow("Next");
+  await see("2–2");
+  assert.deepEqual(await pager(), ["Previous"]);
 });

@@ -60,7 +60,14 @@ export async function startDaemon({ authenticated = true, disk = "", settings = 
   }
 
   /** @param {string[]} claims */
-  const token = (...claims) => combctl(["token", "--secret-file", secret, "--subject", "alice", ...claims]);
+  const token = (...claims) =>
+    combctl([
+      "token",
+      "--secret-file",
+      secret,
+      ...(claims.includes("--subject") ? [] : ["--subject", "alice"]),
+      ...claims,
+    ]);
   const admin = token("--role", "admin", "--reconcile");
   return {
     url,
@@ -68,15 +75,15 @@ export async function startDaemon({ authenticated = true, disk = "", settings = 
     admin,
     demo: () => combctl(["demo", "--url", url, "--token", admin, "--seconds", "0"]),
     /**
-     * Sends a GET, or by default a POST if there is a body, and returns the response's text.
+     * Sends a GET, or by default a POST if there is a body, and returns the response's text. A string is sent as it is.
      * @param {string} path
-     * @param {object} [body]
+     * @param {object | string} [body]
      */
     async call(path, body, method = body ? "POST" : "GET") {
       const response = await fetch(new URL(path, `${url}/api/v1/`), {
         method,
         headers: { authorization: `Bearer ${admin}` },
-        body: JSON.stringify(body),
+        body: typeof body === "string" ? body : JSON.stringify(body),
       });
       const text = await response.text();
       assert(response.ok, `${path}: status ${response.status}: ${text}`);

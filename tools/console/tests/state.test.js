@@ -3,36 +3,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { loaded } from "./browser.js";
 import { eventually } from "./daemon.js";
+import { acquire, batch, createStream, put, schedule } from "./records.js";
 import { click, confirm, daemon, dialog, field, follow, page, pop, row, see, signIn, visit } from "./user.js";
 
 const firstColumn = () => page.locator("td:first-child").allTextContents();
 const shownJson = async () => (await field("Payload").innerText()).replace(/\s/g, "");
 
-/** @param {string} route @param {object[]} operations */
-const batch = (route, ...operations) => daemon.call(route, { operations });
-const put = (ns = "", key = "", value = key) => ({ op: "put", ns, key, value, forever: true });
-const acquire = (name = "", owner = "") => ({ op: "acquire", name, owner, ttlSeconds: 3600 });
 const tokenOf = (response = "") => Number(/"token":(\d+)/.exec(response)?.[1]);
-
-function schedule(queue = "", timerKey = "", json = JSON.stringify(timerKey)) {
-  const payload = Buffer.from(json).toString("base64");
-  return { op: "schedule", queue, timerKey, txn: timerKey, delayMs: 3_600_000, payload };
-}
-
-/** Registers a stream on a queue and a partition of the same name, with a state entry for each key. */
-async function createStream(name = "", keys = [name]) {
-  await daemon.call("push", { items: [{ queue: name, partition: name, payload: 1 }] });
-  const [message] = await pop(name, "worker", "batch=1");
-  const registered = await daemon.call("/streams/v1/queries", { name, source_queue: name, config_hash: "h1" });
-  const cycle = await daemon.call("/streams/v1/cycle", {
-    query_id: /"query_id":"(.*?)"/.exec(registered)?.[1],
-    partition_id: message?.partitionId,
-    consumer_group: "worker",
-    state_ops: keys.map((key) => ({ type: "upsert", key, value: key })),
-    ack: { transactionId: message?.transactionId, leaseId: message?.leaseId, status: "completed", count: 1 },
-  });
-  assert.match(cycle, /"success":true/);
-}
 
 test("a key is created, edited and deleted without overwriting a concurrent write", async () => {
   const value = '{"id":123456789012345678901234567890,"price":1.10}';
@@ -140,6 +117,37 @@ test("a schedule is run, paused and resumed, within the token's role and scope",
   assert.equal(await page.locator("td button, main img").count(), 0);
 });
 
+test("a schedule shows its exact payload, description and warnings, and is deleted", async () => {
+  const path = "schedules/eu%2Freports/nightly";
+  const payload = '{"account":9007199254740993,"price":1.10}';
+  await daemon.call(path, `{"cron":"30 2 1 1 *","headers":{"tenant":"acme"},"payload":${payload}}`, "PUT");
+  await signIn("/schedules?queue=eu/reports");
+  await follow("nightly");
+  await page.reload();
+  assert.equal(await shownJson(), payload);
+  assert.deepEqual(JSON.parse(await field("Headers").innerText()), { tenant: "acme" });
+  const nextRuns = await dialog().locator("dd p time").allTextContents();
+  assert.equal(new Set(nextRuns).size, 3, `only the year tells these apart: ${nextRuns.join()}`);
+
+  const stored = /** @type {unknown} */ (JSON.parse(await daemon.call(path)));
+  const described = {
+    .../** @type {object} */ (stored),
+    description: "at <b>02:30</b>",
+    warnings: ["it is <i>odd</i>"],
+  };
+  await page.route(`**/${path}`, (route) => route.fulfill({ json: described }), { times: 1 });
+  await page.reload();
+  await dialog().getByText("at <b>02:30</b>").waitFor();
+  await dialog().getByText("It is <i>odd</i>.").waitFor();
+
+  await click("Delete schedule");
+  await confirm("Delete", "Deleted schedule nightly.");
+  await see("No schedules found");
+  await assert.rejects(daemon.call(path), /schedule_not_found/);
+  await page.goBack();
+  await see("Schedule not found");
+});
+
 test("a blocked schedule shows why, and deleting its queue removes it", async () => {
   await daemon.call("configure", { queue: "full", options: { maxBacklog: { messages: 1 } } });
   await daemon.call("push", { items: [{ queue: "full", payload: 1 }] });
@@ -155,7 +163,7 @@ test("a blocked schedule shows why, and deleting its queue removes it", async ()
   await confirm("Save", "Saved autoPartitions.");
   assert.match(await daemon.call("resources/queues/full"), /"autoPartitions":"each"/);
   await click("Delete queue");
-  await see("removes its schedules");
+  await see("It also deletes 1 schedule: tick.");
   await dialog().getByRole("textbox").fill("full");
   await confirm("Delete", "Deleted queue full.");
   await visit("/schedules?queue=full");
@@ -249,6 +257,9 @@ test("a scoped token lists only the state of its queues", async () => {
 test("a partition is deleted after a preview", async () => {
   const items = ["ann/1", "ann/1", "bo"].map((partition) => ({ queue: "people", partition, payload: 1 }));
   await daemon.call("push", { items });
+  await batch("timers", { ...schedule("people", "reminder"), partition: "ann/1" });
+  for (const [name, partition] of Object.entries({ birthday: "ann/1", invoice: "ann/1", other: "bo" }))
+    await daemon.call(`schedules/people/${name}`, { cron: "0 0 1 1 *", partition }, "PUT");
   await signIn("/queues");
   await follow("people");
   await click("Delete partition");
@@ -256,6 +267,10 @@ test("a partition is deleted after a preview", async () => {
   await confirm("Preview", "no partition with this name");
   await field("Partition").fill("ann/1");
   await confirm("Preview", "deletes 2 messages");
+  assert.match(
+    await dialog().getByRole("note").innerText(),
+    /, 1 timer and 0 traces\.\s+It also deletes 2 schedules: birthday, invoice\.$/,
+  );
   await confirm("Delete", "Deleted partition ann/1");
   assert.equal((await pop("people", "worker", "batch=9&partitions=9")).length, 1);
 });

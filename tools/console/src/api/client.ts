@@ -63,7 +63,7 @@ function rejection(status: number, text: string): ApiError {
   }
 }
 
-async function request(url: string, init: RequestInit, isChange = false): Promise<string> {
+async function request(url: string, init: RequestInit, isChange = false) {
   const bearer = token.get();
   const headers = { "content-type": "application/json", ...(bearer && { authorization: `Bearer ${bearer}` }) };
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(init.signal ? [init.signal] : [])]);
@@ -78,52 +78,60 @@ async function request(url: string, init: RequestInit, isChange = false): Promis
     throw new ApiError(`The daemon did not respond. ${advice}`);
   }
   // The health check explains a 503 in its normal format.
-  if (response.ok || (url === "/health" && text.includes('"phase"'))) return text;
+  if (response.ok || (url === "/health" && text.includes('"phase"'))) return { text, headers: response.headers };
   const error = rejection(response.status, text);
   if (response.status === 401 && bearer === token.get())
     dispatchEvent(new CustomEvent("unauthorized", { detail: bearer ? error.message : "" }));
   throw error;
 }
 
-export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await request(url, { signal })) as T;
+export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await getText(url, signal)) as T;
 
-export const getText = (url: string, signal: AbortSignal) => request(url, { signal });
+export const getText = async (url: string, signal?: AbortSignal) => (await request(url, { signal })).text;
 
 /** A POST that changes nothing. */
 export const query = async <T>(url: string, body: object, signal: AbortSignal) =>
-  JSON.parse(await request(url, { method: "POST", body: JSON.stringify(body), signal })) as T;
+  JSON.parse((await request(url, { method: "POST", body: JSON.stringify(body), signal })).text) as T;
 
 /** Sends a change. A string body is sent as it is. */
 export async function send<T>(method: "POST" | "PUT" | "DELETE", url: string, body?: object | string): Promise<T> {
-  return JSON.parse(
-    await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) }, true),
-  ) as T;
+  const { text } = await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) }, true);
+  return JSON.parse(text) as T;
+}
+
+/** Returns a function that finds the text of a value in a JSON document. Parsing the value would round large numbers. */
+export function sourcesOf(json: string) {
+  const tree = parseTree(json) as Node;
+  return (...path: (string | number)[]) => {
+    const node = findNodeAtLocation(tree, path);
+    return node ? json.slice(node.offset, node.offset + node.length) : null;
+  };
 }
 
 /** Reads a page of a keyed list, with a POST if there is a body. A row's `value` is also returned as text, in `source`. */
 export async function getRows<Row>(url: string, field: string, signal: AbortSignal, body?: object) {
-  const text = await request(url, { signal, ...(body && { method: "POST", body: JSON.stringify(body) }) });
+  const { text } = await request(url, { signal, ...(body && { method: "POST", body: JSON.stringify(body) }) });
   const page = JSON.parse(text) as Record<string, unknown>;
-  const tree = parseTree(text) as Node;
-  const rows = (page[field] as Row[]).map((row, index): Row => {
-    const node = findNodeAtLocation(tree, [field, index, "value"]);
-    return node ? { ...row, source: text.slice(node.offset, node.offset + node.length) } : row;
-  });
+  const sourceAt = sourcesOf(text);
+  const rows = (page[field] as Row[]).map((row, index): Row => ({ ...row, source: sourceAt(field, index, "value") }));
   return { rows, next: (page.nextAfter ?? page.next) as string | null | undefined };
 }
 
-/** Reads a message or a list of them, and adds each payload's text as `source`: parsing it would round large numbers. */
+/**
+ * Reads a message or a list of them, and adds each payload's text as `source`. `truncated` is true if large payloads
+ * ended the list before its limit.
+ */
 export async function getMessages<T>(url: string, signal: AbortSignal): Promise<T> {
   interface Row {
     source: string | null;
     payloadAvailable?: boolean;
   }
-  const text = await request(url, { signal });
+  const { text, headers } = await request(url, { signal });
   const body = JSON.parse(text) as Row & { messages?: Row[] };
-  const tree = parseTree(text) as Node;
+  const sourceAt = sourcesOf(text);
   (body.messages ?? [body]).forEach((row, index) => {
-    const node = findNodeAtLocation(tree, body.messages ? ["messages", index, "data"] : ["data"]);
-    row.source = node && row.payloadAvailable !== false ? text.slice(node.offset, node.offset + node.length) : null;
+    const source = body.messages ? sourceAt("messages", index, "data") : sourceAt("data");
+    row.source = row.payloadAvailable === false ? null : source;
   });
-  return body as T;
+  return { ...body, truncated: headers.has("x-comb-truncated") } as T;
 }

@@ -286,6 +286,27 @@ export interface Statement {
   contract?: { contract: Contract } | null;
 }
 
+export interface Schedule {
+  queue: string;
+  name: string;
+  cron: string | null;
+  timezone: string | null;
+  everySeconds: number | null;
+  /** When it runs, in words. An older leader omits this and `warnings`. */
+  description?: string;
+  warnings?: string[];
+  headers: Record<string, string> | null;
+  partition: string | null;
+  catchUp: string;
+  skipIfUnfinished: boolean;
+  paused: boolean;
+  nextRuns: string[];
+  lastRun: { at: string; transactionId: string } | null;
+  skipped: number;
+  lastError: string | null;
+  createdAt: string;
+}
+
 export interface StoredFile {
   name: string;
   bytes: number;

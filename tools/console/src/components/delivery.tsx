@@ -25,7 +25,7 @@ export const Reason = ({ of: { reason, stuck } }: { of: Diagnosis }) => (
 export function Explanation({ of }: { of: Diagnosis }) {
   const { reason, expiredLeases, lastError, nextRetryAt, leaseExpiresAt, leaseHolder: holder, operationId } = of;
   return (
-    <div class="wrap explanation">
+    <div class="explanation">
       {lastError && (
         <p class="clamp" title={visible(lastError)}>
           Last error: <Code value={lastError} />

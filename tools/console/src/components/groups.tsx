@@ -25,7 +25,7 @@ const columns: Column<Group>[] = [
     title: "Group",
     sort: "name",
     cell: (row) => (
-      <span class="wrap">
+      <span>
         <GroupLink queue={row.queue} name={row.name} /> <Flags group={row} /> {row.contract && <Badge>Contract</Badge>}{" "}
         {row.conflating && <Badge>Conflating</Badge>}
       </span>

@@ -1,6 +1,7 @@
 // Lists that the daemon pages by key instead of by offset.
 import type { ComponentChildren } from "preact";
 import { getRows, withQuery, type Params } from "../api/client";
+import { findNextPage, type NextPage } from "../api/paging";
 import { useResource } from "../api/resource";
 import { here, params } from "../router";
 import { Card, Empty, Loaded } from "./layout";
@@ -21,28 +22,38 @@ interface Props<Row> {
   columns: Column<Row>[];
   id: (row: Row) => unknown;
   empty: ComponentChildren;
-  stacked?: boolean;
 }
 
-export function useRows<Row>({ url, field, post, filter }: Source) {
-  return useResource(withQuery(url, filter ?? {}), {
-    load: (query, signal) => getRows<Row>(post ? url : query, field, signal, post ? filter : undefined),
+const read = <Row,>({ url, field, post, filter }: Source, position: Params, signal: AbortSignal) =>
+  post
+    ? getRows<Row>(url, field, signal, { ...filter, ...position })
+    : getRows<Row>(withQuery(url, { ...filter, ...position }), field, signal);
+
+export const useRows = <Row,>(from: Source) =>
+  useResource(JSON.stringify(from), { load: (_, signal) => read<Row>(from, {}, signal) });
+
+async function readPage<Row>(from: Source, after: string | undefined, signal: AbortSignal) {
+  const page = await read<Row>(from, { after, limit: PAGE_ROWS }, signal);
+  const next = await findNextPage(page.next, async (after) => {
+    const { rows, next } = await read(from, { after, limit: 1 }, signal);
+    return { found: rows.length > 0, next };
   });
+  return { rows: page.rows, next };
 }
 
-export function KeyPager({ next }: { next?: string | null }) {
-  const { after } = params();
+export function KeyPager({ next, param = "after" }: { next: NextPage | null; param?: string }) {
+  const after = params()[param];
   if (!after && !next) return null;
   return (
     <footer>
       {after && (
-        <a class="button" href={here({ after: null })} onClick={() => scrollTo(0, 0)}>
+        <a class="button" href={here({ [param]: null })} onClick={() => scrollTo(0, 0)}>
           First page
         </a>
       )}
       {next && (
-        <a class="button" href={here({ after: next })} onClick={() => scrollTo(0, 0)}>
-          Next
+        <a class="button" href={here({ [param]: next.after })} onClick={() => scrollTo(0, 0)}>
+          {next.hasRows ? "Next" : "Continue the search"}
         </a>
       )}
     </footer>
@@ -52,7 +63,7 @@ export function KeyPager({ next }: { next?: string | null }) {
 /** One page of a list. The URL's `after` parameter selects it. */
 export function KeyedList<Row>({ title, from, empty, ...table }: Props<Row>) {
   const { after } = params();
-  const page = useRows<Row>({ ...from, filter: { ...from.filter, after, limit: PAGE_ROWS } });
+  const page = useResource(JSON.stringify([from, after]), { load: (_, signal) => readPage<Row>(from, after, signal) });
   return (
     <Card title={title}>
       <Loaded from={page}>

@@ -36,7 +36,7 @@ export function Copy({ text }: { text: string }) {
 }
 
 export const Preview = ({ source }: { source: string | null }) => (
-  <span class="muted">
+  <span class="muted clamp">
     <Code value={source?.slice(0, 120) ?? "(unreadable)"} />
   </span>
 );
@@ -46,7 +46,7 @@ const indent = (json: string) =>
     ? json.slice(0, MAX_CHARACTERS)
     : applyEdits(json, format(json, undefined, { insertSpaces: true, tabSize: 2 }));
 
-export function Payload({ source, headers }: { source: string | null; headers?: Record<string, string> }) {
+export function Payload({ source, headers }: { source: string | null; headers?: Record<string, string> | null }) {
   const text = useMemo(() => visible(indent(source?.replaceAll("\r", "") ?? "")), [source]);
   if (source === null) return <Notice tone="bad">The payload cannot be read. The daemon's log has the cause.</Notice>;
   return (

@@ -22,6 +22,7 @@ function destination(problem: Problem, seesNode: boolean): [label: string, href:
   if (code.startsWith("operations_")) return ["Reconcile", links.operations({ queue, group })];
   if (code === "dead_letters") return ["Review errors", links.deadLetters({ queue, consumerGroup: group })];
   if (code.startsWith("quota_")) return ["Inspect policies", "/policies"];
+  if (code.startsWith("schedule")) return ["Inspect schedules", links.schedules({ queue })];
   if (code === "timers_late") return ["Inspect timers", links.timers(queue)];
   if (queue) return group ? ["Inspect group", links.group(queue, group)] : ["Inspect queue", links.queue(queue)];
   if (!seesNode) return undefined;

@@ -19,17 +19,22 @@ interface Props<Row> {
   /** Keeps the focus with its row when a refresh reorders the table. */
   id: (row: Row) => unknown;
   empty?: ComponentChildren;
-  /** On a phone, shows each row as a list, so that no column is out of view. */
-  stacked?: boolean;
   sort?: string;
 }
 
-export function Table<Row>({ rows, columns, id, empty, stacked, sort }: Props<Row>) {
+/** How much room the columns need. A name with up to two figures fits on a phone. */
+function widthClass(columns: { right?: boolean }[]) {
+  if (columns.length > 4) return "wide";
+  return columns.length > 3 || columns.filter(({ right }) => !right).length > 1 ? "medium" : "narrow";
+}
+
+/** If its card is too narrow for the columns, the style sheet shows each row as a block of labelled values. */
+export function Table<Row>({ rows, columns, id, empty, sort }: Props<Row>) {
   if (!rows.length) return <>{empty}</>;
   const direction = sort === "name" ? "ascending" : "descending";
   return (
-    <div class="scroll">
-      <table class={stacked ? "stacked" : ""}>
+    <div class={`table ${widthClass(columns)}`}>
+      <table>
         <thead>
           <tr>
             {columns.map((column) => (
@@ -67,15 +72,16 @@ export const pageOffset = (param = "offset") => Math.max(0, parseInt(params()[pa
 
 interface PagerProps {
   shown: number;
-  /** Without a total, only an empty page shows that the list has ended: large payloads shorten a page. */
   total?: number;
+  /** Whether rows follow, for a list without a total. */
+  more?: boolean;
   size?: number;
   param?: string;
 }
 
-export function Pager({ shown, total, size = PAGE_ROWS, param = "offset" }: PagerProps) {
+export function Pager({ shown, total, size = PAGE_ROWS, param = "offset", ...known }: PagerProps) {
   const offset = pageOffset(param);
-  const more = total === undefined ? shown > 0 : offset + shown < total;
+  const more = known.more ?? offset + shown < (total ?? 0);
   if (!offset && !more) return null;
   return (
     <footer

@@ -36,6 +36,12 @@ export const toneOf = (state: string) => TONES[state] ?? "plain";
 
 /** Text that a client chose. */
 export const Text = ({ value }: { value?: string | null }) => <bdi>{value ? visible(value) : DASH}</bdi>;
+/** Text of any length in a list, cut after a few lines. */
+export const Excerpt = ({ value }: { value?: string | null }) => (
+  <span class="clamp" title={visible(value ?? "")}>
+    <Text value={value} />
+  </span>
+);
 export const Code = ({ value }: { value?: string | null }) => (
   <code>
     <Text value={value} />
@@ -57,7 +63,7 @@ export const GroupLink = ({ queue, name }: { queue: string; name: string }) =>
 export const CountLink = ({ value, href }: { value: number; href: string }) =>
   value ? <a href={href}>{count(value)}</a> : <>0</>;
 
-const local = new Intl.DateTimeFormat("en", {
+const TIME_FORMAT: Intl.DateTimeFormatOptions = {
   month: "short",
   day: "numeric",
   hour: "2-digit",
@@ -65,14 +71,17 @@ const local = new Intl.DateTimeFormat("en", {
   second: "2-digit",
   hourCycle: "h23",
   timeZoneName: "short",
-});
+};
+const thisYear = new Intl.DateTimeFormat("en", TIME_FORMAT);
+const otherYear = new Intl.DateTimeFormat("en", { ...TIME_FORMAT, year: "numeric" });
 
 /** A time in the viewer's zone. UTC is in the tooltip, and also in the text with `utc`. */
 export function Time({ value, utc }: { value?: string | null; utc?: boolean }) {
   if (!value) return <>{DASH}</>;
+  const time = new Date(value);
   return (
     <time dateTime={value} title={value}>
-      {local.format(new Date(value))}
+      {(time.getFullYear() === new Date().getFullYear() ? thisYear : otherYear).format(time)}
       {utc && <small>{value}</small>}
     </time>
   );

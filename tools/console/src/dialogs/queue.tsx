@@ -1,13 +1,14 @@
 // Changes to a queue: create, configure, push and delete.
 import { useState } from "preact/hooks";
 import { api, get, send } from "../api/client";
-import type { Queue } from "../api/types";
+import { useResource } from "../api/resource";
+import type { Queue, Schedule } from "../api/types";
 import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
 import { Notice } from "../components/layout";
 import { OptionFields } from "../components/options";
-import { Code } from "../components/text";
-import { plural, visible } from "../format";
+import { Code, Text } from "../components/text";
+import { plural, sentence, visible } from "../format";
 import { changedOptions, type OptionValues } from "../options";
 import { links, navigate } from "../router";
 
@@ -112,20 +113,49 @@ export function PushMessage({ queue, partition, source, headers }: Draft) {
   );
 }
 
+const MAX_NAMED_SCHEDULES = 5;
+
+async function schedulesOf(queue: string, signal?: AbortSignal) {
+  const all: Pick<Schedule, "name" | "partition">[] = [];
+  let after: string | null = null;
+  do {
+    const page: { schedules: Schedule[]; nextAfter: string | null } = await get(
+      api(["schedules"], { queue, after, limit: 1000 }),
+      signal,
+    );
+    all.push(...page.schedules.map(({ name, partition }) => ({ name, partition })));
+    after = page.nextAfter;
+  } while (after);
+  return all;
+}
+
+function EndedSchedules({ schedules }: { schedules: { name: string }[] }) {
+  if (!schedules.length) return null;
+  const names = schedules.slice(0, MAX_NAMED_SCHEDULES).map(({ name }) => name);
+  const others = schedules.length - names.length;
+  return (
+    <p>
+      It also deletes {plural(schedules.length, "schedule")}: <Text value={names.join(", ")} />
+      {others > 0 && ` and ${plural(others, "other")}`}.
+    </p>
+  );
+}
+
 export function DeleteQueue({ queue }: { queue: Queue }) {
+  const schedules = useResource(queue.name, { load: schedulesOf, poll: false }).data;
   const run = async ({ name }: Values) => {
     if (name !== visible(queue.name)) throw new Error("The name does not match. Nothing was deleted.");
-    await send("DELETE", api(["resources", "queues", queue.name]));
+    const { warnings = [] } = await send<{ warnings?: string[] }>("DELETE", api(["resources", "queues", queue.name]));
     navigate("/queues");
-    return `Deleted queue ${queue.name}.`;
+    return [`Deleted queue ${queue.name}.`, ...warnings].join(" Warning: ");
   };
   return (
     <Confirm title="Delete queue" verb="Delete" danger run={run}>
       <Notice tone="warn">
         This permanently deletes <Code value={queue.name} /> with{" "}
         {queue.stored === null ? "all its messages" : plural(queue.stored, "message")},{" "}
-        {plural(queue.deadLetters, "dead letter")} and {plural(queue.groups, "consumer group")}, ends its contracts and
-        removes its schedules.
+        {plural(queue.deadLetters, "dead letter")} and {plural(queue.groups, "consumer group")}, and ends its contracts.
+        {schedules ? <EndedSchedules schedules={schedules} /> : <p>It also deletes any schedules of the queue.</p>}
       </Notice>
       <Field label="Type the queue's name to confirm" name="name" required />
     </Confirm>
@@ -137,6 +167,7 @@ interface PartitionContents {
   existed: boolean;
   messages: number;
   deadLetters: number;
+  /** Includes the schedules that name the partition. */
   timers: number;
   traces: number;
   openOperations: number;
@@ -145,7 +176,7 @@ interface PartitionContents {
 }
 
 export function DeletePartition({ queue }: { queue: string }) {
-  const [found, setFound] = useState<PartitionContents>();
+  const [found, setFound] = useState<PartitionContents & { schedules: { name: string }[] }>();
   const run = async ({ partition = "" }: Values) => {
     const path = api(["resources", "queues", queue, "partitions", partition]);
     if (found?.partition === partition) {
@@ -157,13 +188,22 @@ export function DeletePartition({ queue }: { queue: string }) {
     if (contents.openOperations + contents.unprovenMessages) {
       throw new Error("A group with a contract has unfinished work in this partition. Let it finish, or resolve it.");
     }
-    setFound(contents);
+    const schedules = contents.timers ? (await schedulesOf(queue)).filter((it) => it.partition === partition) : [];
+    // The dialog names the schedules, so it leaves out the daemon's warning that they are among the timers.
+    const warnings = contents.warnings?.filter((text) => !schedules.length || !text.includes("schedules"));
+    setFound({ ...contents, timers: Math.max(0, contents.timers - schedules.length), schedules, warnings });
     return null;
   };
   const summary = found && (
     <Notice tone="warn">
       This permanently deletes {plural(found.messages, "message")}, {plural(found.deadLetters, "dead letter")},{" "}
-      {plural(found.timers, "timer")} and {plural(found.traces, "trace")}. {found.warnings?.join(" ")}
+      {plural(found.timers, "timer")} and {plural(found.traces, "trace")}.
+      <EndedSchedules schedules={found.schedules} />
+      {found.warnings?.map((warning) => (
+        <p>
+          <Text value={sentence(warning)} />
+        </p>
+      ))}
     </Notice>
   );
   const verb = found ? "Delete" : "Preview";

@@ -7,7 +7,7 @@ import { AgeField, Field, Filters, QueueField, type Values } from "../components
 import { Bar, Card, Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import { PAGE_ROWS, PagedTable, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Code, GroupLink, Link, QueueLink, Text, Time } from "../components/text";
+import { Code, Excerpt, GroupLink, Link, QueueLink, Text, Time } from "../components/text";
 import { Purge, ReplayMany, ReplayOne } from "../dialogs/dead-letters";
 import { count, groupName } from "../format";
 import { here, links, navigate, params } from "../router";
@@ -29,7 +29,7 @@ export const letterColumns = (href: (selection: Params) => string): Column<DeadL
   },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
   { title: "Group", cell: (row) => <Text value={groupName(row.consumerGroup)} /> },
-  { title: "Error", cell: (row) => <Text value={row.errorMessage.slice(0, 200)} /> },
+  { title: "Error", cell: (row) => <Excerpt value={row.errorMessage.slice(0, 200)} /> },
   { title: "Retries", right: true, cell: (row) => row.retryCount },
   { title: "Failed", right: true, cell: (row) => <Time value={row.failedAt} /> },
 ];
@@ -42,7 +42,7 @@ function ByError({ filter }: { filter: Values }) {
     {
       title: "Error",
       cell: (row) => (
-        <span class="wrap">
+        <span class="clamp">
           <Link
             href={links.deadLetters({
               queue: row.queue,

@@ -117,7 +117,7 @@ function Details({ queue }: { queue: Queue }) {
                 id={(row) => row.partition}
                 empty={<Empty title="No partitions" />}
               />
-              <KeyPager next={nextAfter} />
+              <KeyPager next={nextAfter ? { after: nextAfter, hasRows: true } : null} />
             </Card>
           </div>
         )}

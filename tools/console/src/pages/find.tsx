@@ -1,15 +1,17 @@
 // Finds a message by its transaction id or by a field of its payload, and shows what became of it.
 import { api, getMessages, type Params } from "../api/client";
+import { findNextPage } from "../api/paging";
 import { useResource } from "../api/resource";
 import type { DeadLetter, Message } from "../api/types";
 import { GroupStates } from "../components/delivery";
 import { AgeField, Field, Filters, QueueField } from "../components/forms";
+import { KeyPager } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { Preview } from "../components/payload";
 import { PAGE_ROWS, Table } from "../components/table";
 import { Link, QueueLink, Text, Time } from "../components/text";
 import { plural } from "../format";
-import { here, links, params } from "../router";
+import { links, params } from "../router";
 import { letterColumns } from "./dead-letters";
 import { findOperations, OPERATION_COLUMNS } from "./operations";
 
@@ -47,10 +49,23 @@ function Match({ message }: { message: Message }) {
   );
 }
 
+async function search(query: Params, cursor: string | undefined, signal: AbortSignal) {
+  const read = (position: Params) => getMessages<Matches>(api(["messages"], { ...query, ...position }), signal);
+  const page = await read({ cursor, limit: PAGE_ROWS });
+  const { next } = page.search;
+  // A search that stopped at its own limit is expensive to continue, so that is left to the user.
+  if (next && page.messages.length < PAGE_ROWS) return { ...page, nextPage: { after: next, hasRows: false } };
+  const nextPage = await findNextPage(next, async (cursor) => {
+    const { messages, search } = await read({ cursor, limit: 1 });
+    return { found: messages.length > 0 || search.unreadable > 0, next: search.next };
+  });
+  return { ...page, nextPage };
+}
+
 function Messages({ query }: { query: Params }) {
   const { cursor } = params();
-  const page = useResource<Matches>(api(["messages"], { ...query, cursor, limit: PAGE_ROWS }), {
-    load: getMessages,
+  const page = useResource(JSON.stringify([query, cursor]), {
+    load: (_, signal) => search(query, cursor, signal),
     poll: false,
   });
   const empty = !page.data?.search.complete ? (
@@ -71,7 +86,7 @@ function Messages({ query }: { query: Params }) {
       note={query.pointer && page.data && `searched ${plural(page.data.search.scanned, "message")}`}
     >
       <Loaded from={page}>
-        {({ messages, search }) => (
+        {({ messages, search, nextPage }) => (
           <>
             {search.unreadable > 0 && (
               <Notice tone="warn">
@@ -79,13 +94,7 @@ function Messages({ query }: { query: Params }) {
               </Notice>
             )}
             {messages.length ? messages.map((message) => <Match message={message} />) : empty}
-            {search.next && (
-              <footer>
-                <a class="button" href={here({ cursor: search.next })}>
-                  Continue the search
-                </a>
-              </footer>
-            )}
+            <KeyPager next={nextPage} param="cursor" />
           </>
         )}
       </Loaded>

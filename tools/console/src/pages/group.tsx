@@ -88,7 +88,7 @@ function Named({
     <Card title="Partitions">
       <Loaded from={found}>
         {(diagnosis) => (
-          <Table stacked rows={[{ ...counts, ...diagnosis, partition }]} columns={columns} id={() => partition} />
+          <Table rows={[{ ...counts, ...diagnosis, partition }]} columns={columns} id={() => partition} />
         )}
       </Loaded>
     </Card>
@@ -171,10 +171,6 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
       <Loaded from={resource}>
         {(detail) => (
           <>
-            <ProblemNotices
-              only={(it) => it.queue === queue && it.group === name && (it.severity === "critical" || !!it.partition)}
-            />
-            {status && <Restrictions status={status} />}
             <div class="stats">
               <Stat label="Messages behind" value={count(group?.lag)} note={countAge(detail)} />
               <Stat label="Time behind" value={duration(group?.lagSeconds)} note="oldest unacknowledged message" />
@@ -202,6 +198,10 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
                 href={links.deadLetters({ queue, consumerGroup: name })}
               />
             </div>
+            <ProblemNotices
+              only={(it) => it.queue === queue && it.group === name && (it.severity === "critical" || !!it.partition)}
+            />
+            {status && <Restrictions status={status} />}
             <Filters keep={{ queue, group: name }}>
               <Field label="Partition" name="partition" placeholder="Exact name" />
             </Filters>
@@ -217,7 +217,6 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
                 }
               >
                 <PagedTable
-                  stacked
                   rows={detail.cursors}
                   columns={columns}
                   id={(row) => row.partition}

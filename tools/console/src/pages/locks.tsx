@@ -49,7 +49,7 @@ const COLUMNS: Column<Permit>[] = [
   { title: "Lock", cell: (row) => <Text value={row.name} /> },
   { title: "Slot", right: true, cell: (row) => row.slot },
   { title: "Owner", cell: (row) => <Text value={row.owner} /> },
-  { title: "Fencing token", cell: (row) => <code>{row.token}</code> },
+  { title: "Fencing token", right: true, cell: (row) => <code>{row.token}</code> },
   { title: "Held since", right: true, cell: (row) => <Time value={row.since} /> },
   { title: "Expires", right: true, cell: (row) => <Time value={row.expiresAt} /> },
 ];

@@ -41,8 +41,9 @@ const COLUMNS: Column<Message>[] = [
 
 function Results() {
   const { queue, partition, status, from = new Date(0).toISOString(), to } = params();
-  const url = api(["messages"], { queue, partition, status, from, to, offset: pageOffset(), limit: PAGE_ROWS });
-  const page = useResource<{ messages: Message[] }>(url, { load: getMessages, poll: false });
+  // The route reports no total, so one extra row shows whether there is another page.
+  const url = api(["messages"], { queue, partition, status, from, to, offset: pageOffset(), limit: PAGE_ROWS + 1 });
+  const page = useResource<{ messages: Message[]; truncated: boolean }>(url, { load: getMessages, poll: false });
   const empty = pageOffset() ? (
     <Empty title="No more messages" />
   ) : (
@@ -62,15 +63,15 @@ function Results() {
       }
     >
       <Loaded from={page}>
-        {({ messages }) => (
+        {({ messages, truncated }) => (
           <>
             <Table
-              rows={messages}
+              rows={messages.slice(0, PAGE_ROWS)}
               columns={COLUMNS}
               id={(row) => [row.partitionId, row.transactionId, row.createdAt]}
               empty={empty}
             />
-            <Pager shown={messages.length} />
+            <Pager shown={Math.min(messages.length, PAGE_ROWS)} more={truncated || messages.length > PAGE_ROWS} />
           </>
         )}
       </Loaded>

@@ -1,16 +1,15 @@
 // The inbox of indeterminate operations, other views of the ledger, and search by key.
 import { api, asError, get, type Params } from "../api/client";
+import { findNextPage, SCAN_MS } from "../api/paging";
 import { useResource } from "../api/resource";
 import type { Operation, OperationPage } from "../api/types";
 import { Field, Filters, QueueField } from "../components/forms";
+import { KeyPager } from "../components/keyed";
 import { Card, Empty, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { PAGE_ROWS, Table, type Column } from "../components/table";
-import { Link, State, Text, Time } from "../components/text";
+import { Excerpt, Link, State, Text, Time } from "../components/text";
 import { count } from "../format";
-import { here, links, params } from "../router";
-
-/** The daemon can return short pages. After this time, the user decides whether a scan continues. */
-const SCAN_MS = 500;
+import { links, params } from "../router";
 
 const INBOX = {
   title: "Indeterminate",
@@ -52,7 +51,7 @@ export const OPERATION_COLUMNS: Column<Operation>[] = [
   { title: "State", cell: (row) => <State value={row.verdict === "double_effect" ? row.verdict : row.state} /> },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
   { title: "Group", cell: (row) => <Text value={row.group} /> },
-  { title: "Result or reason", cell: (row) => <Text value={row.evidence?.resultId ?? row.reason} /> },
+  { title: "Result or reason", cell: (row) => <Excerpt value={row.evidence?.resultId ?? row.reason} /> },
   { title: "Attempts", right: true, cell: (row) => row.attempts },
   { title: "Received", right: true, cell: (row) => <Time value={row.receivedAt} /> },
 ];
@@ -67,6 +66,7 @@ function merge(first: OperationPage, second: OperationPage): OperationPage {
   };
 }
 
+/** Fills a page from the short ones that the daemon can return. */
 async function scan(query: Params, signal: AbortSignal, budgetMs: number): Promise<OperationPage> {
   const deadline = performance.now() + budgetMs;
   const read = (position: Params) =>
@@ -100,17 +100,22 @@ export function Operations() {
   const view = (Object.hasOwn(VIEWS, name) && VIEWS[name]) || INBOX;
   const isArchive = view !== INBOX && name !== "open";
   const load = async (_: string, signal: AbortSignal) => {
-    if (search) return findOperations(search, { queue, group }, signal);
-    const page = await scan({ ...view.query, queue, group, after, from }, signal, SCAN_MS);
+    if (search) return { ...(await findOperations(search, { queue, group }, signal)), nextPage: null };
+    const query = { ...view.query, queue, group, from };
+    let page = await scan({ ...query, after }, signal, SCAN_MS);
     // A double effect can also be recorded before its operation settles.
-    return name === "double" && !after
-      ? merge(await scan({ ...view.query, queue, group, settled: false }, signal, Infinity), page)
-      : page;
+    if (name === "double" && !after)
+      page = merge(await scan({ ...view.query, queue, group, settled: false }, signal, Infinity), page);
+    const nextPage = await findNextPage(page.next, async (after) => {
+      const ahead = await get<OperationPage>(api(["operations"], { ...query, after, limit: 1 }), signal);
+      return { found: ahead.operations.length > 0 || !!ahead.unreadable, next: ahead.next };
+    });
+    return { ...page, nextPage };
   };
   const page = useResource(location.search, { load, poll: !search && !isArchive });
   const tabs = Object.fromEntries(Object.entries(VIEWS).map(([name, { title }]) => [name, title]));
-  const empty = page.data?.next ? (
-    <Empty title="No matches so far">Choose Next to search more of the ledger.</Empty>
+  const empty = page.data?.nextPage ? (
+    <Empty title="No matches so far">Only a part of the ledger has been searched.</Empty>
   ) : (
     <Empty title="No operations found">
       {search
@@ -134,7 +139,7 @@ export function Operations() {
       />
       <Card title={search ? "Search results" : view.title} note={search ? "open and settled operations" : view.note}>
         <Loaded from={page}>
-          {({ operations, next, warning, unreadable }) => (
+          {({ operations, nextPage, warning, unreadable }) => (
             <>
               {!!unreadable && (
                 <Notice tone="bad">
@@ -147,20 +152,7 @@ export function Operations() {
                 </Notice>
               )}
               <Table rows={operations} columns={OPERATION_COLUMNS} id={(row) => row.id} empty={empty} />
-              {(after || next) && (
-                <footer>
-                  {after && (
-                    <a class="button" href={here({ after: null })}>
-                      First page
-                    </a>
-                  )}
-                  {next && (
-                    <a class="button" href={here({ after: next })}>
-                      Next
-                    </a>
-                  )}
-                </footer>
-              )}
+              <KeyPager next={nextPage} />
             </>
           )}
         </Loaded>

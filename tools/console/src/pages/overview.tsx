@@ -1,4 +1,4 @@
-// What needs attention, followed by totals, throughput and lag.
+// Totals and what needs attention, followed by throughput and lag.
 import { problemKey, useProblems } from "../api/problems";
 import type { Resource } from "../api/resource";
 import type { ProblemList, Summary } from "../api/types";
@@ -80,8 +80,8 @@ export function Overview({ summary }: { summary: Resource<Summary> }) {
       title="Overview"
       note={data && `${plural(data.queues, "queue")} with ${plural(data.totals.partitions, "partition")}`}
     >
-      <Loaded from={problems}>{(list) => <Attention list={list} summary={data} />}</Loaded>
       <Loaded from={summary}>{(data) => <Totals summary={data} />}</Loaded>
+      <Loaded from={problems}>{(list) => <Attention list={list} summary={data} />}</Loaded>
       <Activity />
       {data && (
         <Card title="Slowest consumer groups" note={countAge(data)} actions={<a href="/consumers">All groups →</a>}>

@@ -65,7 +65,7 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
     {
       title: "Value",
       cell: (name) => (
-        <span class="wrap">
+        <span>
           <Code value={optionText(name, options[name])} />{" "}
           {forced?.[name] && (
             <Badge tone="info">
@@ -78,7 +78,7 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
     {
       title: "Meaning",
       cell: (name) => (
-        <span class="muted wrap">
+        <span class="muted">
           {UNENFORCED.includes(name) ? "Stored for compatibility; has no effect" : OPTIONS[name]?.hint}
         </span>
       ),
@@ -134,7 +134,6 @@ export function QueuePage({ name }: { name: string }) {
       <Loaded from={resource}>
         {(detail) => (
           <>
-            <ProblemNotices only={({ queue, group }) => queue === name && !group} />
             <div class="stats">
               <Stat label="Pending" value={count(detail.queue.pending)} note={countAge(detail)} />
               <Stat label="In progress" value={count(detail.queue.processing)} />
@@ -151,6 +150,7 @@ export function QueuePage({ name }: { name: string }) {
                 href={links.operations({ queue: name })}
               />
             </div>
+            <ProblemNotices only={({ queue, group }) => queue === name && !group} />
             <Tabs label="Queue sections" current={tab} tabs={TABS} href={(tab) => here({ tab, offset: null })} />
             {tab === "partitions" ? (
               <Partitions detail={detail} />

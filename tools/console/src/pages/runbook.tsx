@@ -1,13 +1,15 @@
 // One section of docs/RUNBOOKS.md, which the daemon embeds. Only the Markdown that this file uses is rendered: code
-// blocks, tables, numbered steps, bold text and links. Anything else, including HTML, is shown as text.
+// blocks, tables, lists, bold text and links. Anything else, including HTML, is shown as text.
 import type { ComponentChildren } from "preact";
 import { getText } from "../api/client";
 import { useResource } from "../api/resource";
-import { Loaded, Notice, Page } from "../components/layout";
+import { Card, Loaded, Notice, Page } from "../components/layout";
+import { Table } from "../components/table";
 import { links } from "../router";
 
-/** A code block, or lines up to an empty one or the next numbered step. */
-const BLOCK = /^ *```.*\n[^]*?```|^.+(?:\n(?!\d+\. ).+)*/gm;
+/** A code block, or lines up to an empty one or the next item of a list. */
+const BLOCK = /^ *```.*\n[^]*?```|^.+(?:\n(?! *(?:\d+\.|-) ).+)*/gm;
+const ITEM = /^ *(\d+\.|-) /;
 const SPAN = /(`[^`]+`|\*\*[^*]+\*\*|\[[^\]]+\]\([^)]+\))/;
 
 function inline(text: string): ComponentChildren {
@@ -22,29 +24,24 @@ function inline(text: string): ComponentChildren {
   });
 }
 
-function row(line: string, Cell: "th" | "td") {
-  const cells = line.split("|").slice(1, -1);
-  return (
-    <tr>
-      {cells.map((cell) => (
-        <Cell>{inline(cell)}</Cell>
-      ))}
-    </tr>
-  );
-}
+const cellsOf = (line: string) =>
+  line
+    .split(/(?<!\\)\|/)
+    .slice(1, -1)
+    .map((cell) => cell.trim().replaceAll("\\|", "|"));
 
 function block(text: string) {
   const lines = text.split("\n").map((line) => line.slice(text.search(/\S/)));
   const [first = "", , ...rows] = lines;
   if (first.startsWith("```")) return <pre>{lines.slice(1, -1).join("\n")}</pre>;
   if (first.startsWith("### ")) return <h2>{first.slice(4)}</h2>;
+  if (ITEM.test(first)) return <p class="item">{inline(text.replace(/^ *- /, "•\u2002"))}</p>;
   if (!first.startsWith("|")) return <p>{inline(text)}</p>;
-  return (
-    <table>
-      <thead>{row(first, "th")}</thead>
-      <tbody>{rows.map((line) => row(line, "td"))}</tbody>
-    </table>
-  );
+  const columns = cellsOf(first).map((title, index) => ({
+    title: title.replaceAll("`", ""),
+    cell: (cells: string[]) => inline(cells[index] ?? ""),
+  }));
+  return <Table rows={rows.map(cellsOf)} columns={columns} id={(cells) => cells} />;
 }
 
 const anchorOf = (heading: string) =>
@@ -54,19 +51,36 @@ const anchorOf = (heading: string) =>
     .replace(/^ /, "")
     .replaceAll(" ", "-");
 
-/** Shows the section with its subsections. Without one, it shows the introduction and the list of problems. */
+const titleOf = (heading: string) => heading.replace(/^#+ /, "");
+
+const Index = ({ blocks }: { blocks: string[] }) => (
+  <Card title="All runbooks">
+    <ul class="runbook-index">
+      {blocks
+        .filter((text) => text.startsWith("##"))
+        .map((heading) => (
+          <li>
+            <a href={links.runbook(`#${anchorOf(heading)}`)}>{titleOf(heading)}</a>
+          </li>
+        ))}
+    </ul>
+  </Card>
+);
+
+/** Shows the section with its subsections. Without one, it shows the introduction and the index. */
 function Section({ text, anchor }: { text: string; anchor: string }) {
   const blocks = [...(text.replaceAll("\r", "").match(BLOCK) ?? [])];
   const start = blocks.findIndex((text) => text.startsWith("#") && anchorOf(text) === anchor);
-  const [heading = "", ...rest] = start < 0 ? blocks.filter((text) => text !== "## Problems") : blocks.slice(start);
+  const [heading = "", ...rest] = blocks.slice(Math.max(start, 0));
   const end = rest.findIndex((text) => text.startsWith(heading.startsWith("###") ? "##" : "## "));
   return (
     <Page
-      title={heading.replace(/^#+ /, "")}
-      note={start >= 0 && <a href="/runbooks">All runbooks, and the variables in their commands</a>}
+      title={titleOf(heading)}
+      note={start > 0 && <a href="/runbooks">← All runbooks, and the variables in their commands</a>}
     >
-      {anchor && start < 0 && <Notice tone="warn">This version has no such runbook. Look up the problem below.</Notice>}
+      {anchor && start < 0 && <Notice tone="warn">This version has no such runbook. Choose one below.</Notice>}
       <div class="card runbook">{(end < 0 ? rest : rest.slice(0, end)).map(block)}</div>
+      {start <= 0 && <Index blocks={blocks} />}
     </Page>
   );
 }

@@ -1,28 +1,26 @@
-// Recurring schedules, with their last and next run.
-import { api, send } from "../api/client";
-import { Action, Confirm } from "../components/dialog";
+// Recurring schedules, with their runs and their payload.
+import { api, getText, send, sourcesOf } from "../api/client";
+import { useResource } from "../api/resource";
+import type { Schedule } from "../api/types";
+import { Action, Confirm, Modal } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList } from "../components/keyed";
-import { Empty, Page } from "../components/layout";
+import { Empty, Facts, Loaded, Notice, Page } from "../components/layout";
+import { Payload } from "../components/payload";
 import type { Column } from "../components/table";
-import { Badge, Code, QueueLink, Text, Time } from "../components/text";
-import { plural } from "../format";
+import { Badge, Code, Excerpt, Link, QueueLink, Text, Time } from "../components/text";
+import { plural, sentence } from "../format";
 import { inputText } from "../options";
-import { params } from "../router";
+import { here, links, navigate, params } from "../router";
 import { usePermissions } from "../session";
 
-interface Schedule {
-  queue: string;
-  name: string;
-  cron: string | null;
-  timezone: string | null;
-  everySeconds: number | null;
-  paused: boolean;
-  nextRuns: string[];
-  lastRun: { at: string } | null;
-  skipped: number;
-  lastError: string | null;
-}
+const CATCH_UP: Record<string, string> = {
+  one: "The last one is pushed",
+  all: "The last 100 are pushed",
+  none: "They are skipped",
+};
+
+const closeDrawer = () => navigate(here({ schedule: null }));
 
 const CONTROLS = {
   run: { verb: "Run now", done: "Pushed a message for", effect: "pushes a message now. Its next run stays the same." },
@@ -47,38 +45,66 @@ function Control({ schedule: { queue, name }, action }: { schedule: Schedule; ac
   );
 }
 
-function Status({ schedule: { paused, lastError, skipped } }: { schedule: Schedule }) {
+const Controls = ({ schedule }: { schedule: Schedule }) => (
+  <>
+    <Control schedule={schedule} action="run" />
+    <Control schedule={schedule} action={schedule.paused ? "resume" : "pause"} />
+  </>
+);
+
+function DeleteSchedule({ schedule: { queue, name } }: { schedule: Schedule }) {
+  const run = async () => {
+    await send("DELETE", api(["schedules", queue, name]));
+    closeDrawer();
+    return `Deleted schedule ${name}.`;
+  };
   return (
-    <div>
-      {paused ? (
-        <Badge tone="warn">Paused</Badge>
-      ) : lastError ? (
-        <Badge tone="bad">Blocked</Badge>
-      ) : (
-        <Badge>Active</Badge>
-      )}
-      {skipped > 0 && <div class="muted">{plural(skipped, "run")} skipped</div>}
-      {lastError && (
-        <div class="wrap">
-          <Text value={lastError} />
-        </div>
-      )}
-    </div>
+    <Confirm title="Delete schedule" verb="Delete" danger run={run}>
+      <p>
+        This permanently deletes the schedule <Code value={name} /> of <Code value={queue} />. The messages that it has
+        pushed stay in the queue.
+      </p>
+      <Notice tone="warn">
+        A worker that declares this schedule will create it again. Remove it from the worker's code, or pause it
+        instead.
+      </Notice>
+    </Confirm>
   );
 }
 
-const when = ({ cron, timezone, everySeconds }: Schedule) => (
+const Status = ({ schedule: { paused, lastError, skipped } }: { schedule: Schedule }) => (
+  <>
+    {paused ? <Badge tone="warn">Paused</Badge> : lastError ? <Badge tone="bad">Blocked</Badge> : <Badge>Active</Badge>}
+    {skipped > 0 && <div class="muted">{plural(skipped, "run")} skipped</div>}
+  </>
+);
+
+const when = ({ cron, timezone, everySeconds, description }: Schedule) => (
   <div>
     <Code value={cron ?? `every ${inputText(everySeconds, "seconds")}`} />
-    <div class="muted">{timezone}</div>
+    {timezone && !description?.includes(timezone) && <div class="muted">{timezone}</div>}
+    {description && <Excerpt value={description} />}
   </div>
 );
 
 const COLUMNS: Column<Schedule>[] = [
-  { title: "Schedule", cell: (row) => <Text value={row.name} /> },
+  { title: "Schedule", cell: (row) => <Link href={here({ schedule: `${row.queue}/${row.name}` })} text={row.name} /> },
   { title: "Queue", cell: (row) => <QueueLink name={row.queue} /> },
   { title: "When", cell: when },
-  { title: "Status", cell: (row) => <Status schedule={row} /> },
+  {
+    title: "Status",
+    cell: (row) => (
+      <>
+        <Status schedule={row} />{" "}
+        {!!row.warnings?.length && (
+          <a href={here({ schedule: `${row.queue}/${row.name}` })}>
+            <Badge tone="warn">{plural(row.warnings.length, "warning")}</Badge>
+          </a>
+        )}
+        {row.lastError && <Excerpt value={row.lastError} />}
+      </>
+    ),
+  },
   { title: "Last run", right: true, cell: (row) => <Time value={row.lastRun?.at} /> },
   { title: "Next run", right: true, cell: (row) => <Time value={row.nextRuns[0]} /> },
 ];
@@ -88,14 +114,90 @@ const ACTIONS: Column<Schedule> = {
   right: true,
   cell: (row) => (
     <div class="actions">
-      <Control schedule={row} action="run" />
-      <Control schedule={row} action={row.paused ? "resume" : "pause"} />
+      <Controls schedule={row} />
     </div>
   ),
 };
 
+function Details({ schedule, source }: { schedule: Schedule; source: string | null }) {
+  const can = usePermissions();
+  const { queue, lastRun, nextRuns, lastError, warnings = [] } = schedule;
+  return (
+    <>
+      {lastError && (
+        <Notice tone="bad">
+          <Text value={sentence(lastError)} />
+        </Notice>
+      )}
+      {warnings.map((warning) => (
+        <Notice tone="warn">
+          <Text value={sentence(warning)} />
+        </Notice>
+      ))}
+      <div class="split">
+        <Payload source={source} headers={schedule.headers} />
+        <div>
+          <Facts
+            of={{
+              Name: <Code value={schedule.name} />,
+              Queue: <QueueLink name={queue} />,
+              Partition: schedule.partition && <Text value={schedule.partition} />,
+              When: when(schedule),
+              Status: <Status schedule={schedule} />,
+              "Next runs":
+                nextRuns.length > 0 &&
+                nextRuns.map((time) => (
+                  <p>
+                    <Time value={time} />
+                  </p>
+                )),
+              "Last run": lastRun && (
+                <a href={links.find({ queue, id: lastRun.transactionId })}>
+                  <Time value={lastRun.at} />
+                </a>
+              ),
+              "Missed runs": CATCH_UP[schedule.catchUp],
+              Overlap: schedule.skipIfUnfinished && "A run is skipped while the previous one is unfinished",
+              Created: <Time value={schedule.createdAt} utc />,
+            }}
+          />
+          {can.write && (
+            <div class="actions">
+              <Controls schedule={schedule} />
+              <Action label="Delete schedule" kind="danger">
+                <DeleteSchedule schedule={schedule} />
+              </Action>
+            </div>
+          )}
+        </div>
+      </div>
+    </>
+  );
+}
+
+/** `path` is the queue and the name. Only the queue can contain a slash. */
+async function load(path: string, signal: AbortSignal) {
+  const slash = path.lastIndexOf("/");
+  const text = await getText(api(["schedules", path.slice(0, slash), path.slice(slash + 1)]), signal);
+  return { schedule: JSON.parse(text) as Schedule, source: sourcesOf(text)("payload") };
+}
+
+function Drawer({ path }: { path: string }) {
+  const found = useResource(path, { load });
+  return (
+    <Modal title="Schedule" drawer onClose={closeDrawer}>
+      {found.error?.status === 404 ? (
+        <Empty title="Schedule not found">It may have been deleted, alone or with its queue or partition.</Empty>
+      ) : (
+        <Loaded from={found}>{(data) => <Details {...data} />}</Loaded>
+      )}
+    </Modal>
+  );
+}
+
 export function Schedules() {
   const can = usePermissions();
+  const { queue, schedule } = params();
   return (
     <Page title="Schedules" note="Messages that are pushed at recurring times.">
       <Filters>
@@ -103,12 +205,12 @@ export function Schedules() {
       </Filters>
       <KeyedList
         title="Recurring schedules"
-        from={{ url: api(["schedules"]), field: "schedules", filter: { queue: params().queue } }}
+        from={{ url: api(["schedules"]), field: "schedules", filter: { queue } }}
         columns={can.write ? [...COLUMNS, ACTIONS] : COLUMNS}
-        stacked
         id={(row) => [row.queue, row.name]}
         empty={<Empty title="No schedules found">Declare one in a worker, or with combctl schedules set.</Empty>}
       />
+      {schedule && <Drawer path={schedule} />}
     </Page>
   );
 }

@@ -1,5 +1,5 @@
 // The frame around every page: navigation, the daemon's health, and the choice of page.
-import { useLayoutEffect, useRef } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { Problems, useProblemList } from "../api/problems";
 import { refresh, useConsole, useResource, type Resource } from "../api/resource";
 import type { Health, Summary } from "../api/types";
@@ -87,12 +87,12 @@ function Navigation({ section, summary }: { section: string; summary?: Summary }
   return (
     <nav aria-label="Pages">
       {SECTIONS.filter(({ node }) => can.node || !node).map(({ path, title, icon }) => (
-        <a href={path} title={title} aria-current={path === section && "page"}>
+        <a href={path} aria-current={path === section && "page"}>
           <svg viewBox="0 0 20 20" aria-hidden="true">
             <path d={icon} />
           </svg>
-          <span class="wide-only">{title}</span>
-          {!!counts[path] && <span class="badge warn wide-only">{compact(counts[path])}</span>}
+          {title}
+          {!!counts[path] && <span class="badge warn">{compact(counts[path])}</span>}
         </a>
       ))}
     </nav>
@@ -153,8 +153,10 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
   const health = useResource<Health>("/health");
   const summary = useConsole<Summary>("summary");
   const problems = useProblemList();
+  const [menuOpen, setMenuOpen] = useState(false);
   const main = useRef<HTMLElement>(null);
   useLayoutEffect(() => {
+    setMenuOpen(false);
     scrollTo(0, 0);
     main.current?.focus({ preventScroll: true });
   }, [section, item]);
@@ -162,13 +164,16 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
     <Problems.Provider value={problems}>
       <Overlays>
         <div class="shell">
-          <aside>
-            <a class="brand" href="/" aria-label="Comb">
+          <aside onClick={(event) => (event.target as Element).closest("a") && setMenuOpen(false)}>
+            <a class="brand" href="/">
               <img src="/assets/icon.svg" alt="" />
-              <span class="wide-only">Comb</span>
+              Comb
             </a>
+            <button class="menu" aria-expanded={menuOpen} onClick={() => setMenuOpen(!menuOpen)}>
+              Menu
+            </button>
             <Navigation section={section} summary={summary.data} />
-            <small class="wide-only">
+            <small>
               {summary.data?.node && !summary.error && <Vitals node={summary.data.node} />}
               Version <Text value={health.data?.version} /> · <a href="/runbooks">Runbooks</a> ·{" "}
               <a href="/assets/licenses.txt" target="_blank">
