@@ -25,7 +25,7 @@ from ._errors import CombError, ConfigurationError
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
 from ._nodes import Nodes
 from ._producer import BlockingProducer, Stored
-from ._transport import CONNECT_SECONDS, Headers, Response, Token, Transport
+from ._transport import CONNECT_SECONDS, WARNING_HEADER, Headers, Response, Token, Transport
 
 T = TypeVar("T")
 
@@ -81,8 +81,10 @@ class _BlockingTransport(Transport):
                 self._connections.to(base, min(CONNECT_SECONDS, timeout)) as connection,
                 nodes.request_to(base, partial(interrupt, connection)),
             ):
-                status, body = exchange(connection, method.upper(), urlsplit(base).path + path, data, headers, timeout)
-                return status, body, None  # a worker never uses this transport
+                target = urlsplit(base).path + path
+                status, body, received = exchange(connection, method.upper(), target, data, headers, timeout)
+                # Only a worker needs the position, and it never uses this transport.
+                return status, body, None, received.get_all(WARNING_HEADER, [])
         except (InvalidURL, UnicodeError):
             raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
         except (OSError, HTTPException) as error:

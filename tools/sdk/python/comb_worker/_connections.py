@@ -9,7 +9,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping
-from http.client import HTTPConnection, HTTPSConnection
+from http.client import HTTPConnection, HTTPMessage, HTTPSConnection
 from urllib.parse import urlsplit
 
 MAX_IDLE = 32
@@ -41,13 +41,13 @@ def interrupt(connection: HTTPConnection) -> None:
 
 def exchange(
     connection: HTTPConnection, method: str, target: str, data: bytes | None, headers: Mapping[str, str], timeout: float
-) -> tuple[int, bytes]:
+) -> tuple[int, bytes, HTTPMessage]:
     connection.sock.settimeout(timeout)
     # The daemon rejects an oversized body without reading it, and its response says why.
     with contextlib.suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
         connection.request(method, target, data, headers)
     with connection.getresponse() as response:
-        return response.status, response.read()
+        return response.status, response.read(), response.headers
 
 
 class Connections:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -17,6 +18,7 @@ from ._transport import log, segment
 DEFAULT_GRACE_SECONDS = 30
 # What a missing field becomes when it is converted to text.
 PLACEHOLDERS = ("", "none", "null", "undefined", "false")
+WRITE_STATUS = r"(?i)ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
 
 
 def _window(timeout: float, grace: float) -> int:
@@ -55,7 +57,8 @@ class Terms:
     @property
     def attempt_seconds(self) -> int:
         """The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract."""
-        return min(_window(self.timeout, self.grace), int(self.contract["attemptMaxSeconds"]))
+        needed, allowed = _window(self.timeout, self.grace), int(self.contract["attemptMaxSeconds"])
+        return min(needed, allowed) if self.grace <= allowed - self.timeout else needed
 
     def evidence(self, result: object) -> Json:
         """The fields that record a result. Raises ValueError for a value that the ledger would reject."""
@@ -74,6 +77,12 @@ class Terms:
             else:
                 raise ValueError("the result is a JSON document; return only the provider's id")
         return {"resultId": text, "source": self.source}
+
+    def compensation(self, result: object) -> str:
+        """The id that a failed step has returned. Raises ValueError for what a database returns for a write."""
+        if isinstance(result, int) or (isinstance(result, str) and re.fullmatch(WRITE_STATUS, result)):
+            raise ValueError(f"{result!r} looks like a row count or a status; return a compensation's id as a string")
+        return str(self.evidence(result)["resultId"])
 
     def reason(self, text: str) -> str:
         return text.encode()[: self.contract["privacy"]["maxValueBytes"]].decode(errors="ignore")
@@ -204,9 +213,16 @@ class Requirements:
         problems = list(differences(stored, self._explicit()))
         if self.source and stored["evidence"]["source"] not in ("", self.source):
             problems.append(f"evidence.source is {stored['evidence']['source']!r}, not {self.source!r}")
+        grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace
         spare = stored["attemptMaxSeconds"] - self.timeout
         if not self.repeatable and (spare <= 0 or spare < (self.grace or 0)):
-            problems.append(f"attemptMaxSeconds is {stored['attemptMaxSeconds']}, less than timeout plus grace")
+            shortage = f"attemptMaxSeconds is {stored['attemptMaxSeconds']}, less than timeout plus grace"
+            if ledger.is_current and "attemptMaxSeconds" not in self.fields:
+                # The daemon applies the window of an attempt to all workers, so the contract need not change.
+                log.info("in %s, %s; this worker records a longer window with each attempt", label, shortage)
+                spare = grace
+            else:
+                problems.append(shortage)
         if problems:
             raise ConfigurationError(
                 f"{label} does not match the effect: {'; '.join(problems)}. "
@@ -230,15 +246,21 @@ class Requirements:
             )
         if stored["lease"]["requireProgress"] and self.timeout > options.lease:
             log.warning("%s requires progress: a slow handler keeps its lease only with Call.progress", label)
-        grace = DEFAULT_GRACE_SECONDS if self.grace is None else self.grace
         if not self.repeatable and spare < grace:
-            log.warning("%s leaves a grace of only %g s; raise attemptMaxSeconds, or set grace", label, spare)
+            log.warning("%s leaves a grace of only %g s; set grace%s", label, spare, self._also_needed(ledger))
         return Terms(stored, version, self.timeout, min(grace, spare), self.source)
 
-    def advise_on_grace(self, terms: Terms, options: Options) -> None:
+    def _also_needed(self, ledger: Ledger) -> str:
+        """What a worker with a longer `grace` needs in order to start."""
+        if "attemptMaxSeconds" in self.fields:
+            return ", and also remove attemptMaxSeconds from the contract option"
+        return "" if ledger.is_current else ", and also pass update_contract=True"
+
+    def advise_on_grace(self, terms: Terms, options: Options, ledger: Ledger) -> None:
         if self.grace is None and not self.repeatable and terms.contract["attemptMaxSeconds"] - self.timeout < 120:
             log.warning(
                 "the effect on %r does not set grace. A provider's search can lag by a minute, and a lag beyond grace "
-                "repeats the effect; set grace to 120 s, or to what your provider guarantees",
+                "repeats the effect; set grace to 120 s, or to what your provider guarantees%s",
                 options.queue,
+                self._also_needed(ledger),
             )

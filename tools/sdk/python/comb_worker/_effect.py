@@ -77,7 +77,7 @@ class Effect(Generic[T]):
 
         It receives the message and the reason, whether the handler, a budget or an operator ended the operation, but
         never if the effect may have happened. It is retried until it succeeds, so it must be idempotent. If it returns
-        a result id, that is recorded as a compensation.
+        a string or a UUID, that is recorded as the id of a compensation. A number, such as a row count, is not.
         """
         require_function(function, "message", "reason")
         if self._failed:
@@ -158,7 +158,7 @@ class EffectRunner(Subscription):
         if not is_async(effect._handler):
             self._may_extend = await self._ledger.may_reconcile(contract["indeterminate"]["owner"])
         if effect._lookup:
-            self._requirements.advise_on_grace(self._terms, options)
+            self._requirements.advise_on_grace(self._terms, options, self._ledger)
             self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup, self._decoded)
             await self._reconciler.check_permission()
 
@@ -391,7 +391,7 @@ class EffectRunner(Subscription):
             result, step["reason"] = None, self._terms.reason(f"skipped: {INVALID_PAYLOAD}")
         if result is not None:
             try:
-                batch.steps.append(step | {"resultId": self._terms.evidence(result)["resultId"]})
+                batch.steps.append(step | {"resultId": self._terms.compensation(result)})
             except ValueError as error:
                 log.warning("operation %s: the failed step's result is not recorded: %s", operation["id"], error)
         # If the contract's privacy rules reject the result, this still records the step.

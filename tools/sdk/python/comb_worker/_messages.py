@@ -14,6 +14,8 @@ Json = dict[str, Any]
 ResultId = str | int | uuid.UUID
 AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
+DEFAULT_GROUP = "__QUEUE_MODE__"
+
 
 def random_id() -> str:
     """A UUIDv7, which the daemon deduplicates most cheaply. `uuid.uuid7` would need Python 3.14."""

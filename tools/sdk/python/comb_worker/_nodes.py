@@ -132,7 +132,9 @@ class Nodes:
     def _probe(self, url: str, terms: dict[str, int]) -> None:
         try:
             with self._connections.to(url, PROBE_TIMEOUT_SECONDS) as connection:
-                _, body = exchange(connection, "GET", f"{urlsplit(url).path}/health", None, {}, PROBE_TIMEOUT_SECONDS)
+                _, body, _ = exchange(
+                    connection, "GET", f"{urlsplit(url).path}/health", None, {}, PROBE_TIMEOUT_SECONDS
+                )
         except (OSError, HTTPException):
             return
         try:

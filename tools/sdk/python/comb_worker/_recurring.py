@@ -1,17 +1,20 @@
 """A consumer that declares a recurring schedule for its queue."""
 
+import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from datetime import timedelta, tzinfo
 from typing import Any
 from urllib.parse import urlencode
 
 from ._consumer import Consumer, Handler
 from ._errors import ConfigurationError, Rejected
-from ._messages import Json, Push
+from ._messages import Json, Push, seconds_between
 from ._shards import routing_key
 from ._subscription import Options, Session
 from ._transport import encode, log, segment
+
+WATCH_SECONDS = 5
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
@@ -46,17 +49,60 @@ class ScheduledConsumer(Consumer):
         self._name, self._fields = name, fields
         self._schedule_path = f"/api/v1/schedules/{segment(options.queue)}/{segment(name)}"
         self._label, self._is_test = f"the schedule {name!r} of {options.queue!r}", False
+        self._seen: Json | None = None
+        """The schedule as the daemon has last shown it."""
+        self._created: str | None = None
+        """The creation time of the queue in which this worker has declared it."""
 
     def for_test(self, call_timeout: float) -> "ScheduledConsumer":
         copy = ScheduledConsumer(self.options.for_test(), self._handler, self._timeout, self._name, self._fields)
         copy._is_test = True
         return copy
 
+    def _is_owner(self, session: Session) -> bool:
+        rule = session.transport.map.rule(self.options.queue)
+        return session.route.shard == rule.shard(routing_key(self._name, "Default"))
+
     async def prepare(self, session: Session) -> None:
-        if session.route.shard != session.transport.map.rule(self.options.queue).shard(
-            routing_key(self._name, "Default")
-        ):
+        if self._is_owner(session):
+            await self._declare(session)
+
+    def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
+        return [session.until_stopped(self._watch(session))] if self._is_owner(session) and not self._is_test else []
+
+    async def _watch(self, session: Session) -> None:
+        while True:
+            await asyncio.sleep(WATCH_SECONDS)
+            try:
+                self._seen = await session.request("GET", self._schedule_path)
+            except Rejected as error:
+                if error.code == "schedule_not_found" and self._seen:
+                    await self._replace(session, self._seen)
+
+    async def _queue_creation(self, session: Session) -> str | None:
+        try:
+            queue = await session.request("GET", f"/api/v1/resources/queues/{segment(self.options.queue)}")
+        except Rejected:
+            return None
+        return str(queue["createdAt"])
+
+    async def _replace(self, session: Session, lost: Json) -> None:
+        """Declares a schedule again that went with its queue. One that an operator has stopped stays stopped."""
+        created = await self._queue_creation(session)
+        # Another worker may have declared the lost schedule in a newer queue.
+        is_new_queue = not created or (created != self._created and seconds_between(lost["createdAt"], created) > 0)
+        if lost["paused"] or not is_new_queue:
+            log.warning("%s was deleted, and does not run until a worker starts and declares it", self._label)
+            self._seen = None
             return
+        try:
+            await self._declare(session)
+        except ConfigurationError as error:
+            session.transport.warn_once(f"{error}; it was deleted with its queue, and the worker keeps trying")
+        else:
+            log.warning("%s was deleted with its queue, and has been declared again", self._label)
+
+    async def _declare(self, session: Session) -> None:
         # A test only validates the schedule, so that its outcome does not depend on the time of day.
         path = self._schedule_path + ("?dryRun=true" if self._is_test else "")
         try:
@@ -64,10 +110,11 @@ class ScheduledConsumer(Consumer):
         except Rejected as error:
             cause = "the daemon does not support schedules; upgrade it" if error.code == "no_such_route" else error
             raise ConfigurationError(f"cannot declare {self._label}: {cause}") from None
+        for warning in schedule.get("warnings", []):
+            session.transport.warn_once(f"{self._label}: {warning}")
         if self._is_test:
             return
-        for warning in schedule.get("warnings", []):
-            log.warning("%s: %s", self._label, warning)
+        self._seen, self._created = schedule, await self._queue_creation(session)
         if schedule["paused"]:
             log.warning("%s is paused; `combctl schedules resume` resumes it", self._label)
         else:

@@ -10,6 +10,7 @@ from typing import Any
 
 from ._contract import was_deleted
 from ._errors import Rejected
+from ._history import warn_of_history
 from ._messages import Json
 from ._pops import group_path
 from ._shards import Route
@@ -42,6 +43,7 @@ class Source:
     is_idle: bool = False
     """Its latest pop was empty."""
     has_tasks: bool = False
+    knows_history: bool = False
 
     async def prepare(self) -> None:
         await self.register(self.session.route)
@@ -54,6 +56,11 @@ class Source:
     async def wait_for_messages(self, path: str) -> Any:
         """Polls. If a restore has lost the contract, it repeats the start-up and returns None."""
         session, options = self.session, self.subscription.options
+        if options.start is None and not self.knows_history:
+            # This waits for the daemon like a poll, but takes no message.
+            await session.request("POST", self.subscription.path, {"acknowledgments": [], "pop": False})
+            await warn_of_history(session, options)
+            self.knows_history = True
         try:
             return await session.intake.poll(path, session.route)
         except Rejected as error:

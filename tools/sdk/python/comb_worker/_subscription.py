@@ -107,7 +107,8 @@ class Options:
     batch: int
     lease: int
     backoff: float | None
-    start: str = "all"
+    start: str | None = "all"
+    """None is "all" with a warning."""
 
     def __post_init__(self) -> None:
         segment(self.queue)
@@ -202,7 +203,8 @@ class Subscription(ABC):
     def __init__(self, options: Options) -> None:
         self.options = options
         self.batches_started = self.batches_ended = 0
-        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, options.start)
+        start = options.start or "all"
+        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, start)
         self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}&hints=true"
         if not self.reserves:
             self.path += "&retryPerMessage=true"
@@ -220,7 +222,7 @@ class Subscription(ABC):
         return copy.copy(self)
 
     def group_start(self) -> str:
-        return self.options.start
+        return self.options.start or "all"
 
     async def prepare(self, session: Session) -> None:  # noqa: B027
         """Runs before the first pop from a shard."""

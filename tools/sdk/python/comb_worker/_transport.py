@@ -31,8 +31,8 @@ log = logging.getLogger("comb_worker")
 
 T = TypeVar("T")
 Headers = dict[str, str]
-Response = tuple[int, bytes, str | None]
-"""The status, the body and the position."""
+Response = tuple[int, bytes, str | None, Sequence[str]]
+"""The status, the body, the position and the warnings."""
 Job = asyncio.Future[T] | concurrent.futures.Future[T]
 Token = str | Callable[[], str | Awaitable[str]]
 
@@ -44,6 +44,8 @@ BRIEF_RESPONSE_SECONDS = 5
 CONFIRM_SECONDS = 1
 MAP_PATH = "/api/v1/shards"
 POSITION_HEADER = "Comb-Position"
+WARNING_HEADER = "Comb-Warning"
+MAX_WARNINGS = 256
 SHARD_0 = Route()
 
 # The start and the end of a path, and a field that each of its successful responses has.
@@ -87,7 +89,7 @@ def _rejection(status: int, body: bytes) -> Rejected:
             message += "; pass a valid token to Client, or set COMB_TOKEN"
         rejection = Rejected(status, error.get("code", "error"), message)
         rejection._never_fits = rejection.code in ("backlog_full", "quota_exceeded") and bool(error.get("oversized"))
-        rejection._quota = error.get("quota", "")
+        rejection._quota, rejection._policy = error.get("quota", ""), error.get("policy", "")
         rejection._redirection = error if rejection.code == "wrong_shard" else None
         return rejection
     except (ValueError, KeyError, TypeError):
@@ -162,6 +164,7 @@ class Transport(ABC):
         """Set by a worker that has an effect."""
         self._token = token
         self._next_warning = 0.0
+        self._warned: set[int] = set()
         self._has_reached_comb = False
 
     @property
@@ -372,6 +375,13 @@ class Transport(ABC):
             label = f"shard {shard}: " if self.map.rules and shard is not None else ""
             log.warning("%s%s; retrying", label, str(error).removeprefix(label))
 
+    def warn_once(self, text: str) -> None:
+        """Logs each distinct text once, up to a limit."""
+        if len(self._warned) < MAX_WARNINGS and hash(text) not in self._warned:
+            self._warned.add(hash(text))
+            last = "; further warnings are not logged" if len(self._warned) == MAX_WARNINGS else ""
+            log.warning("%s%s", text if text.isprintable() else repr(text), last)
+
     async def back_off(self, rounds: int) -> None:
         await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
 
@@ -413,7 +423,9 @@ class Transport(ABC):
             headers["Authorization"] = f"Bearer {token}"
         if position:
             headers[POSITION_HEADER] = position.value
-        status, body, reached = await self._exchange(method, nodes, base, path, data, headers, timeout)
+        status, body, reached, warnings = await self._exchange(method, nodes, base, path, data, headers, timeout)
+        for warning in warnings:
+            self.warn_once(f"the daemon warns: {warning}")
         if position and status != 421:  # that may come from another shard
             position.update(reached)
         try:
@@ -519,7 +531,8 @@ class AsyncTransport(Transport):
                     async with session.request(
                         method, url, data=data, headers=headers, timeout=limits, allow_redirects=False
                     ) as response:
-                        return response.status, await response.read(), response.headers.get(POSITION_HEADER)
+                        warnings = response.headers.getall(WARNING_HEADER, ())
+                        return response.status, await response.read(), response.headers.get(POSITION_HEADER), warnings
         except (aiohttp.ClientError, OSError) as error:
             # Not chained: aiohttp's errors hold the request headers, including the token.
             raise self._failure(nodes, base, error) from None

@@ -61,7 +61,7 @@ class Worker:
         *,
         group: str = "",
         timeout: float | None = None,
-        start: Literal["all", "new"] = "all",
+        start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
@@ -70,6 +70,8 @@ class Worker:
         """Registers `handler(message)`, which receives each message at least once.
 
         Returning completes the message. An exception fails it; see also `Retry` and `DeadLetter`.
+        A new group handles the existing messages unless `start` is "new". Without `start`, the worker logs a warning
+        if another group has finished some of them.
         """
         options = Options(queue, group, concurrency, batch, lease, backoff, start)
 
@@ -94,7 +96,7 @@ class Worker:
         skip_if_unfinished: bool = False,
         group: str = "",
         timeout: float | None = None,
-        start: Literal["all", "new"] = "all",
+        start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::call::Call;
 use crate::error::{Error, Failure};
+use crate::history::warn_of_history;
 use crate::message::{Ack, Delivery, Message};
 use crate::pool;
 use crate::recurring::Schedule;
@@ -25,6 +26,8 @@ type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure
 pub struct Consumer {
     pub(crate) subscription: Subscription,
     pub(crate) schedule: Option<Schedule>,
+    /// The program has chosen where a new group starts.
+    pub(crate) has_start: bool,
     timeout: Duration,
     prepare: Box<Prepare>,
 }
@@ -45,6 +48,7 @@ impl Consumer {
         Consumer {
             subscription: Subscription::new(queue.into(), group.into()),
             schedule: None,
+            has_start: false,
             timeout: Duration::MAX,
             prepare: Box::new(move |delivery| {
                 let (handler, message) = (Arc::clone(&handler), delivery.decode()?);
@@ -60,7 +64,14 @@ impl Consumer {
 
     /// Makes a new group skip the messages that already exist.
     pub fn start_at_new(mut self) -> Consumer {
-        self.subscription.new_only = true;
+        (self.subscription.new_only, self.has_start) = (true, true);
+        self
+    }
+
+    /// Makes a new group handle the messages that already exist. That is the default, but with a warning if another
+    /// group has finished some of them.
+    pub fn start_at_first(mut self) -> Consumer {
+        (self.subscription.new_only, self.has_start) = (false, true);
         self
     }
 
@@ -76,10 +87,24 @@ impl Consumer {
         let prepare = move |session: Session| {
             let consumer = Arc::clone(&consumer);
             async move {
-                if let Some(schedule) = &consumer.schedule {
-                    schedule.declare(&session, &consumer.subscription.queue).await?;
+                let subscription = &consumer.subscription;
+                let declaration = match &consumer.schedule {
+                    Some(schedule) => schedule.declare(&session, &subscription.queue).await?,
+                    None => None,
+                };
+                if !consumer.has_start {
+                    // This waits for the daemon like a poll, but takes no message.
+                    let body = json!({"acknowledgments": [], "pop": false});
+                    session.request::<IgnoredAny>(Method::POST, &subscription.path()?, body).await?;
+                    warn_of_history(&session, subscription).await;
                 }
-                Ok((consumer, std::future::ready(Ok(())).boxed()))
+                let watch = async move {
+                    if let Some(declaration) = declaration {
+                        session.until_stopped(declaration.watch(&session)).await;
+                    }
+                    Ok(())
+                };
+                Ok((consumer, watch.boxed()))
             }
         };
         pool::spawn(subscription, start, prepare, session, tasks);

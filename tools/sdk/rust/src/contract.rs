@@ -178,12 +178,26 @@ impl Requirements {
         Err(Error::Configuration(format!("cannot store {label}: {error}{remedy}")))
     }
 
-    pub(crate) fn advise_on_grace(&self, terms: &Terms, subscription: &Subscription) {
+    fn has_fixed_window(&self) -> bool {
+        self.fields.get("attemptMaxSeconds").is_some()
+    }
+
+    /// What a worker with a longer grace needs in order to start.
+    fn also_needed(&self, ledger: &Ledger) -> &'static str {
+        match (self.has_fixed_window(), ledger.is_current()) {
+            (true, _) => ", and also remove attemptMaxSeconds from the contract option",
+            (false, false) => ", and also use update_contract",
+            (false, true) => "",
+        }
+    }
+
+    pub(crate) fn advise_on_grace(&self, terms: &Terms, subscription: &Subscription, ledger: &Ledger) {
         if self.grace.is_none() && !self.repeatable && terms.spare < Duration::from_secs(120) {
             tracing::warn!(
                 queue = subscription.queue,
                 "the effect does not set grace. A provider's search can lag by a minute, and a lag beyond grace \
-                 repeats the effect; set grace to 120 s, or to what your provider guarantees"
+                 repeats the effect; set grace to 120 s, or to what your provider guarantees{}",
+                self.also_needed(ledger)
             );
         }
     }
@@ -200,15 +214,24 @@ impl Requirements {
         let number = |pointer| contract.pointer(pointer).and_then(Value::as_u64).unwrap_or_default();
         let flag = |pointer| contract.pointer(pointer).and_then(Value::as_bool).unwrap_or_default();
         let mut problems = differences(&contract, &self.explicit(), "");
-        let (authority, window) = (text("/evidence/source"), number("/attemptMaxSeconds"));
+        let (authority, mut window) = (text("/evidence/source"), number("/attemptMaxSeconds"));
         if let Some(source) =
             self.source.as_ref().filter(|source| !["", source.as_str()].contains(&authority))
         {
             problems.push(format!("evidence.source is {authority:?}, not {source:?}"));
         }
-        let spare = Duration::from_secs(window).saturating_sub(self.timeout);
+        let mut spare = Duration::from_secs(window).saturating_sub(self.timeout);
         if !self.repeatable && (spare.is_zero() || Some(spare) < self.grace) {
-            problems.push(format!("attemptMaxSeconds is {window}, less than timeout plus grace"));
+            let shortage = format!("attemptMaxSeconds is {window}, less than timeout plus grace");
+            if ledger.is_current() && !self.has_fixed_window() {
+                // The daemon applies the window of an attempt to all workers, so the contract need not change.
+                tracing::info!(
+                    "in {label}, {shortage}; this worker records a longer window with each attempt"
+                );
+                (spare, window) = (self.grace(), self.window(self.grace()));
+            } else {
+                problems.push(shortage);
+            }
         }
         if !problems.is_empty() {
             return Err(Error::Configuration(format!(
@@ -243,7 +266,7 @@ impl Requirements {
             );
         }
         if !self.repeatable && spare < self.grace() {
-            tracing::warn!("{label} leaves a grace of only {spare:?}; raise attemptMaxSeconds, or set grace");
+            tracing::warn!("{label} leaves a grace of only {spare:?}; set grace{}", self.also_needed(ledger));
         }
         Ok(Terms {
             timeout: self.timeout,
@@ -311,6 +334,20 @@ impl Terms {
         }
         check_result_id(&result_id)?;
         Ok(Evidence { result_id, source: self.source.clone() })
+    }
+
+    /// The id that a failed step has returned. Fails for the status with which a database reports a write.
+    pub(crate) fn compensation(&self, result_id: String) -> Result<String, String> {
+        let text = result_id.to_ascii_uppercase();
+        let command = text.trim_end_matches(|each: char| each.is_ascii_digit() || each == ' ');
+        let has_count = text.get(command.len()..).is_some_and(|rest| rest.starts_with(' '));
+        let is_tag = has_count && matches!(command, "INSERT" | "UPDATE" | "DELETE" | "MERGE" | "SELECT");
+        if is_tag || matches!(text.as_str(), "OK" | "TRUE") {
+            return Err(format!(
+                "{result_id:?} looks like a row count or a status; return a compensation's id"
+            ));
+        }
+        Ok(self.evidence(result_id)?.result_id)
     }
 
     /// Fails if a restore has undone a change of the contract's key or scope, under which this worker has run.

@@ -52,6 +52,7 @@ mod effect;
 mod error;
 mod fault;
 mod fields;
+mod history;
 mod intake;
 mod ledger;
 mod message;

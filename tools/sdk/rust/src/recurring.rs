@@ -7,8 +7,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::error::Error;
+use crate::message::time_between;
 use crate::subscription::Session;
 use crate::transport::{escape, segment};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +39,16 @@ pub struct Schedule {
 #[serde(rename_all = "camelCase")]
 struct Declared {
     paused: bool,
+    created_at: String,
     next_runs: Vec<String>,
     #[serde(default)]
     warnings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Queue {
+    created_at: String,
 }
 
 #[derive(Deserialize)]
@@ -120,42 +130,71 @@ impl Schedule {
         self.with("skipIfUnfinished", true)
     }
 
-    /// Does nothing unless the session's shard owns the schedule.
-    pub(crate) async fn declare(&self, session: &Session, queue: &str) -> Result<(), Error> {
+    /// Returns nothing unless the session's shard owns the schedule, and runs it.
+    pub(crate) async fn declare(&self, session: &Session, queue: &str) -> Result<Option<Declaration>, Error> {
         let name = self.name.clone().unwrap_or_else(|| queue.replace('/', "-"));
         let label = format!("the schedule {name:?} of {queue:?}");
-        let rejected = |cause: &str| Error::Configuration(format!("cannot declare {label}: {cause}"));
         if let Some(mistake) = &self.mistake {
-            return Err(rejected(mistake));
+            return Err(Error::Configuration(format!("cannot declare {label}: {mistake}")));
         }
         if session.transport.router.routes().map.owner_of_schedule(queue, &name) != session.placement.shard {
-            return Ok(());
+            return Ok(None);
         }
+        let path = format!("/api/v1/schedules/{}/{}", segment(queue)?, segment(&name)?);
+        let (queue, fields) = (queue.to_owned(), self.fields.clone());
+        let mut declaration = Declaration { queue, name, label, path, fields, seen: None, created: None };
+        declaration.store(session).await?;
+        Ok(session.test.is_none().then_some(declaration))
+    }
+}
+
+/// A schedule that this worker has declared.
+pub(crate) struct Declaration {
+    queue: String,
+    name: String,
+    label: String,
+    path: String,
+    fields: Map<String, Value>,
+    /// The schedule as the daemon has last shown it.
+    seen: Option<Declared>,
+    /// The creation time of the queue in which this worker has declared it.
+    created: Option<String>,
+}
+
+async fn queue_creation(session: &Session, queue: &str) -> Option<String> {
+    let path = format!("/api/v1/resources/queues/{}", escape(queue));
+    session.request(Method::GET, &path, ()).await.ok().map(|Queue { created_at }| created_at)
+}
+
+impl Declaration {
+    async fn store(&mut self, session: &Session) -> Result<(), Error> {
+        let Declaration { queue, name, label, path, fields, seen, created } = self;
+        let rejected = |cause: &str| Error::Configuration(format!("cannot declare {label}: {cause}"));
         // A test only validates the schedule, so that its outcome does not depend on the time of day.
         let is_test = session.test.is_some();
-        let path = format!("/api/v1/schedules/{}/{}?dryRun={is_test}", segment(queue)?, segment(&name)?);
-        let declared = session.request(Method::PUT, &path, &self.fields).await;
-        let Declared { paused, next_runs, warnings } = declared.map_err(|error| match &error {
-            Error::Rejected { code, .. } if code == "no_such_route" => {
-                rejected("the daemon does not support schedules; upgrade it")
-            }
-            _ => rejected(&error.to_string()),
-        })?;
+        let declared = session.request(Method::PUT, &format!("{path}?dryRun={is_test}"), &*fields).await;
+        let Declared { paused, next_runs, warnings, .. } =
+            seen.insert(declared.map_err(|error| match &error {
+                Error::Rejected { code, .. } if code == "no_such_route" => {
+                    rejected("the daemon does not support schedules; upgrade it")
+                }
+                _ => rejected(&error.to_string()),
+            })?);
+        for warning in warnings {
+            session.transport.warn_once(&format!("{label}: {warning}"));
+        }
         if is_test {
             return Ok(());
         }
-        for warning in warnings {
-            tracing::warn!("{label}: {warning}");
-        }
-        if paused {
+        *created = queue_creation(session, queue).await;
+        if *paused {
             tracing::warn!("{label} is paused; `combctl schedules resume` resumes it");
         } else {
             tracing::info!("{label} runs next at {}", next_runs.join(", "));
         }
         let path = format!("/api/v1/schedules?queue={}", escape(queue));
         if let Ok(Listed { schedules }) = session.request(Method::GET, &path, ()).await {
-            let others =
-                Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| **each != name));
+            let others = Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| *each != name));
             if !others.is_empty() {
                 tracing::warn!(
                     "the handler of {label} also runs for {others:?}; if they are obsolete, use `combctl schedules delete`"
@@ -163,5 +202,36 @@ impl Schedule {
             }
         }
         Ok(())
+    }
+
+    /// Never returns.
+    pub(crate) async fn watch(mut self, session: &Session) {
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            match session.request(Method::GET, &self.path, ()).await {
+                Ok(schedule) => self.seen = Some(schedule),
+                Err(error) if error.has_code("schedule_not_found") => self.replace(session).await,
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Declares a schedule again that went with its queue. One that an operator has stopped stays stopped.
+    async fn replace(&mut self, session: &Session) {
+        let (Some(lost), label) = (&self.seen, self.label.clone()) else { return };
+        // Another worker may have declared the lost schedule in a newer queue.
+        let is_new_queue = queue_creation(session, &self.queue).await.is_none_or(|created| {
+            self.created.as_ref() != Some(&created)
+                && time_between(&lost.created_at, &created).is_some_and(|age| !age.is_zero())
+        });
+        if lost.paused || !is_new_queue {
+            tracing::warn!("{label} was deleted, and does not run until a worker starts and declares it");
+            self.seen = None;
+        } else if let Err(error) = self.store(session).await {
+            let text = format!("{error}; it was deleted with its queue, and the worker keeps trying");
+            session.transport.warn_once(&text);
+        } else {
+            tracing::warn!("{label} was deleted with its queue, and has been declared again");
+        }
     }
 }

@@ -89,7 +89,7 @@ impl EffectRunner {
         ledger.detect(&session).await?;
         let terms = Arc::new(requirements.establish(&session, subscription, &ledger).await?);
         if effect.lookup.is_some() {
-            requirements.advise_on_grace(&terms, subscription);
+            requirements.advise_on_grace(&terms, subscription, &ledger);
             check_permission(&session, &terms.owner).await?;
         }
         let lookup_id = terms.reason(&uuid::Uuid::new_v4().simple().to_string());
@@ -298,7 +298,7 @@ impl EffectRunner {
             let warn = |error: &String| {
                 tracing::warn!(operation = operation.id, error, "the failed step's result is not recorded")
             };
-            Some(self.terms.evidence(result_id).inspect_err(warn).ok()?.result_id)
+            self.terms.compensation(result_id).inspect_err(warn).ok()
         });
         // If the contract's privacy rules reject the result, the second step still records the run.
         let results = result_id.map(Some).into_iter().chain([None]);

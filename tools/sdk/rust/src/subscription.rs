@@ -25,6 +25,7 @@ use crate::pool::Lender;
 use crate::router::{Placement, Target};
 use crate::transport::{Outgoing, Rejection, Transport, encode, escape, segment};
 
+pub(crate) const DEFAULT_GROUP: &str = "__QUEUE_MODE__";
 const POLL_MS: u32 = 20_000;
 /// Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT: Duration = Duration::from_millis(250);

@@ -1,5 +1,6 @@
 //! HTTP requests with tokens, routing, failover and resends.
 
+use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once, PoisonError};
@@ -22,6 +23,7 @@ use crate::router::{Link, Placement, Router, Target};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_WARNINGS: usize = 256;
 /// The start and the end of a path, and a field that each of its successful responses has.
 const EXPECTED_FIELDS: [(&str, &str, &str); 6] = [
     ("/api/v1/ack-and-pop/", "", "acks"),
@@ -159,6 +161,7 @@ pub(crate) struct Transport {
     pub(crate) relay_warning: Once,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
+    warned: Mutex<BTreeSet<String>>,
     has_reached_comb: AtomicBool,
 }
 
@@ -180,6 +183,7 @@ impl Transport {
             relay_warning: Once::new(),
             token,
             next_warning: Mutex::new(Instant::now()),
+            warned: Mutex::default(),
             has_reached_comb: AtomicBool::new(false),
         })
     }
@@ -279,6 +283,16 @@ impl Transport {
         }
     }
 
+    /// Logs each distinct text once, up to a limit.
+    pub(crate) fn warn_once(&self, text: &str) {
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.len() < MAX_WARNINGS && warned.insert(text.to_owned()) {
+            let last = if warned.len() == MAX_WARNINGS { "; further warnings are not logged" } else { "" };
+            drop(warned);
+            tracing::warn!("{}{last}", text.replace(char::is_control, " "));
+        }
+    }
+
     pub(crate) async fn token(&self) -> Result<Option<String>, Error> {
         let token = match &self.token {
             None => return Ok(None),
@@ -359,6 +373,9 @@ impl Transport {
         };
         let response = request.send().await.map_err(failed)?;
         self.positions.update(shard, &response);
+        for warning in response.headers().get_all("comb-warning") {
+            self.warn_once(&format!("the daemon warns: {}", String::from_utf8_lossy(warning.as_bytes())));
+        }
         let status = response.status().as_u16();
         let body = response.bytes().await.map_err(failed)?;
         let body: &[u8] = if status == 204 { b"null" } else { &body };

@@ -123,7 +123,8 @@ export class Client {
   }
 
   /** Stores a message durably. Concurrent calls share requests, and those for one partition keep their order. */
-  async push(queue: string, data: unknown, { signal, ...options }: PushOptions = {}): Promise<PushResult> {
+  async push(queue: string, data: unknown, pushOptions: PushOptions = {}): Promise<PushResult> {
+    const { signal, ...options } = this.#warnUnlessObject(pushOptions, "push(queue, data, { delaySeconds, at })");
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
   }
 
@@ -150,6 +151,12 @@ export class Client {
       () => this.url,
       (context) => this.#store(pushes, context, options.signal),
     );
+  }
+
+  /** A number or a date in place of the options has no property that could be rejected. */
+  #warnUnlessObject<T>(options: T, usage: string): T {
+    if (!is.isObject(options)) this.transport.warnOnce(`options that are not an object are ignored; use ${usage}`);
+    return options;
   }
 
   async #store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
@@ -231,7 +238,8 @@ export class Client {
   }
 
   /** Takes over an operation that a worker has handed off, for 60 seconds by default. */
-  async claim(key: string, { seconds = 60, ...options }: Abortable & { seconds?: number } = {}): Promise<Claim> {
+  async claim(key: string, claimOptions: Abortable & { seconds?: number } = {}): Promise<Claim> {
+    const { seconds = 60, ...options } = this.#warnUnlessObject(claimOptions, "claim(key, { seconds })");
     const operation = await this.step(key, "claim", { seconds }, options);
     if (operation.lookupFirst && !this.#hasWarnedOfRestore) {
       this.#hasWarnedOfRestore = true;

@@ -52,7 +52,7 @@ export class Connections {
   async exchange(
     base: string,
     { method, path, seconds, headers, body, signal }: Exchange,
-  ): Promise<{ status: number; text: string; position?: string }> {
+  ): Promise<{ status: number; text: string; position?: string; warnings: string[] }> {
     signal?.throwIfAborted();
     const url = new URL(base);
     const [protocol, agent] = url.protocol === "https:" ? [https, this.#secure] : [http, this.#plain];
@@ -71,9 +71,11 @@ export class Connections {
         request.on("error", reject).on("response", (response) => {
           const chunks: Buffer[] = [];
           const position = response.headers["comb-position"]?.toString();
+          // `headers` would join them with commas.
+          const warnings = (response.headers["comb-warning"] && response.headersDistinct["comb-warning"]) || [];
           response.on("error", reject).on("data", (chunk: Buffer) => chunks.push(chunk));
           response.on("end", () =>
-            resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString(), position }),
+            resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString(), position, warnings }),
           );
         });
         request.end(body);

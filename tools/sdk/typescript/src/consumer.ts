@@ -2,6 +2,7 @@
 
 import { RunningCall } from "./calls.js";
 import { ConfigurationError, Failure } from "./errors.js";
+import { warnOfHistory } from "./history.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
 import { type Message } from "./messages.js";
 import { type ConsumerOptions } from "./options.js";
@@ -11,6 +12,16 @@ import { type Batch, type Source, Subscription } from "./subscription.js";
 export class Consumer extends Subscription<ConsumerOptions> {
   constructor(source: Source, options: ConsumerOptions) {
     super(source, options, false);
+  }
+
+  static async prepare(source: Source, options: ConsumerOptions): Promise<Consumer> {
+    const consumer = new Consumer(source, options);
+    if (options.start === undefined) {
+      // This waits for the daemon like a poll, but takes no message.
+      await source.background.request("POST", consumer.path, { acknowledgments: [], pop: false });
+      await warnOfHistory(source.background, source.queue, options.group);
+    }
+    return consumer;
   }
 
   protected async handle(batch: Batch, message: Message): Promise<boolean> {
@@ -32,6 +43,7 @@ export class Consumer extends Subscription<ConsumerOptions> {
     } catch (error) {
       rethrowInterruption(error, session);
       if (error instanceof Failure) {
+        if (error.mistake) this.run.transport.warnOnce(error.mistake);
         batch.acks.push(this.nack(message, error));
       } else {
         session.log.error(

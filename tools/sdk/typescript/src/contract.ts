@@ -123,15 +123,28 @@ function checkOlderDaemon(options: EffectOptions, log: Logger): void {
   );
 }
 
-function agree(options: EffectOptions, { contract, version }: Stored, label: string, log: Logger): Terms {
+function agree(
+  options: EffectOptions,
+  { contract, version }: Stored,
+  label: string,
+  ledger: Ledger,
+  log: Logger,
+): Terms {
   const { timeoutSeconds: timeout = DEFAULT_TIMEOUT_SECONDS, graceSeconds, source, repeatable, confirmed } = options;
   const problems = differences(merged(OMITTED, contract), explicit(options));
   if (source && !["", source].includes(contract.evidence.source)) {
     problems.push(`evidence.source is ${show(contract.evidence.source)}, not ${show(source)}`);
   }
-  const spare = contract.attemptMaxSeconds - timeout;
+  const grace = graceSeconds ?? DEFAULT_GRACE_SECONDS;
+  const isFixed = options.contract?.attemptMaxSeconds !== undefined;
+  let spare = contract.attemptMaxSeconds - timeout;
   if (!repeatable && (spare <= 0 || spare < (graceSeconds ?? 0))) {
-    problems.push(`attemptMaxSeconds is ${contract.attemptMaxSeconds}, less than timeout plus grace`);
+    const shortage = `attemptMaxSeconds is ${contract.attemptMaxSeconds}, less than timeout plus grace`;
+    if (ledger.isCurrent && !isFixed) {
+      // The daemon applies the window of an attempt to all workers, so the contract need not change.
+      log.info(`in ${label}, ${shortage}; this worker records a longer window with each attempt`);
+      spare = grace;
+    } else problems.push(shortage);
   }
   if (problems.length) {
     throw new ConfigurationError(
@@ -161,14 +174,16 @@ function agree(options: EffectOptions, { contract, version }: Stored, label: str
   if (contract.lease.requireProgress && timeout > (options.leaseSeconds ?? DEFAULT_LEASE_SECONDS)) {
     log.warn(`${label} requires progress: a slow handler keeps its lease only with call.progress`);
   }
-  const grace = graceSeconds ?? DEFAULT_GRACE_SECONDS;
+  // What a worker with a longer grace needs in order to start.
+  let alsoNeeded = ledger.isCurrent ? "" : ", and also set updateContract";
+  if (isFixed) alsoNeeded = ", and also remove attemptMaxSeconds from the contract option";
   if (!repeatable && spare < grace) {
-    log.warn(`${label} leaves a grace of only ${spare} s; raise attemptMaxSeconds, or set graceSeconds`);
+    log.warn(`${label} leaves a grace of only ${spare} s; set graceSeconds${alsoNeeded}`);
   }
   if (options.lookup && graceSeconds === undefined && !repeatable && spare < 120) {
     log.warn(
       `the effect under ${label} does not set graceSeconds. A provider's search can lag by a minute, and a lag ` +
-        "beyond the grace repeats the effect; set it to 120, or to what your provider guarantees",
+        `beyond the grace repeats the effect; set it to 120, or to what your provider guarantees${alsoNeeded}`,
     );
   }
   return new Terms(contract, version, timeout, Math.min(grace, spare), source);
@@ -197,5 +212,5 @@ export async function establish(session: Session, ledger: Ledger, options: Effec
     if (!(options.start && warning.includes("begins with the history")))
       session.log.warn(`WARNING about ${label}: ${warning}`);
   }
-  return agree(options, stored, label, session.log);
+  return agree(options, stored, label, ledger, session.log);
 }

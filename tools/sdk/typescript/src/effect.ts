@@ -298,8 +298,7 @@ export class Effect extends Subscription<EffectOptions> {
       step.reason = terms.fit("skipped: invalid payload");
     }
     try {
-      if (result !== undefined && result !== null)
-        batch.steps.push({ ...step, resultId: terms.evidence(result).resultId });
+      if (result !== undefined && result !== null) batch.steps.push({ ...step, resultId: terms.compensation(result) });
     } catch (error) {
       session.log.warn(`operation ${id}: the failed step's result is not recorded: ${textOf(error)}`);
     }
@@ -424,6 +423,7 @@ export class Effect extends Subscription<EffectOptions> {
   }
 
   #recordNoEffect(batch: Batch, message: Delivery, failure: NoEffect): false {
+    if (failure.mistake) this.run.transport.warnOnce(failure.mistake);
     this.breaker.known();
     const attempted = !this.options.repeatable;
     if (failure.retryAfterSeconds && !failure.permanent && this.ledger.isCurrent) {

@@ -34,6 +34,8 @@ export class Rejected extends CombError {
   declare neverFits?: true;
   /** @internal The name of the quota that is used up. */
   declare quota?: string;
+  /** @internal The name of the policy that has this quota. */
+  declare policy?: string;
   /** @internal The body of a 421. */
   declare directions?: Directions;
 
@@ -67,6 +69,8 @@ export function withResults(error: CombError, results: CombError["results"]): Co
 /** A failure that ends in a negative ack. */
 export class Failure extends Error {
   readonly retryAfterSeconds: number | undefined;
+  /** @internal A mistake in the options, for the log. Throwing it would replace the outcome that the handler reports. */
+  declare mistake?: string;
 
   constructor(
     reason: string,
@@ -77,6 +81,16 @@ export class Failure extends Error {
     // A missing or unparsable Retry-After header falls back to the backoff.
     const seconds = Number(retryAfterSeconds ?? NaN);
     this.retryAfterSeconds = Number.isNaN(seconds) ? undefined : Math.min(Math.max(0, seconds), MAX_SECONDS);
+  }
+}
+
+function noteMistake(failure: Failure, reason: unknown, options: unknown, known: string[]): void {
+  const usage = `new ${failure.name}(reason, { ${known.join(", ")} })`;
+  const isPlain = (reason as object | null)?.constructor === Object;
+  if (isPlain || typeof options !== "object") failure.mistake = `an argument is ignored; use ${usage}`;
+  else {
+    const unknown = Object.keys(options ?? {}).find((name) => !known.includes(name));
+    if (unknown !== undefined) failure.mistake = `the option ${JSON.stringify(unknown)} is ignored; use ${usage}`;
   }
 }
 
@@ -91,6 +105,7 @@ export class NoEffect extends Failure {
 
   constructor(reason = "no effect", options: { retryAfterSeconds?: number; permanent?: boolean } = {}) {
     super(reason, options.retryAfterSeconds, options.permanent);
+    noteMistake(this, reason, options, ["retryAfterSeconds", "permanent"]);
   }
 }
 
@@ -100,6 +115,7 @@ export class Retry extends Failure {
 
   constructor(reason = "failed", options: { retryAfterSeconds?: number } = {}) {
     super(reason, options.retryAfterSeconds);
+    noteMistake(this, reason, options, ["retryAfterSeconds"]);
   }
 }
 

@@ -32,7 +32,7 @@ export interface SubscriptionOptions<T = unknown> {
   decode?: (data: unknown) => T;
   /** The time until `call.signal` is aborted. Default: 30 for an effect, and none for a consumer. */
   timeoutSeconds?: number;
-  /** Whether a new group also handles the existing messages. By default it does. */
+  /** Whether a new group also handles the existing messages. By default it does, with a warning. */
   start?: "all" | "new";
   /** Partitions processed at the same time. Default: 8. */
   concurrency?: number;
@@ -69,7 +69,7 @@ export interface EffectOptions<T = unknown> extends SubscriptionOptions<T> {
   confirmed?: (message: Message<T>, resultId: string, call: Call) => unknown;
   /**
    * Acts on an operation that failed without an effect, whoever ended it. It is retried until it succeeds, so it must
-   * be idempotent. If it returns a result id, that is recorded as a compensation.
+   * be idempotent. If it returns a string, that is recorded as the id of a compensation. A number is not.
    */
   failed?: (message: Message<T>, reason: string, call: Call) => unknown;
   /** The time after the timeout in which the provider may still act, or its search may lag. Default: 30. */

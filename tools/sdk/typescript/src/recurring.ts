@@ -2,13 +2,16 @@
 
 import * as is from "./checks.js";
 import { PUSH_CHECKS } from "./client.js";
-import { ConfigurationError, Rejected } from "./errors.js";
+import { ConfigurationError, hasCode, Rejected } from "./errors.js";
 import { type Json, parse, stringify } from "./json.js";
 import { show } from "./log.js";
 import { type MessageHeaders, query } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
 import { type Session } from "./session.js";
 import { type KnownMap, ownerOfKey, tag } from "./shards.js";
+import { secondsBetween } from "./time.js";
+
+const WATCH_SECONDS = 5;
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -42,7 +45,7 @@ const CHECKS: Record<keyof ScheduleOptions, is.Check> = {
   skipIfUnfinished: is.flag,
 };
 
-type Declared = { paused: boolean; nextRuns: string[]; warnings?: string[] };
+type Declared = { paused: boolean; createdAt: string; nextRuns: string[]; warnings?: string[] };
 
 /** @internal */
 export class Recurring {
@@ -50,6 +53,8 @@ export class Recurring {
   readonly #path: string;
   readonly #label: string;
   readonly #fields: Json;
+  /** The creation time of the queue in which this worker has declared it. */
+  #created: string | undefined;
 
   constructor(
     private readonly queue: string,
@@ -78,7 +83,9 @@ export class Recurring {
 
   async #put(session: Session, parameters = ""): Promise<Declared> {
     try {
-      return await this.#atOwner(session).request("PUT", this.#path + parameters, this.#fields);
+      const declared = await this.#atOwner(session).request<Declared>("PUT", this.#path + parameters, this.#fields);
+      for (const warning of declared.warnings ?? []) session.run.transport.warnOnce(`${this.#label}: ${warning}`);
+      return declared;
     } catch (error) {
       if (!(error instanceof Rejected)) throw error;
       const cause =
@@ -92,10 +99,54 @@ export class Recurring {
     await this.#put(session, "?dryRun=true");
   }
 
-  async declare(session: Session): Promise<void> {
+  /** Runs until the worker stops. `seen` is the schedule as the daemon has last shown it. */
+  async watch(session: Session, seen: Declared | undefined): Promise<never> {
+    for (;;) {
+      await session.sleep(WATCH_SECONDS);
+      try {
+        seen = await this.#atOwner(session).request<Declared>("GET", this.#path);
+      } catch (error) {
+        if (!(error instanceof Rejected)) throw error;
+        if (seen && hasCode(error, "schedule_not_found")) seen = await this.#replace(session, seen);
+      }
+    }
+  }
+
+  async #queueCreation(session: Session): Promise<string | undefined> {
+    try {
+      const path = `/api/v1/resources/queues/${is.segment(this.queue)}`;
+      return (await this.#atOwner(session).request<{ createdAt: string }>("GET", path)).createdAt;
+    } catch (error) {
+      if (error instanceof Rejected) return undefined;
+      throw error;
+    }
+  }
+
+  /** Declares a schedule again that went with its queue. One that an operator has stopped stays stopped. */
+  async #replace(session: Session, lost: Declared): Promise<Declared | undefined> {
+    const created = await this.#queueCreation(session);
+    // Another worker may have declared the lost schedule in a newer queue.
+    const isNewQueue = !created || (created !== this.#created && secondsBetween(lost.createdAt, created) > 0);
+    if (lost.paused || !isNewQueue) {
+      session.log.warn(`${this.#label} was deleted, and does not run until a worker starts and declares it`);
+      return undefined;
+    }
+    try {
+      const declared = await this.declare(session);
+      session.log.warn(`${this.#label} was deleted with its queue, and has been declared again`);
+      return declared;
+    } catch (error) {
+      if (!(error instanceof ConfigurationError)) throw error;
+      session.run.transport.warnOnce(`${error.message}; it was deleted with its queue, and the worker keeps trying`);
+      return lost;
+    }
+  }
+
+  async declare(session: Session): Promise<Declared> {
     const { log } = session;
-    const { paused, nextRuns, warnings = [] } = await this.#put(session);
-    for (const warning of warnings) log.warn(`${this.#label}: ${warning}`);
+    const declared = await this.#put(session);
+    const { paused, nextRuns } = declared;
+    this.#created = await this.#queueCreation(session);
     if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
     else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
     const { schedules } = await this.#atOwner(session)
@@ -105,9 +156,10 @@ export class Recurring {
         throw error;
       });
     const others = schedules.map(({ name }) => name).filter((name) => name !== this.#name);
-    if (!others.length) return;
+    if (!others.length) return declared;
     log.warn(
       `the handler of ${this.#label} also runs for ${show(others)}; if they are obsolete, use \`combctl schedules delete\``,
     );
+    return declared;
   }
 }

@@ -1,9 +1,11 @@
 /** The contract in force, and an effect's settings under it. */
 
 import { randomUUID } from "node:crypto";
-import { truncate } from "./log.js";
+import { show, truncate } from "./log.js";
 import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
+
+const WRITE_STATUS = /^(ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+)$/i;
 
 export type Contract = {
   operationKey: string;
@@ -40,7 +42,8 @@ export class Terms {
     readonly grace: number,
     private readonly source?: string,
   ) {
-    this.attemptSeconds = Math.min(windowSeconds(timeout, grace), contract.attemptMaxSeconds);
+    const [needed, allowed] = [windowSeconds(timeout, grace), contract.attemptMaxSeconds];
+    this.attemptSeconds = grace <= allowed - timeout ? Math.min(needed, allowed) : needed;
     this.lookupId = this.fit(randomUUID());
   }
 
@@ -51,6 +54,14 @@ export class Terms {
     if (Buffer.byteLength(resultId) > limit)
       throw new RangeError(`the result id must have 1 to ${limit} bytes (privacy.maxValueBytes)`);
     return { resultId, source: this.source };
+  }
+
+  /** The id that a failed step has returned. Throws for what a database returns for a write. */
+  compensation(result: unknown): string {
+    const isStatus = typeof result === "string" && WRITE_STATUS.test(result);
+    if (isStatus || typeof result === "number" || typeof result === "bigint")
+      throw new TypeError(`${show(result)} looks like a row count or a status; return a compensation's id as a string`);
+    return this.evidence(result).resultId;
   }
 
   fit(text: string): string {

@@ -14,6 +14,7 @@ import { Job, now, sleep } from "./time.js";
 
 // The daemon responds within 25 seconds, even if its storage stalls.
 export const RESPONSE_SECONDS = 30;
+const MAX_WARNINGS = 256;
 
 /** The start and the end of a path, and a field that each of its successful responses has. */
 const EXPECTED_FIELDS = [
@@ -30,7 +31,14 @@ const TOO_LARGE = [413, 414, 431];
 const ALWAYS_FOUND = /^\/api\/v1\/(ack|push|lease\/|operations\/batch|operations\?|transaction)/;
 const ERRORS_WITHOUT_CODE = /^\/(api\/v1\/(dlq|messages|consumer-groups)|streams\/)/;
 
-type Body = { error?: unknown; detail?: string; code?: string; oversized?: boolean; quota?: string } | null;
+type Body = {
+  error?: unknown;
+  detail?: string;
+  code?: string;
+  oversized?: boolean;
+  quota?: string;
+  policy?: string;
+} | null;
 
 export interface Target {
   /** Chooses the shard before each try. By default, a request starts at shard 0 and follows a 421 to the owner. */
@@ -96,6 +104,7 @@ function rejection(status: number, text: string, body: Body): Rejected {
   );
   if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
   if (body.quota) error.quota = body.quota;
+  if (body.policy) error.policy = body.policy;
   if (status === 421) error.directions = body as Directions;
   return error;
 }
@@ -113,6 +122,7 @@ export class Transport {
   readonly #creating = new Map<string, Job>();
   readonly #hasUrl: boolean;
   readonly #token: ClientOptions["token"];
+  readonly #warned = new Set<string>();
   #nextWarning = 0;
   #hasReachedComb = false;
 
@@ -183,7 +193,10 @@ export class Transport {
           status,
           text,
           position = "",
+          warnings,
         } = await nodes.watch(url, signal, (signal) => this.connections.exchange(url, { ...exchange, signal }));
+        // Node reads the bytes of a header as Latin-1.
+        for (const each of warnings) this.warnOnce(`the daemon warns: ${Buffer.from(each, "latin1").toString()}`);
         // A 421 may come from another shard.
         if (status !== 421 && /^[ -~]{1,99}$/.test(position)) deployment.positions.set(shard, position);
         const response = this.#decode(url, path, status, text) as T;
@@ -268,6 +281,12 @@ export class Transport {
     if (now() < this.#nextWarning) return;
     this.#nextWarning = now() + 5;
     this.log.warn(`${textOf(error)}; retrying`);
+  }
+
+  /** Logs each distinct text once, up to a limit. */
+  warnOnce(text: string): void {
+    if (this.#warned.size >= MAX_WARNINGS || this.#warned.has(text)) return;
+    this.log.warn(this.#warned.add(text).size < MAX_WARNINGS ? text : `${text}; further warnings are not logged`);
   }
 
   mayResend(error: unknown): boolean {

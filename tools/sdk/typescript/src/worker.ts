@@ -89,7 +89,7 @@ async function join(run: Run, registration: Registration, add: (subscription: Su
   let breaker: Breaker | undefined;
   const create = (source: Source) =>
     kind === "consumer"
-      ? new Consumer(source, options)
+      ? Consumer.prepare(source, options)
       : Effect.prepare(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5)));
   const prepare = async (shard: number) => {
     const route = oneOf((map) => shardsOf(map, queue), map, shard);
@@ -133,7 +133,11 @@ export async function subscribe(run: Run, registrations: Registration[]): Promis
   const dispatchers = [];
   for (const registration of registrations) {
     const { schedule } = registration;
-    if (schedule) await prepare(() => schedule.declare(run.background));
+    if (schedule) {
+      await prepare(async () => {
+        run.spawn(schedule.watch(run.background, await schedule.declare(run.background)));
+      });
+    }
     const dispatcher = new Dispatcher(run, (add) => join(run, registration, add));
     await prepare(() => dispatcher.join());
     dispatchers.push(dispatcher);

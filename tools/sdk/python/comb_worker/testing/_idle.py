@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 from .._client import Client
 from .._effect import EffectRunner
 from .._errors import CombError, Rejected, check_seconds
-from .._messages import Json, seconds_between
+from .._messages import DEFAULT_GROUP, Json, seconds_between
 from .._shards import Deployment
 from .._subscription import Subscription
 from .._transport import segment
@@ -56,7 +56,7 @@ async def _work_left(client: Client, subscription: Subscription, call_timeout: f
     if await _has_short_delay(client, queue, call_timeout):
         return f"{queue!r} has a delayed message that is due soon"
     try:
-        query = urlencode({"group": group or "__QUEUE_MODE__"})
+        query = urlencode({"group": group or DEFAULT_GROUP})
         depth = await client.request("GET", f"/api/v1/resources/queues/{segment(queue)}/depth?{query}")
     except Rejected as error:
         if error.status == 404:

@@ -283,8 +283,11 @@ async fn main() -> Result<(), BoxError> {
     }
     let worker = if settings.consume {
         let consumer = Consumer::new(settings.queue, settings.group, |message| provider.consume(message));
-        let consumer =
-            if settings.start.as_deref() == Some("new") { consumer.start_at_new() } else { consumer };
+        let consumer = match settings.start.as_deref() {
+            Some("new") => consumer.start_at_new(),
+            Some(_) => consumer.start_at_first(),
+            None => consumer,
+        };
         let consumer = consumer.timeout(timeout).options(options);
         match settings.schedule {
             Some(schedule) => worker.schedule(schedule.into(), consumer),

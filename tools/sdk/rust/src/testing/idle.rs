@@ -15,7 +15,7 @@ use crate::fault::{Fault, TestRun};
 use crate::ledger::Page;
 use crate::message::{Operation, time_between};
 use crate::reconciler::may_exist_unseen;
-use crate::subscription::Subscription;
+use crate::subscription::{DEFAULT_GROUP, Subscription};
 use crate::transport::{escape, segment};
 use crate::worker::Worker;
 
@@ -27,6 +27,7 @@ pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
     for consumer in &mut worker.consumers {
         consumer.subscription.new_only = false;
+        consumer.has_start = true;
         consumer.subscription.options.backoff = Some(Duration::ZERO);
     }
     for effect in &mut worker.effects {
@@ -141,7 +142,7 @@ struct Group {
 
 impl Group {
     fn new(Subscription { queue, group, .. }: &Subscription, has_lookup: bool) -> Group {
-        let name = if group.is_empty() { "__QUEUE_MODE__" } else { group };
+        let name = if group.is_empty() { DEFAULT_GROUP } else { group };
         Group { queue: queue.clone(), name: name.to_owned(), has_lookup }
     }
 

@@ -1,0 +1,123 @@
+"""A changed deployment does what its options say or warns, for every library."""
+
+import asyncio
+from datetime import datetime
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from aiohttp import web
+from comb_worker import BlockingClient, Client, NoEffect, Worker
+from doubles import DECLINED, Behaviour, Proxy, serve
+from recurring import NAME, SCHEDULES
+from shop import CONTRACT, QUEUE, Shop, exit_status, until
+
+
+async def stop(shop: Shop, worker: Any) -> None:
+    await shop.drained()
+    worker.terminate()
+    assert await exit_status(worker) == 0
+
+
+@pytest.mark.parametrize(("options", "window"), [({"timeout": 30, "grace": 120}, 151), ({"timeout": 90}, 121)])
+async def test_a_longer_grace_or_timeout_applies_under_the_existing_contract(
+    shop: Shop, options: dict[str, int], window: int
+) -> None:
+    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 61})
+    shop.provider.script["a"] = [Behaviour(respond_when=asyncio.Event())]
+    await shop.push("a")
+    worker = shop.worker(**options)
+    await until(lambda: shop.provider.calls or worker.poll())
+    assert worker.poll() is None
+    attempt = (await shop.reaches("a", "attempt_open"))["attempt"]
+    opened, deadline = (datetime.fromisoformat(attempt[name]) for name in ("openedAt", "callBefore"))
+    assert round((deadline - opened).total_seconds()) == window  # each time is truncated to milliseconds
+    assert (await shop.client.request("GET", CONTRACT))["version"] == 1
+
+
+async def test_a_window_that_cannot_be_extended_is_an_error(shop: Shop, proxy: Proxy) -> None:
+    await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 61})
+    await shop.fails_with("less than timeout plus grace", shop.worker(contract={"attemptMaxSeconds": 61}))
+    proxy.outdated = "daemon"
+    shop.worker(timeout=30)
+    await until(lambda: "guarantees, and also" in shop.log())
+    await shop.fails_with("does not match", shop.worker(timeout=30, grace=120))
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "sender"), ("sender", "")])
+async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, before: str, after: str) -> None:
+    await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": {"autoPartitions": "each"}})
+    await shop.push("ab")
+    await stop(shop, shop.worker(consume=True, group=before))
+    await shop.push("c")
+    assert "is new in" not in shop.log()
+    shop.worker(consume=True, group=after)
+    await until(lambda: len(shop.provider.calls) == 5)
+    shop.worker(consume=True, group="audit", start="all")
+    await until(lambda: len(shop.provider.calls) == 8)
+    assert shop.log().count("is new in") == 1 and "will handle 2 message(s)" in shop.log()
+
+
+async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
+    results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "17"}
+    shop.provider.script |= {order: [DECLINED] for order in results}
+    shop.provider.cancel_script = {order: [(200, text)] for order, text in results.items()}
+    await shop.push("abcd")
+    shop.worker(failed=True)
+    await until(lambda: len(shop.provider.cancellations) == 4)
+    await shop.drained()
+    verdicts = [(await shop.client.operation(shop.provider.keys[order]))["verdict"] for order in results]
+    assert verdicts == ["failed", "failed", "failed", "compensated"]
+
+
+@pytest.mark.parametrize("language", ["python"])
+async def test_a_row_count_is_no_compensation(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    @(worker := Worker(shop.url)).effect(QUEUE, group="billing")
+    async def charge(order: object, key: str) -> str:
+        raise NoEffect("declined", permanent=True)
+
+    charge.failed(lambda message, reason: 1)
+    await shop.push("a")
+    async with worker.running():
+        await until(shop.dead_letters)
+    assert [each["verdict"] for each in await shop.operations("")] == ["failed"] and "row count" in caplog.text
+
+
+async def test_a_schedule_returns_after_its_queue_but_not_after_its_own_deletion(shop: Shop) -> None:
+    async def queues() -> list[str]:
+        return [each["queue"] for each in (await shop.client.request("GET", "/api/v1/schedules"))["schedules"]]
+
+    for queue in (QUEUE, "retired"):
+        shop.worker(consume=True, queue=queue, schedule={"cron": "0 2 29 2 *", "data": {"id": "a"}})
+    await until(lambda: shop.log().count("runs next at") == 2)
+    await shop.client.request("DELETE", f"/api/v1/resources/queues/{quote(QUEUE, safe='')}")
+    await shop.client.request("DELETE", "/api/v1/schedules/retired/retired")
+    await until(lambda: "declared again" in shop.log() and "does not run until" in shop.log())
+    assert await queues() == [QUEUE]
+    await shop.client.request("POST", f"{SCHEDULES}/{quote(NAME)}/run")
+    await until(lambda: shop.provider.calls == ["a"])
+
+
+async def test_each_warning_of_the_daemon_is_logged_once(shop: Shop, proxy: Proxy) -> None:
+    async def warning(request: web.BaseRequest) -> web.Response:
+        response = await proxy.handle(request)
+        response.headers.extend([("Comb-Warning", "first, with a comma"), ("Comb-Warning", "second")])
+        return response
+
+    async with serve(warning) as shop.url:
+        await shop.push("ab")
+        await stop(shop, shop.worker(consume=True, batch=1))
+    lines = [line.partition("the daemon warns: ")[2] for line in shop.log().splitlines() if "daemon warns" in line]
+    assert lines == ["first, with a comma", "second"]
+
+
+async def test_the_warnings_of_a_client_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
+    async def warning(request: web.BaseRequest) -> web.Response:
+        return web.json_response({}, headers=[("Comb-Warning", f"{request.path} {number}") for number in range(50)])
+
+    async with serve(warning) as url, Client(url) as client:
+        with BlockingClient(url) as blocking:
+            await asyncio.to_thread(blocking.request, "GET", "/blocking")
+        for number in range(6):
+            await client.request("GET", f"/{number}")
+    assert caplog.text.count("daemon warns") == 50 + 256 and caplog.text.count("further warnings") == 1
