@@ -1,5 +1,6 @@
 """Rows of the outbox that are duplicates, or that the daemon rejects."""
 
+import asyncio
 import json
 from collections import Counter
 from typing import Any
@@ -9,7 +10,7 @@ from aiohttp import web
 from comb_worker import Push, Unavailable, outbox
 from comb_worker.testing import Daemon
 from doubles import proxy_to, serve
-from outboxes import Database, configure, each_language, each_relay, running, take
+from outboxes import Database, Forward, configure, each_language, each_relay, intercept, running, take
 from shop import until
 
 
@@ -164,3 +165,65 @@ async def test_an_outage_rejects_no_row(
         comb.restart()
         await db.emptied()
     assert take(comb) == [1, 2]
+
+
+def add_many(db: Database, queues: int, partitions: int) -> None:
+    with db.transaction() as connection:
+        for number in range(queues * partitions):
+            outbox.add(connection, f"team.{number % queues}", number, partition=str(number // queues))
+
+
+@each_language
+@pytest.mark.parametrize("quota", [{"storedBytes": 1}, {"storedBytes": 1000}, {"queues": 1}, {"partitions": 1}])
+async def test_a_team_at_its_quota_does_not_delay_others(
+    db: Database, comb: Daemon, relay: Any, quota: dict[str, int]
+) -> None:
+    comb.client.push("team.first", "x" * 1000)
+    comb.client.request("PUT", "/api/v1/policies/team", {"queues": ["other", "t*m.*"], "quotas": quota})
+    add_many(db, queues=100, partitions=2)
+    db.add("healthy")
+    rejected: list[int] = []
+
+    async def count(body: bytes, forward: Forward) -> Any:
+        if b"healthy" in body and b"team." not in body:
+            rejected.append(db.counts()[1])
+        return await forward()
+
+    async with intercept(comb, count) as url, running(relay(url)):
+        assert await until(lambda: take(comb)) == ["healthy"]
+        assert rejected[0] <= 3
+        comb.client.request("DELETE", "/api/v1/policies/team")
+        await db.emptied()
+
+
+@each_language
+async def test_each_full_queue_delays_others_only_once(db: Database, comb: Daemon, relay: Any) -> None:
+    async def slowly(body: bytes, forward: Forward) -> Any:
+        """By the time the last queue is rejected, the pause of the first one has ended."""
+        if b"healthy" in body and b"team." not in body:
+            rejected.append(db.counts()[1])
+        await asyncio.sleep(0.1 if body.count(b"team.") == 1 else 0)
+        return await forward()
+
+    options = {"maxBacklog": {"messages": 1}}
+    comb.client.request("PUT", "/api/v1/policies/team", {"queues": ["team.*"], "options": options})
+    comb.client.push_many(Push(f"team.{number}", 0) for number in range(12))
+    add_many(db, queues=12, partitions=10)
+    db.add("healthy")
+    rejected: list[int] = []
+    async with intercept(comb, slowly) as url, running(relay(url)):
+        await until(lambda: rejected)
+    assert rejected[0] <= 24
+
+
+@each_language
+async def test_a_drain_ends_although_a_retry_is_always_due(db: Database, comb: Daemon, relay: Any) -> None:
+    async def make_due(body: bytes, forward: Forward) -> Any:
+        db.sql("UPDATE comb_outbox SET retry_at = NULL")
+        return await forward()
+
+    for partition in "ab":
+        db.add(json.loads("[" * 200 + "]" * 200), partition=partition)
+    async with intercept(comb, make_due) as url:
+        await asyncio.wait_for(relay(url).drain(), 30)
+    assert db.counts() == (2, 2)

@@ -12,9 +12,10 @@ from typing import Any
 from .._errors import CombError
 from .._shards import MapChanged, ShardMap
 from .._transport import Transport
+from ._laggards import Laggards
 from ._publisher import MAX_RETRY_SECONDS, PAUSE_SECONDS, Overtaken, Pauses, Publisher, Stalled
 from ._sql import SET_ASIDE
-from ._table import Row, Table
+from ._table import Row, RowsGone, Table
 
 # While other rows are ready, they get this multiple of the time that a failed retry took.
 READY_SHARE = 20
@@ -54,7 +55,9 @@ def _independent(plan: ShardMap, rows: list[Row]) -> list[Row]:
 class Distributor:
     def __init__(self, table: Table, transport: Transport, namespace: str, batch: int) -> None:
         self._table, self._transport, self._namespace = table, transport, namespace
-        self._batch = self._limit = batch
+        self._batch, self._laggards = batch, Laggards()
+        self._limits = {False: batch, True: batch}
+        """The size of the next batch, by whether it includes the laggards."""
         self._plan: ShardMap | None = None
         self._publishers: dict[int, Publisher] = {}
         # Separate from those for new rows, so that neither can starve the other.
@@ -85,45 +88,62 @@ class Distributor:
             raise Stalled(f"no response within {STALL_SECONDS} s, so the rows for shard {shard} wait")
         return task.result()
 
-    async def step(self) -> bool:
-        """Publishes one batch and retries one rejected row. Returns false if there was neither."""
+    async def step(self, retried: set[int] | None = None) -> bool:
+        """Publishes one batch and retries one rejected row. Returns false if there was neither.
+
+        `retried` collects the ids of the retried rows, and a row that is in it does not count as work.
+        """
         self.overtaken = False
         try:
-            return await self._step(self._transport.map)
+            return await self._step(self._transport.map, set() if retried is None else retried)
         except BaseException as error:
             for publisher in self._publishers.values():
                 publisher.version = None
             self.overtaken = isinstance(error, Overtaken)
-            if isinstance(error, Overtaken | MapChanged):
+            if isinstance(error, Overtaken | MapChanged | RowsGone):
                 return True
             raise
 
-    async def _step(self, plan: ShardMap) -> bool:
+    async def _step(self, plan: ShardMap, retried: set[int]) -> bool:
         if plan is not self._plan:
             shards = plan.in_use()
             await self.close()
             self._plan, self.outages = plan, {}
             self._publishers = {
-                n: Publisher(self._table, self._transport, self._namespace, plan, n, self._wait_for) for n in shards
+                n: Publisher(self._table, self._transport, self._namespace, plan, n, self._wait_for, self._laggards)
+                for n in shards
             }
         # Every receipt is recovered before the rows are read.
         for shard in self._publishers:
             if shard not in self.outages or self.outages[shard][0].done():
                 await self._recover(shard)
-        keys = (key for publisher in self._publishers.values() for key in publisher.pauses.current())
-        if rows := await self._table.ready(self._limit, [key for key in keys if not plan.rule(key[1:]).is_spread]):
-            # Halving finds the row that the daemon rejects, or the size that it accepts.
-            stored = await self._publish(plan, _independent(plan, rows), None)
-            self._limit = min(2 * self._limit, self._batch) if stored else max(1, len(rows) // 2)
-        if (started := time.monotonic()) < self._retry_at and rows:
+        was_ready = await self._publish_ready(plan, with_laggards=False) is not None
+        if (started := time.monotonic()) < self._retry_at and was_ready:
             return True
+        lagging = await self._publish_ready(plan, with_laggards=True) if self._laggards.current() else None
         waiting = [mark for shard in self.outages for mark in _marks(shard)]
         due = await self._table.due(self._paused_retries.current(), waiting)
         if due and (marks := next((each for each in map(_marks, self._publishers) if due[0].error in each), None)):
             await self._table.release(marks)  # those of another relay, or of an earlier run
-        elif not (due and await self._publish(plan, due, self._paused_retries)):
+            return True
+        is_retried = bool(due) and await self._publish(plan, due, self._paused_retries)
+        if lagging is False or not is_retried:
             self._retry_at = started + min(READY_SHARE * (time.monotonic() - started), MAX_RETRY_SECONDS)
-        return bool(due or rows)
+        is_new = any(row.id not in retried for row in due)
+        retried.update(row.id for row in due)
+        return was_ready or lagging is not None or is_retried or is_new
+
+    async def _publish_ready(self, plan: ShardMap, *, with_laggards: bool) -> bool | None:
+        """Returns whether the batch was stored, or None if no row is ready."""
+        keys = (key for publisher in self._publishers.values() for key in publisher.pauses.current())
+        skipped = {key for key in keys if not plan.rule(key[1:]).is_spread}
+        skipped.update([] if with_laggards else self._laggards.current())
+        if not (rows := await self._table.ready(limit := self._limits[with_laggards], skipped)):
+            return None
+        # Halving finds the row that the daemon rejects, or the size that it accepts.
+        stored = await self._publish(plan, _independent(plan, rows), None)
+        self._limits[with_laggards] = min(2 * limit, self._batch) if stored else max(1, len(rows) // 2)
+        return stored
 
     async def _recover(self, shard: int) -> None:
         try:

@@ -17,8 +17,9 @@ from .._producer import may_concern_headers
 from .._shards import Route, ShardMap
 from .._transport import Transport, log, segment
 from . import _timers
+from ._laggards import Laggards, matches
 from ._sql import SET_ASIDE
-from ._table import Row, Table
+from ._table import Row, Table, UnusableTable
 
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
@@ -105,9 +106,10 @@ class Publisher:
         plan: ShardMap,
         shard: int,
         wait_for: Callable[[int, Coroutine[Any, Any, Any]], Awaitable[Any]],
+        laggards: Laggards,
     ) -> None:
         self._table, self._transport, self._namespace, self._wait_for = table, transport, namespace, wait_for
-        self._plan, self._shard, self._key = plan, shard, ""
+        self._plan, self._shard, self._key, self._laggards = plan, shard, "", laggards
         self.version: int | None = None
         """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
         self.pauses = Pauses()
@@ -148,7 +150,7 @@ class Publisher:
                 if error.code != "duplicate":
                     raise
                 await self._push(await self._settle_duplicates(rows))
-        except Stalled:
+        except (Stalled, UnusableTable):
             raise
         except (Rejected, Unavailable, *_INVALID_ROW) as error:
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
@@ -262,6 +264,20 @@ class Publisher:
             "or delete the row",
             *(row.id, self._table.name, blocked, row.queue, reason),
         )
+        if not row.rejections:
+            await self._add_laggards(row, error)
+
+    async def _add_laggards(self, row: Row, error: Exception) -> None:
+        """A quota concerns all queues of its policy, so they need not be found one by one."""
+        policy = error._policy if isinstance(error, Rejected) else ""
+        is_known = row.pause_key in self._laggards.current()
+        self._laggards.add(row.pause_key, at_once=bool(policy) or not _concerns_only_the_row(error))
+        if policy and not is_known:
+            with contextlib.suppress(Rejected):  # the token may not cover the whole policy
+                patterns = (await self._request("GET", f"policies/{segment(policy)}"))["queues"]
+                for queue in await self._table.queues():
+                    if any(matches(pattern, queue) for pattern in patterns):
+                        self._laggards.add(row.pause_key[0] + queue)
 
     async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:
         """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
@@ -280,6 +296,7 @@ class Publisher:
             if response["reason"] == "kv_precondition":
                 raise Overtaken
             raise Rejected(200, response["reason"], response["error"])
+        self._laggards.remove(row.pause_key for row in pushed)
         self.applied.update(row.id for row in finished if row.stays)
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]

@@ -88,7 +88,8 @@ class Relay:
     async def drain(self) -> None:
         """Publishes until no row is ready, for tests and scheduled jobs. Rejected rows remain, and an outage raises."""
         async with self._distributor() as distributor:
-            while await distributor.step():
+            retried = set[int]()
+            while await distributor.step(retried):
                 pass
             for _, error in distributor.outages.values():
                 raise error

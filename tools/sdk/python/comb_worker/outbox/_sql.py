@@ -107,6 +107,29 @@ class Statements:
     def identity(self) -> str:
         return f"SELECT name FROM {self._identity}"
 
+    def hides_rows(self) -> str:
+        return f"SELECT row_security_active('{self._table}')" if self._postgres else "SELECT false"
+
+    def queues(self) -> str:
+        return f"SELECT DISTINCT queue FROM {self._table}"
+
+    def remaining(self, ids: list[int]) -> str:
+        return f"SELECT id, rejections FROM {self._table} WHERE {_chosen(ids)}"
+
+    def flush_by_lock(self, ids: list[int]) -> str:
+        """Counts the rows, and makes them durable unless the count is 0.
+
+        PostgreSQL shows an asynchronous commit before it is on disk. A later synchronous commit flushes the log up to
+        its own position, but only if its transaction has written to the log, as a row lock does.
+        """
+        lock = f"EXISTS (SELECT 1 FROM {self._table} WHERE id = {int(ids[0])} FOR KEY SHARE)"
+        return f"SELECT count(*) FROM {self._table} WHERE {_chosen(ids)} AND {self._durably} AND {lock}"
+
+    def flush_by_message(self, ids: list[int]) -> str:
+        """The same for a role that cannot lock rows. It is the second choice, because logical decoding shows it."""
+        message = f"CASE count(*) WHEN {len(ids)} THEN pg_logical_emit_message(true, 'comb-outbox', '') IS NULL END"
+        return f"SELECT count(*), {message} FROM {self._table} WHERE {_chosen(ids)} AND {self._durably}"
+
     def set_identity(self) -> str:
         return f"INSERT INTO {self._identity} SELECT 1, :name WHERE {self._durably} ON CONFLICT DO NOTHING"
 

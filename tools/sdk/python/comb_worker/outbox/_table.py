@@ -1,26 +1,40 @@
 """The relay's reads and writes of the outbox table."""
 
-import contextlib
+import asyncio
 import json
 import math
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .._errors import CombError, ConfigurationError
 from .._messages import Json
-from .._threads import Job, Threads
-from ._connect import Opener, autocommitting
+from .._threads import Job
+from .._transport import log
+from ._connect import Opener
+from ._connection import Connection, execute, sync_sqlite
 from ._drivers import Driver, Rows, Values
-from ._lock import locked
 from ._sql import Statements
 from ._timers import KEY_PREFIX
 
-CLOSE_SECONDS = 2
+CONNECT_SECONDS = 15
+MAX_CONNECT_SECONDS = 120
+STATEMENT_SECONDS = 60
+# Each keeps a thread until its driver gives up.
+MAX_ABANDONED = 16
+INSUFFICIENT_PRIVILEGE = "42501"
 
 
 class DatabaseFailure(CombError):
     """A statement failed for a reason that may pass."""
+
+
+class RowsGone(Exception):
+    """Another relay or an operator has deleted rows of the batch."""
+
+
+class UnusableTable(ConfigurationError):
+    """The tables are missing, or the relay's statements are denied or have no effect."""
 
 
 class Row(NamedTuple):
@@ -90,35 +104,91 @@ def _numbered(prefix: str, values: Iterable[object]) -> Values:
     return {f"{prefix}{index}": value for index, value in enumerate(values)}
 
 
+def _state(error: Exception) -> str:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+
+
 def _explain(error: Exception) -> CombError:
     text = str(error).partition("\n")[0]
-    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
     # SQLSTATE class 42 covers missing tables, columns and privileges.
-    if state.startswith("42") or text.startswith("no such "):
-        return ConfigurationError(
+    if _state(error).startswith("42") or text.startswith("no such "):
+        return UnusableTable(
             f"cannot use the outbox: {text}; call outbox.create_table and commit, and give the relay access to it"
         )
     return DatabaseFailure(f"the outbox's database failed: {type(error).__name__}: {text}")
 
 
+def _result(job: Job) -> Any:
+    if job.error and not isinstance(job.error, ConfigurationError):
+        raise _explain(job.error) from job.error
+    return job.result()
+
+
+def _no_effect(statement: str, table: str) -> UnusableTable:
+    return UnusableTable(
+        f"the relay's {statement} has no effect on {table}; give its role a row-level security policy for {statement}, "
+        "or remove the trigger or rule that prevents it"
+    )
+
+
 class Table:
-    """Runs one statement at a time on a thread, and reconnects after an error."""
+    """Runs one statement at a time, and reconnects after an error or a timeout."""
 
     def __init__(self, opener: Opener, name: str) -> None:
         self._opener, self.name = opener, name
-        self._threads, self._resources = Threads(), contextlib.ExitStack()
-        self._driver: Driver | None = None
-        self._job: Job | None = None
+        self._connection, self._turn = Connection(opener), asyncio.Lock()
+        self._abandoned: list[Connection] = []
+        self._connect_seconds: float = CONNECT_SECONDS
+        self._durable: set[tuple[int, str]] = set()
+        """The rows of the latest flush."""
+        self._is_checked = False
 
     async def identity(self) -> str:
         """The random name that the first relay gave to this outbox."""
-        while not (found := await self._execute(Statements.identity, {})):
+        if not (found := await self._execute(Statements.identity, {})):
             await self._execute(Statements.set_identity, {"name": str(uuid.uuid4())})
+            if not (found := await self._execute(Statements.identity, {})):
+                raise _no_effect("INSERT and SELECT", f"{self.name}_identity")
+        if not self._is_checked and (await self._execute(Statements.hides_rows, {}))[0][0]:
+            log.warning(
+                "row-level security applies to %s, so the relay neither publishes nor reports the rows that it hides; "
+                "the relay's role needs a policy for all rows and commands",
+                self.name,
+            )
+        self._is_checked = True
         return str(found[0][0])
 
     async def ready(self, limit: int, paused: Collection[str]) -> list[Row]:
-        found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
-        return [Row(*row) for row in found]
+        """Returns only rows that a crash of the database cannot roll back."""
+        while True:
+            found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
+            rows = [Row(*row) for row in found]
+            if self._durable.issuperset((row.id, row.token) for row in rows) or await self._flush(rows):
+                return rows
+
+    async def _flush(self, rows: list[Row]) -> bool:
+        """Makes every commit durable that is visible now. Returns false if one of the rows is gone."""
+        ids, tokens = [row.id for row in rows], _numbered("token", (row.token for row in rows))
+
+        def work(driver: Driver) -> bool:
+            if driver.dialect == "sqlite":
+                sync_sqlite(driver)
+                return True
+            sql = Statements(driver.dialect, self.name)
+            try:
+                if driver.execute(sql.flush_by_lock(ids), tokens)[0][0] == len(ids):
+                    return True
+            except Exception as error:
+                if _state(error) != INSUFFICIENT_PRIVILEGE:
+                    raise
+            return bool(driver.execute(sql.flush_by_message(ids), tokens)[0][0] == len(ids))
+
+        is_complete = bool(await self._run(work))
+        self._durable = {(row.id, row.token) for row in rows if is_complete}
+        return is_complete
+
+    async def queues(self) -> list[str]:
+        return [name for (name,) in await self._execute(Statements.queues, {})]
 
     async def due(self, paused: Collection[str], marks: Collection[str]) -> list[Row]:
         values = {**_numbered("queue", paused), **_numbered("mark", marks)}
@@ -133,6 +203,9 @@ class Table:
         if not (keys := {row.partition for row in rows if row.is_timer and row.payload}):
             return rows
         found = await self._execute(lambda sql: sql.cancellations(len(keys)), _numbered("key", keys))
+        # A message must not be dropped for a cancellation that a crash rolls back.
+        if found and not await self._flush(rows):
+            raise RowsGone
         latest = {(queue, name, _operation(text).get("partition")): last for last, queue, name, text in sorted(found)}
 
         def is_cancelled(row: Row) -> bool:
@@ -142,43 +215,55 @@ class Table:
         return [row._replace(cancelled=is_cancelled(row)) if row.is_timer and row.payload else row for row in rows]
 
     async def reject(self, rows: Sequence[Row], error: str, seconds: int) -> None:
-        values = {**_numbered("token", (row.token for row in rows)), "error": error.replace("\0", "")[:1000]}
-        await self._execute(lambda sql: sql.reject([row.id for row in rows], seconds), values)
+        before, tokens = {row.id: row.rejections for row in rows}, _numbered("token", (row.token for row in rows))
+        values = {**tokens, "error": error.replace("\0", "")[:1000]}
+        await self._execute(lambda sql: sql.reject(list(before), seconds), values)
+        after = await self._execute(lambda sql: sql.remaining(list(before)), tokens)
+        if any(rejections == before[number] for number, rejections in after):
+            raise _no_effect("UPDATE", self.name)
 
     async def delete(self, keys: Sequence[tuple[int, str]]) -> None:
+        """Raises if a row remains, because it would be published again after the next receipt."""
         if keys:
             ids, tokens = zip(*keys, strict=True)
             await self._execute(lambda sql: sql.delete(list(ids)), _numbered("token", tokens))
+            if await self._execute(lambda sql: sql.remaining(list(ids)), _numbered("token", tokens)):
+                raise _no_effect("DELETE", self.name)
 
     async def close(self) -> None:
-        """Does not wait for a statement that hangs."""
-        try:
-            if self._job and await self._job.ends_within(CLOSE_SECONDS):
-                await self._threads.start(self._disconnect).ends_within(CLOSE_SECONDS)
-        finally:
-            self._threads.close()
-
-    def _disconnect(self) -> None:
-        self._driver = None
-        with contextlib.suppress(Exception):
-            self._resources.close()
+        await self._connection.close()
 
     async def _execute(self, statement: Callable[[Statements], str], values: Values) -> Rows:
-        def blocking() -> Rows:
-            try:
-                self._driver = self._driver or autocommitting(self._opener(self._resources))
-                sql = statement(Statements(self._driver.dialect, self.name))
-                locks = self._driver.dialect == "sqlite" and not sql.lstrip().startswith("SELECT")
-                with locked(self._driver.connection, by_relay=True) if locks else contextlib.nullcontext():
-                    return self._driver.execute(sql, values)
-            except ConfigurationError:
-                raise
-            except Exception as error:
-                self._disconnect()
-                raise _explain(error) from error
+        def work(driver: Driver) -> Rows:
+            return execute(driver, statement(Statements(driver.dialect, self.name)), values)
 
-        while self._job and not self._job.ended.is_set():  # a shard recovers in the background
-            await self._job.ended.wait()
-        self._job = job = self._threads.start(blocking)
-        await job.ended.wait()
-        return list(job.result())
+        return list(await self._run(work))
+
+    async def _run(self, work: Callable[[Driver], Any]) -> Any:
+        async with self._turn:  # a shard recovers in the background
+            if self._connection.is_busy:  # its caller was cancelled
+                await self._wait(STATEMENT_SECONDS)
+            if not self._connection.is_open:
+                await self._connect()
+            job = self._connection.start(work)
+            await self._wait(STATEMENT_SECONDS)
+            return _result(job)
+
+    async def _connect(self) -> None:
+        self._abandoned = [each for each in self._abandoned if each.is_busy]
+        if len(self._abandoned) >= MAX_ABANDONED:
+            raise DatabaseFailure(f"the outbox's database has left {MAX_ABANDONED} connections without a response")
+        # The limit grows, so that it cannot lock the relay out of a server that is only slow.
+        seconds, self._connect_seconds = self._connect_seconds, min(2 * self._connect_seconds, MAX_CONNECT_SECONDS)
+        job = self._connection.start(lambda _: None)
+        await self._wait(seconds)
+        self._connect_seconds = CONNECT_SECONDS
+        _result(job)
+
+    async def _wait(self, seconds: float) -> None:
+        """An abandoned statement may still run. That is as safe as a statement of another relay."""
+        if (job := self._connection.job) and not await job.ends_within(seconds):
+            self._connection.abandon()
+            self._abandoned.append(self._connection)
+            self._connection = Connection(self._opener)
+            raise DatabaseFailure(f"the outbox's database has not responded within {seconds:g} s")

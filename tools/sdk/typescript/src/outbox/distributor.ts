@@ -9,9 +9,10 @@ import { Rerouted } from "../errors.js";
 import { isSpread, type KnownMap, ownerOfMessage, shardsInUse, shardsOf } from "../shards.js";
 import { Job, now, sleep } from "../time.js";
 import type { Transport } from "../transport.js";
+import { Laggards } from "./laggards.js";
 import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher, Stalled } from "./publisher.js";
 import { SET_ASIDE } from "./sql.js";
-import { identity, isUnordered, partitionOf, type Row, type Table } from "./table.js";
+import { identity, isUnordered, partitionOf, type Row, RowsGone, type Table } from "./table.js";
 
 /** While other rows are ready, they get this multiple of the time that a failed retry took. */
 const READY_SHARE = 20;
@@ -28,7 +29,9 @@ export class Distributor {
   readonly outages = new Map<number, { error: unknown; probe: Job }>();
   #map: KnownMap;
   readonly #publishers = new Map<number, Publisher>();
-  #limit: number;
+  readonly #laggards = new Laggards();
+  /** The size of the next batch without the laggards, and with them. */
+  readonly #limits: { prompt: number; all: number };
   // Separate from those for new rows, so that neither can starve the other.
   readonly #pausedRetries = new Pauses();
   #retryAt = 0;
@@ -40,37 +43,54 @@ export class Distributor {
     private readonly batch: number,
     private readonly signal: AbortSignal,
   ) {
-    this.#limit = batch;
+    this.#limits = { prompt: batch, all: batch };
   }
 
-  /** Publishes one batch and retries one rejected row. Returns false if there was neither. */
-  async step(): Promise<boolean> {
+  /**
+   * Publishes one batch and retries one rejected row. Returns false if there was neither.
+   *
+   * `retried` collects the ids of the retried rows, and a row that is in it does not count as work.
+   */
+  async step(retried = new Set<bigint>()): Promise<boolean> {
     this.overtaken = false;
     try {
       await this.#recover();
-      const paused = [...this.#publishers.values()].flatMap(({ pauses }) => pauses.current());
-      const everywhere = paused.filter((key) => !isSpread(this.#map, key.slice(1)));
-      const rows = await this.table.ready(this.#limit, everywhere);
-      if (rows.length) {
-        // Halving finds the row that the daemon rejects, or the size that it accepts.
-        const stored = await this.#publish(this.#independent(rows));
-        this.#limit = stored ? Math.min(2 * this.#limit, this.batch) : Math.max(1, rows.length >> 1);
-      }
+      const wasReady = (await this.#publishReady("prompt")) !== undefined;
       const started = now();
-      if (started < this.#retryAt && rows.length) return true;
+      if (started < this.#retryAt && wasReady) return true;
+      const lagging = this.#laggards.current().length ? await this.#publishReady("all") : undefined;
       const due = await this.table.due(this.#pausedRetries.current(), [...this.outages.keys()].flatMap(marks));
       // Another relay or an earlier run may have left marks.
       const obsolete = [...this.#publishers.keys()].map(marks).find((each) => each.includes(due[0]?.error ?? ""));
-      if (obsolete) await this.table.release(obsolete);
-      else if (!(due.length && (await this.#publish(due, this.#pausedRetries))))
+      if (obsolete) {
+        await this.table.release(obsolete);
+        return true;
+      }
+      const isRetried = due.length > 0 && (await this.#publish(due, this.#pausedRetries));
+      if (lagging === false || !isRetried)
         this.#retryAt = started + Math.min(READY_SHARE * (now() - started), MAX_RETRY_SECONDS);
-      return due.length + rows.length > 0;
+      const isNew = due.some((row) => !retried.has(row.id));
+      for (const row of due) retried.add(row.id);
+      return wasReady || lagging !== undefined || isRetried || isNew;
     } catch (error) {
       for (const publisher of this.#publishers.values()) publisher.version = undefined;
       this.overtaken = error instanceof Overtaken;
-      if (this.overtaken || error instanceof Rerouted) return true;
+      if (this.overtaken || error instanceof Rerouted || error instanceof RowsGone) return true;
       throw error;
     }
+  }
+
+  /** Returns whether the batch was stored, or undefined if no row is ready. */
+  async #publishReady(queues: "prompt" | "all"): Promise<boolean | undefined> {
+    const paused = [...this.#publishers.values()].flatMap(({ pauses }) => pauses.current());
+    const skipped = paused.filter((key) => !isSpread(this.#map, key.slice(1)));
+    const limit = this.#limits[queues];
+    const rows = await this.table.ready(limit, queues === "all" ? skipped : skipped.concat(this.#laggards.current()));
+    if (!rows.length) return undefined;
+    // Halving finds the row that the daemon rejects, or the size that it accepts.
+    const stored = await this.#publish(this.#independent(rows));
+    this.#limits[queues] = stored ? Math.min(2 * limit, this.batch) : Math.max(1, rows.length >> 1);
+    return stored;
   }
 
   /** Recovers the receipt of every available shard, which must precede the read of a batch. */
@@ -80,7 +100,10 @@ export class Distributor {
     if (map !== this.#map || !this.#publishers.size) {
       this.#map = map;
       for (const shard of shardsInUse(map))
-        this.#publishers.set(shard, new Publisher(table, transport, namespace, map, shard, signal, this.#waitFor));
+        this.#publishers.set(
+          shard,
+          new Publisher(table, transport, namespace, map, shard, signal, this.#waitFor, this.#laggards),
+        );
       outages.clear();
     }
     for (const [shard, publisher] of this.#publishers) {

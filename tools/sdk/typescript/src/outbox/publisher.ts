@@ -14,6 +14,7 @@ import { show, textOf } from "../log.js";
 import { type KnownMap, shardsOf } from "../shards.js";
 import { now } from "../time.js";
 import type { Transport } from "../transport.js";
+import { type Laggards, matches } from "./laggards.js";
 import { KEY_PREFIX, SET_ASIDE } from "./sql.js";
 import { encode, identity, InvalidRow, isUnordered, type Key, type Row, type Table } from "./table.js";
 
@@ -91,6 +92,7 @@ export class Publisher {
     private readonly shard: number,
     private readonly signal: AbortSignal,
     private readonly waitFor: <T>(shard: number, request: Promise<T>) => Promise<T>,
+    private readonly laggards: Laggards,
   ) {}
 
   #send<T>(path: string, body?: string, rows: Row[] = []): Promise<T> {
@@ -251,6 +253,23 @@ export class Publisher {
       `row ${row.id} of ${this.table.sql.name} was rejected, and blocks ${blocks ? blocked : "no other row"} of ` +
         `${show(row.queue)}: ${show(reason)}; it is retried until you remove the cause, or correct or delete the row`,
     );
+    if (!row.rejections) await this.#addLaggards(row, error);
+  }
+
+  /** A quota concerns all queues of its policy, so they need not be found one by one. */
+  async #addLaggards(row: Row, error: Error): Promise<void> {
+    const [key, policy] = [pauseKey(row), error instanceof Rejected && error.policy];
+    const isKnown = this.laggards.current().includes(key);
+    this.laggards.add(key, Boolean(policy) || !concernsOnlyTheRow(error));
+    if (!policy || isKnown) return;
+    try {
+      const { queues: patterns } = await this.#send<{ queues: string[] }>(`policies/${segment(policy)}`);
+      for (const queue of await this.table.queues())
+        if (patterns.some((pattern) => matches(pattern, queue))) this.laggards.add(pauseKey({ ...row, queue }));
+    } catch (cause) {
+      // The token may not cover the whole policy.
+      if (!(cause instanceof Rejected)) throw cause;
+    }
   }
 
   /** Stores `pushed` together with a receipt for `finished`, and then deletes those. */
@@ -268,6 +287,7 @@ export class Publisher {
       throw response.reason === "kv_precondition"
         ? new Overtaken()
         : new Rejected(200, response.reason, response.error);
+    this.laggards.remove(pushed.map(pauseKey));
     for (const row of finished) if (row.stays) this.applied.add(row.id);
     await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);

@@ -8,9 +8,10 @@ import { textOf } from "../log.js";
 import { Job, Latch, now, onAbort } from "../time.js";
 import type { RunOptions } from "../worker.js";
 import type { TableOptions } from "./application.js";
+import { Database, DatabaseFailure } from "./database.js";
 import { Distributor } from "./distributor.js";
 import { isPool, type Queryable, type Statements, statements } from "./sql.js";
-import { DatabaseFailure, Table } from "./table.js";
+import { Table } from "./table.js";
 
 /** A receipt for this many rows fits a key-value entry. */
 const MAX_BATCH = 1000;
@@ -94,7 +95,8 @@ export class Relay {
   /** Publishes until no row is ready, for tests and scheduled jobs. Rejected rows remain, and an outage throws. */
   async drain(): Promise<void> {
     await this.#with(async (distributor, stopping) => {
-      while (!stopping.isSet && (await distributor.step()));
+      const retried = new Set<bigint>();
+      while (!stopping.isSet && (await distributor.step(retried)));
       for (const { error } of distributor.outages.values()) throw error;
     });
   }
@@ -110,7 +112,8 @@ export class Relay {
     try {
       pool = typeof this.#database === "string" ? await connect(this.#database) : this.#database;
       pool.on("error", onError);
-      const distributor = new Distributor(new Table(pool, this.#sql), transport, namespace, batch, abandon.signal);
+      const table = new Table(new Database(pool, abandon.signal), this.#sql, transport.log);
+      const distributor = new Distributor(table, transport, namespace, batch, abandon.signal);
       const job = new Job(() => work(distributor, stopping).finally(() => stopping.set()));
       await stopping.wait(Infinity);
       // Abandoning a step is as safe as a crash.

@@ -64,6 +64,16 @@ export function statements(name = "comb_outbox") {
     status: `SELECT count(*) AS pending, count(error) AS rejected,
       greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
+    hidesRows: `SELECT 1 WHERE row_security_active('${table}')`,
+    queues: `SELECT DISTINCT queue FROM ${table}`,
+    remaining: `SELECT id, rejections FROM ${table} WHERE ${CHOSEN}`,
+    /** Counts the rows, and makes them durable unless the count is 0. */
+    flushByLock: `SELECT count(*) AS count FROM ${table} WHERE ${CHOSEN} AND ${DURABLY}
+      AND EXISTS (SELECT 1 FROM ${table} WHERE id = $3 FOR KEY SHARE)`,
+    /** The same for a role that cannot lock rows. */
+    flushByMessage: `SELECT count(*) AS count,
+      CASE count(*) WHEN $3 THEN pg_logical_emit_message(true, 'comb-outbox', '') IS NULL END
+      FROM ${table} WHERE ${CHOSEN} AND ${DURABLY}`,
     setIdentity: `INSERT INTO ${identity} SELECT 1, $1 WHERE ${DURABLY} ON CONFLICT DO NOTHING`,
     /** The oldest rows that are neither rejected nor blocked, up to the one that reaches BATCH_BYTES. */
     ready: `SELECT ${ROW} FROM ${table} WHERE id = ANY (ARRAY(

@@ -4,15 +4,15 @@ import { randomUUID } from "node:crypto";
 import { CombError, ConfigurationError } from "../errors.js";
 import { isObject } from "../checks.js";
 import type { Json } from "../json.js";
-import { textOf, truncate } from "../log.js";
+import { type Logger, truncate } from "../log.js";
 import { isRoutedById, type KnownMap } from "../shards.js";
-import type { Queryable, Statements } from "./sql.js";
+import type { Database } from "./database.js";
+import type { Statements } from "./sql.js";
 
-/** Without a limit, `pg` waits for many minutes on a server that has disappeared. */
-const QUERY_SECONDS = 60;
+const INSUFFICIENT_PRIVILEGE = "42501";
 
-/** A statement failed for a reason that may pass. */
-export class DatabaseFailure extends CombError {}
+/** Another relay or an operator has deleted rows of the batch. */
+export class RowsGone extends Error {}
 
 /** A row was edited by hand, and cannot be sent. */
 export class InvalidRow extends CombError {}
@@ -87,23 +87,67 @@ export function encode(row: Row): string {
   return `${start},"${row.isTimer ? "data" : "payload"}":${row.payload}}`;
 }
 
+function noEffect(statement: string, table: string): ConfigurationError {
+  return new ConfigurationError(
+    `the relay's ${statement} has no effect on ${table}; give its role a row-level security policy for ${statement}, ` +
+      "or remove the trigger or rule that prevents it",
+  );
+}
+
+/** The first two parameters of a statement that chooses these rows. */
+const chosen = (rows: Row[]) => [rows.map((row) => String(row.id)), rows.map((row) => row.token)];
+
 export class Table {
+  /** The ids and tokens of the latest flush. */
+  #durable = new Map<bigint, string>();
+  #isChecked = false;
+
   constructor(
-    private readonly pool: Queryable,
+    private readonly database: Database,
     readonly sql: Statements,
+    private readonly log: Logger,
   ) {}
 
   /** The random name that the first relay gave to this outbox. */
   async identity(): Promise<string> {
+    const { database, sql } = this;
+    const read = async () => (await database.execute<{ name: string }>(sql.identity))[0]?.name;
+    const name = (await read()) ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
+    if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
+    if (!this.#isChecked && (await database.execute(sql.hidesRows)).length) {
+      this.log.warn(
+        `row-level security applies to ${sql.name}, so the relay neither publishes nor reports the rows that it ` +
+          "hides; the relay's role needs a policy for all rows and commands",
+      );
+    }
+    this.#isChecked = true;
+    return name;
+  }
+
+  /** Returns only rows that a crash of the database cannot roll back. */
+  async ready(limit: number, paused: string[]): Promise<Row[]> {
     for (;;) {
-      const [found] = await this.#execute<{ name: string }>(this.sql.identity);
-      if (found) return found.name;
-      await this.#execute(this.sql.setIdentity, randomUUID());
+      const rows = await this.#rows(this.sql.ready, paused, limit);
+      if (rows.every((row) => this.#durable.get(row.id) === row.token) || (await this.#flush(rows))) return rows;
     }
   }
 
-  ready(limit: number, paused: string[]): Promise<Row[]> {
-    return this.#rows(this.sql.ready, paused, limit);
+  /** Makes every commit durable that is visible now. Returns false if one of the rows is gone. */
+  async #flush(rows: Row[]): Promise<boolean> {
+    const countsAll = async (text: string, third: string) => {
+      const [found] = await this.database.execute<{ count: unknown }>(text, ...chosen(rows), third);
+      return Number(found?.count) === rows.length;
+    };
+    const isLocked = await countsAll(this.sql.flushByLock, String(rows[0]!.id)).catch((error: Error) => {
+      if ((error.cause as Json | undefined)?.code !== INSUFFICIENT_PRIVILEGE) throw error;
+    });
+    const isComplete = isLocked || (await countsAll(this.sql.flushByMessage, String(rows.length)));
+    this.#durable = new Map(isComplete ? rows.map((row) => [row.id, row.token]) : []);
+    return isComplete;
+  }
+
+  async queues(): Promise<string[]> {
+    return (await this.database.execute<{ queue: string }>(this.sql.queues)).map(({ queue }) => queue);
   }
 
   due(paused: string[], marks: string[]): Promise<Row[]> {
@@ -119,6 +163,8 @@ export class Table {
       this.sql.cancellations,
       delayed.map((row) => row.key),
     );
+    // A message must not be dropped for a cancellation that a crash rolls back.
+    if (found.length && !(await this.#flush(rows))) throw new RowsGone();
     const latest = new Map(found.map((row) => [target(row, operationOf(row).partition), row.id]));
     for (const row of delayed) {
       const partitions = [undefined, operationOf(row).partition];
@@ -127,43 +173,33 @@ export class Table {
   }
 
   async reject(rows: Row[], error: string, seconds: number): Promise<void> {
-    const [ids, tokens] = [rows.map((row) => String(row.id)), rows.map((row) => row.token)];
-    await this.#execute(this.sql.reject, ids, tokens, truncate(error.replaceAll("\0", ""), 1000), seconds);
+    await this.database.execute(this.sql.reject, ...chosen(rows), truncate(error.replaceAll("\0", ""), 1000), seconds);
+    const before = new Map(rows.map((row) => [row.id, row.rejections]));
+    const after = await this.#rows(this.sql.remaining, ...chosen(rows));
+    if (after.some((row) => row.rejections === before.get(row.id))) throw noEffect("UPDATE", this.sql.name);
   }
 
   /** Makes the rows with these errors ready again. */
   async release(marks: string[]): Promise<void> {
-    await this.#execute(this.sql.release, marks);
+    await this.database.execute(this.sql.release, marks);
   }
 
+  /** Throws if a row remains, because it would be published again after the next receipt. */
   async delete(keys: Key[]): Promise<void> {
+    if (!keys.length) return;
     const [ids, tokens] = [keys.map(([id]) => String(id)), keys.map(([, token]) => token)];
-    if (keys.length) await this.#execute(this.sql.delete, ids, tokens);
+    await this.database.execute(this.sql.delete, ids, tokens);
+    if ((await this.database.execute(this.sql.remaining, ids, tokens)).length) throw noEffect("DELETE", this.sql.name);
   }
 
   /** The application may have changed how `pg` parses numbers. */
   async #rows(text: string, ...values: unknown[]): Promise<Row[]> {
-    return (await this.#execute<Row>(text, ...values)).map((row) => ({
+    return (await this.database.execute<Row>(text, ...values)).map((row) => ({
       ...row,
       id: BigInt(row.id),
       rejections: Number(row.rejections),
       age: Number(row.age),
       isTimer: row.headers?.startsWith("[") ?? false,
     }));
-  }
-
-  /** The pool discards a connection whose query fails. */
-  async #execute<T>(text: string, ...values: unknown[]): Promise<T[]> {
-    const query = { text, values, query_timeout: 1000 * QUERY_SECONDS };
-    try {
-      return (await this.pool.query(query)).rows as T[];
-    } catch (cause) {
-      // SQLSTATE class 42 covers missing tables, columns and privileges.
-      if (!String((cause as Json).code).startsWith("42"))
-        throw new DatabaseFailure(`the outbox's database failed: ${textOf(cause)}`);
-      throw new ConfigurationError(
-        `cannot use the outbox: ${textOf(cause)}; call outbox.createTable and commit, and give the relay access to it`,
-      );
-    }
   }
 }

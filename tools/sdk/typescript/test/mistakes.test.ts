@@ -1,0 +1,42 @@
+/** What a JavaScript program can pass or return by mistake, and a pool without timeouts. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type AddressInfo, createServer } from "node:net";
+import { test } from "node:test";
+import { NoEffect, Retry } from "comb-worker";
+import { Relay } from "comb-worker/outbox";
+import pg from "pg";
+import { shop } from "./support.js";
+
+test("a row count is no compensation, and ignored options are logged", async (t) => {
+  const { comb, worker, operation, log } = await shop(t);
+  worker.effect("orders", {
+    group: "billing",
+    handler: () => Promise.reject(new NoEffect("declined", { permanent: true, retryAfter: 5 } as never)),
+    failed: () => 1,
+  });
+  worker.consume("mail", {
+    handler: ({ deliveryAttempt }) => deliveryAttempt > 1 || Promise.reject(new Retry("busy", 5 as never)),
+  });
+  await worker.client.push("mail", 1, 5000 as never);
+  await comb.runUntilIdle(worker);
+  assert.equal((await operation())?.verdict, "failed");
+  for (const text of [/row count/, /"retryAfter" is ignored/, /ignored; use new Retry/, /ignored; use push/])
+    assert.match(log(), text);
+});
+
+test("the relay gives up a connection that gets no answer, and frees its place in the pool", async (t) => {
+  const server = createServer((socket) => socket.resume()).listen(0, "127.0.0.1");
+  t.after(() => server.close());
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  const pool = new pg.Pool({ host: "127.0.0.1", port, user: "test" });
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const draining = new Relay(pool, { client: `http://127.0.0.1:${port}` }).drain();
+  await once(server, "connection");
+  assert.equal(pool.options.connectionTimeoutMillis, undefined);
+  t.mock.timers.tick(10_000);
+  await assert.rejects(draining, /database failed/);
+  assert.equal(pool.totalCount, 0);
+});
