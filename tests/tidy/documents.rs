@@ -1,4 +1,4 @@
-//! The files, tests and settings that the documentation names exist.
+//! The files, tests and sections that the documentation names exist, and the manual stays short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -49,12 +49,12 @@ fn rows_with_tests(document: &str) -> Vec<(Vec<String>, Vec<String>)> {
     rows
 }
 
-/// The numbered statements of `docs/features/ACKS.md`: (number, statement, tests).
+/// The numbered statements of `tests/api/reference/RULES.md`: (number, statement, tests).
 fn statements() -> Vec<(String, String, Vec<String>)> {
-    let rows = rows_with_tests("docs/features/ACKS.md").into_iter();
+    let rows = rows_with_tests("tests/api/reference/RULES.md").into_iter();
     rows.map(|(cells, tests)| match <[String; 2]>::try_from(cells) {
         Ok([number, statement]) => (number, statement, tests),
-        Err(cells) => panic!("docs/features/ACKS.md has a line that is no statement: {cells:?}"),
+        Err(cells) => panic!("tests/api/reference/RULES.md has a line that is no statement: {cells:?}"),
     })
     .collect()
 }
@@ -62,7 +62,7 @@ fn statements() -> Vec<(String, String, Vec<String>)> {
 #[test]
 fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
     let known = test_functions();
-    for (document, least) in [("docs/features/EVIDENCE.md", 28), ("docs/internals/FAULTS.md", 79)] {
+    for (document, least) in [("tests/evidence/RULES.md", 28), ("tests/FAULTS.md", 79)] {
         let rows = rows_with_tests(document);
         assert!(rows.len() >= least, "{document} has only {} lines with tests", rows.len());
         let mut faults = Vec::new();
@@ -81,7 +81,7 @@ fn every_rule_about_evidence_and_every_fault_names_tests_that_exist() {
 fn every_statement_names_tests_that_exist() {
     let known = test_functions();
     let rows = statements();
-    assert!(rows.len() >= 40, "docs/features/ACKS.md has only {} statements", rows.len());
+    assert!(rows.len() >= 40, "tests/api/reference/RULES.md has only {} statements", rows.len());
     let mut faults = Vec::new();
     let mut numbers = BTreeMap::new();
     for (number, statement, tests) in &rows {
@@ -97,7 +97,7 @@ fn every_statement_names_tests_that_exist() {
             }
         }
     }
-    report("docs/features/ACKS.md", &faults);
+    report("tests/api/reference/RULES.md", &faults);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn every_test_of_the_reference_stands_for_a_statement() {
             }
         }
     }
-    report("tests that docs/features/ACKS.md does not name", &faults);
+    report("tests that tests/api/reference/RULES.md does not name", &faults);
 }
 
 #[test]
@@ -184,34 +184,61 @@ fn links_alerts_and_messages_name_sections_that_exist() {
 
 #[test]
 fn the_index_lists_every_page() {
-    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
-    let pages = files(&["md"]);
-    let names = pages.iter().filter_map(|page| page.path.strip_prefix("docs/"));
-    let missing: Vec<String> = names
-        .filter(|name| *name != "README.md" && !name.starts_with("adr/"))
-        .filter(|name| !index.contains(&format!("]({name})")))
-        .map(str::to_owned)
-        .collect();
-    report("docs/README.md does not list", &missing);
+    let read = |path| fs::read_to_string(root().join(path)).unwrap();
+    let mut missing = Vec::new();
+    for page in files(&["md"]) {
+        let (index, base) = match page.path.rsplit_once('/') {
+            Some(("docs/releases", _)) => ("CHANGELOG.md", ""),
+            Some(("docs/reference/commands", _)) => ("docs/reference/COMMANDS.md", "docs/reference/"),
+            Some(("docs/reference/routes", _)) => ("docs/reference/ROUTES.md", "docs/reference/"),
+            Some(("docs/adr", _)) => continue,
+            _ if page.is_below(&["docs"]) && page.path != "docs/README.md" => ("docs/README.md", "docs/"),
+            _ => continue,
+        };
+        let (name, text) = (page.path.strip_prefix(base).unwrap(), read(index));
+        if !text.contains(&format!("]({name})")) && !text.contains(&format!("]({name}#")) {
+            missing.push(format!("{index} does not list {name}"));
+        }
+    }
+    report("pages that no index lists", &missing);
 }
 
 #[test]
-fn operations_lists_every_setting() {
+fn the_reference_lists_every_setting() {
     let table = fs::read_to_string(root().join("src/config/settings.rs")).unwrap();
-    let page = fs::read_to_string(root().join("docs/OPERATIONS.md")).unwrap();
-    // In the table a key is the first string of a line `number("…"`, `"…",` or `key: "…"`.
-    let table = table.split("#[cfg(test)]").next().unwrap();
-    let keys: BTreeSet<&str> = table
-        .split('"')
-        .skip(1)
-        .step_by(2)
-        .filter(|text| {
-            let known = ["io.", "limits.", "log.", "groups.", "cluster.", "http.", "metrics."];
-            known.iter().any(|start| text.starts_with(start)) && !text.contains(' ')
-        })
+    let page = fs::read_to_string(root().join("docs/reference/SETTINGS.md")).unwrap();
+    // Of the strings in the table, the keys are those that have a dot and only lower-case letters and underscores.
+    let table = table.split_once("const SETTINGS").unwrap().1.split("#[cfg(test)]").next().unwrap();
+    let is_key =
+        |text: &&str| text.contains('.') && text.chars().all(|c| c.is_ascii_lowercase() || "._".contains(c));
+    let keys: BTreeSet<&str> = table.split('"').skip(1).step_by(2).filter(is_key).collect();
+    assert!(keys.len() > 100, "{keys:?}");
+    let missing: Vec<String> = keys
+        .iter()
+        .filter(|key| !page.contains(&format!("| `{key}` |")))
+        .map(|key| (*key).to_owned())
         .collect();
-    assert!(keys.len() > 20, "{keys:?}");
-    let missing: Vec<String> =
-        keys.iter().filter(|key| !page.contains(&format!("`{key}`"))).map(|key| (*key).to_owned()).collect();
-    report("docs/OPERATIONS.md does not mention", &missing);
+    report("run tools/manual/reference.py, because docs/reference/SETTINGS.md lacks", &missing);
+}
+
+/// Words are split at white space, so code and the bars of tables count.
+const MANUAL_WORDS_MAX: usize = 45_000;
+const PAGE_WORDS_MAX: usize = 2000;
+
+#[test]
+fn the_manual_for_users_can_be_read_in_an_afternoon() {
+    let others = ["docs/adr", "docs/development", "docs/internals", "docs/reference", "docs/releases"];
+    let (mut total, mut faults) = (0, Vec::new());
+    for page in files(&["md"]).iter().filter(|page| page.is_below(&["docs"]) && !page.is_below(&others)) {
+        let words = page.text.split_whitespace().count();
+        total += words;
+        if words > PAGE_WORDS_MAX && page.path != "docs/RUNBOOKS.md" {
+            faults.push(format!("{} has {words} words, and the limit is {PAGE_WORDS_MAX}", page.path));
+        }
+    }
+    assert!(total > PAGE_WORDS_MAX, "the manual was not found");
+    if total > MANUAL_WORDS_MAX {
+        faults.push(format!("the pages have {total} words, and the limit is {MANUAL_WORDS_MAX}"));
+    }
+    report("move edge cases into the description of their setting, route or command", &faults);
 }

@@ -1,4 +1,4 @@
-//! Every problem code has an entry in the runbook, and a test that provokes it.
+//! Every problem code has an entry in the reference that links to its runbook, and a test that provokes it.
 
 use std::fs::read_to_string;
 
@@ -6,8 +6,8 @@ use crate::workspace::{report, root, rust};
 
 #[test]
 fn every_problem_has_a_runbook_entry_and_a_test() {
-    let [codes, runbook] =
-        ["src/problems/codes.rs", "docs/RUNBOOKS.md"].map(|path| read_to_string(root().join(path)).unwrap());
+    let [codes, reference] = ["src/problems/codes.rs", "docs/reference/PROBLEMS.md"]
+        .map(|path| read_to_string(root().join(path)).unwrap());
     let sources = rust();
     let tests = sources.iter().filter(|source| source.path.contains("tests/"));
     let calls: Vec<_> =
@@ -19,9 +19,11 @@ fn every_problem_has_a_runbook_entry_and_a_test() {
             continue;
         };
         count += 1;
-        let row = format!("| `{code}` | {} |", severity.to_lowercase());
-        if !runbook.lines().any(|line| line.starts_with(&row) && line.contains(&format!("(#{section})"))) {
-            faults.push(format!("docs/RUNBOOKS.md needs a row {row} that links to #{section}"));
+        let row = format!("| `{code}` |");
+        let link = format!("(../RUNBOOKS.md#{section})");
+        let listed = reference.split("\n## ").find(|part| part.starts_with(severity)).unwrap_or_default();
+        if !listed.lines().any(|line| line.starts_with(&row) && line.contains(&link)) {
+            faults.push(format!("docs/reference/PROBLEMS.md lacks {code}; run tools/manual/reference.py"));
         }
         if !calls.iter().any(|line| line.contains(&format!("\"{code}\""))) {
             faults.push(format!("no test calls testkit::problems::expect with {code}"));

@@ -1,6 +1,6 @@
 //! Acknowledgement as an offset commit, statement by statement, against the real daemon over HTTP.
 //!
-//! One test per statement, named after it. `docs/features/ACKS.md` numbers the statements and names the tests; the tidy
+//! One test per statement, named after it. `RULES.md` numbers the statements and names the tests; the tidy
 //! test holds the two together.
 
 mod cursor;
