@@ -448,7 +448,6 @@ class Benchmark:
     titles: Mapping[str, str]
     columns: Sequence[str]
     cells: Callable[[list[Json]], list[str]]
-    page: Path = PAGE
 
     @property
     def path(self) -> Path:
@@ -480,12 +479,12 @@ class Benchmark:
     def publish(self, check: bool = False) -> None:
         absent = f"No results are recorded. Run `benches/run.py {self.name}`."
         content = self.table(json.loads(self.path.read_text())) if self.path.exists() else absent
-        update_block(self.page, self.name, content, check)
+        update_block(PAGE, self.name, content, check)
 
     def run(self, options: Options, measure: Callable[[str], list[Json]], **settings: object) -> None:
         """Measures the selected scenarios and saves after each. A failure is recorded and fails the run at its end."""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-        has_table = f"<!-- {self.name}: " in self.page.read_text()
+        has_table = f"<!-- {self.name}: " in PAGE.read_text()
         published = has_table and options.out is None and options.scale == 1
         path = self.path if published else options.out
         settings = {"rounds": options.rounds, "seconds": options.seconds, "scale": options.scale, **settings}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates the tables in README.md and the manual from benches/results."""
+"""Generates the tables in README.md and docs/internals/PERFORMANCE.md from benches/results."""
 
 import argparse
 

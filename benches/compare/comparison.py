@@ -39,7 +39,7 @@ TITLES = {
     "partitions-out": "drain one message from each of 100,000 partitions",
     "restart": "restart after SIGKILL, at least 1,000,000 messages",
 }
-# The README shows these, and the load with the lowest ratio.
+# The main loads. The README shows the first two, and the load with the lowest ratio.
 HEADLINES = ("push-100x16", "drain-100x16", "push-shared", "push-1x64", "drain-1x16-combined")
 CHARTED = (*HEADLINES, "push-1x1")
 # The offered rate is fixed, so these have no ratio of rates.
@@ -125,16 +125,17 @@ class Comparison:
         return chart.draw(panels, COMB, "Messages per second. A bar is the median of the rounds, a line their range.")
 
     def headline(self) -> str:
-        """The main rates and the worst one, each with the peer against which Comb's ratio is lowest."""
+        """The main rates and the worst one, each with the peer that has the highest rate."""
         rows, medians = {}, {}
         for shape in dict.fromkeys([*HEADLINES, *TITLES]):
             ratios = {peer: values for peer in QUEUES if (values := self.ratios(peer, shape))}
             if ratios and shape not in PACED:
-                medians[shape], best = min((statistics.median(values), peer) for peer, values in ratios.items())
+                _, best = max((self.medians(peer, usual_form(shape))["messages_per_s"], peer) for peer in ratios)
+                medians[shape] = statistics.median(ratios[best])
                 theirs = f"{self.rate(best, usual_form(shape))}, {best}"
                 rows[shape] = [TITLES[shape], self.rate(COMB, shape), theirs, median_range(ratios[best])]
         worst = min(medians, key=medians.__getitem__, default=None)
-        shown = [row for shape, row in rows.items() if shape in HEADLINES or shape == worst]
+        shown = [row for shape, row in rows.items() if shape in HEADLINES[:2] or shape == worst]
         text = f"{markdown(['load', 'Comb', 'best peer', 'ratio (range)'], shown)}\n\n{caption(self.lines[0]['build'])}"
         for label, present in (("Compared with", True), ("Absent from this run", False)):
             if peers := [peer for peer in QUEUES if (peer in self.present) == present]:

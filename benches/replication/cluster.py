@@ -21,7 +21,6 @@ from pathlib import Path
 
 from compare import jetstream
 from harness import (
-    ROOT,
     Benchmark,
     BenchmarkError,
     Daemon,
@@ -101,7 +100,7 @@ COLUMNS = (
     "server CPU per message, µs",
 )
 TITLES = {name: scenario.title for name, scenario in SCENARIOS.items()}
-BENCHMARK = Benchmark("cluster", TITLES, COLUMNS, cells, ROOT / "docs" / "CLUSTER.md")
+BENCHMARK = Benchmark("cluster", TITLES, COLUMNS, cells)
 
 
 class Member(Daemon):

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from harness import (
+    PAGE,
     RESULTS,
-    ROOT,
     Json,
     add_build_arguments,
     caption,
@@ -65,7 +65,7 @@ def table(results: Json) -> str:
 def publish(check: bool = False) -> None:
     absent = "No results are recorded. Run `benches/run.py failover`."
     content = table(json.loads(PATH.read_text())) if PATH.exists() else absent
-    update_block(ROOT / "docs" / "CLUSTER.md", "failover", content, check)
+    update_block(PAGE, "failover", content, check)
 
 
 def main() -> None:

@@ -23,7 +23,6 @@ from functools import partial
 from pathlib import Path
 
 from harness import (
-    ROOT,
     Benchmark,
     BenchmarkError,
     Daemon,
@@ -186,7 +185,6 @@ BENCHMARK = Benchmark(
     TITLES,
     ("baseline", "measured", "ratio (range)", "throttled, baseline / measured", "load generator, cores"),
     cells,
-    ROOT / "docs" / "SCALING.md",
 )
 
 if __name__ == "__main__":

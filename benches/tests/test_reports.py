@@ -42,6 +42,11 @@ class Reports(unittest.TestCase):
         lines = [line(peer, "push-1x1", messages_per_s=rate) for peer, rate in rates.items()]
         self.assertIn("| 100/s | 200/s, postgresql table | 0.50 (0.50–0.50) |", Comparison(lines).headline())
 
+    def test_the_best_queue_has_the_highest_rate_even_if_another_has_a_lower_ratio(self) -> None:
+        rates = {"comb": (100, 200, 300), "redis streams": (50, 190, 200), "valkey streams": (99, 180, 150)}
+        lines = [line(peer, "push-1x1", round=n, messages_per_s=rates[peer][n]) for peer in rates for n in range(3)]
+        self.assertIn("| 200/s | 190/s, redis streams | 1.50 (1.05–2.00) |", Comparison(lines).headline())
+
     def test_the_headline_ratio_pairs_rounds(self) -> None:
         rates = {"comb": (10, 20, 30), "redis streams": (11, 19, 31)}
         lines = [line(peer, "push-1x1", round=n, messages_per_s=rates[peer][n]) for peer in rates for n in range(3)]
