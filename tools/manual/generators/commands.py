@@ -25,7 +25,7 @@ def options(page: Page, usage: Help, inherited: frozenset[str]) -> frozenset[str
 def meaning(page: Page, entry: Entry) -> str:
     """The description, with clap's `[default: 5]` and similar notes as sentences."""
     text, *notes = re.split(r" ?\[(default|env|possible values|alias|aliases): ([^\]]*)\]", entry.text)
-    parts = [page.prose(sentence(text))]
+    parts = [page.prose(sentence(text.strip()))]
     for label, value, rest in zip(notes[::3], notes[1::3], notes[2::3], strict=True):
         shown = f"Variable: `{value.removesuffix('=')}`." if label == "env" else f"{label.capitalize()}: {value}."
         parts += [page.prose(shown), page.prose(sentence(rest.strip()))]

@@ -45,7 +45,7 @@ def read(program: Path, *words: str) -> Help:
             notes.append(f"{title}:\n{body}")
             continue
         listed, *footer = re.split(r"^(?=\S)", body, maxsplit=1, flags=re.MULTILINE)
-        entries = [Entry(name, " ".join(f"{first} {more}".split())) for name, first, more in ENTRY.findall(listed)]
+        entries = [Entry(name, f"{first}\n{more}".strip()) for name, first, more in ENTRY.findall(listed)]
         sections[title] = [entry for entry in entries if entry.name not in ("-h, --help", "-V, --version")]
         notes += footer
     return Help(about.strip(), textwrap.dedent(" " * len("Usage: ") + usage), sections, "".join(notes).strip())

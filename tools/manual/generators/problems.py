@@ -7,7 +7,7 @@ from .markdown import ROOT, Page, anchor
 
 SOURCE = "src/problems/codes.rs"
 STRING = r'("(?:[^"\\]|\\.)*")'
-CODE = re.compile(rf'\w+ "(\w+)" (Critical|Warning|Info) "([\w-]+)"\s+{STRING}\s+{STRING};')
+CODE = re.compile(rf'((?: *///.*\n)*) *\w+ "(\w+)" (Critical|Warning|Info) "([\w-]+)"\s+{STRING}\s+{STRING};')
 
 
 def page() -> Page:
@@ -24,12 +24,13 @@ def page() -> Page:
     )
     for level in ("Critical", "Warning", "Info"):
         rows = []
-        for code, severity, section, *literals in codes:
+        for comment, code, severity, section, *literals in codes:
             if section not in titles:
                 raise SystemExit(f"docs/RUNBOOKS.md lacks the section #{section}, which {code} names")
             if severity == level:
                 cause, remedy = (page.prose(json.loads(literal)) for literal in literals)
-                rows.append([f"`{code}`", cause, remedy, page.link(titles[section], f"../RUNBOOKS.md#{section}")])
+                runbook = page.link(titles[section], f"../RUNBOOKS.md#{section}")
+                rows.append([f"`{code}`", cause, remedy, page.prose(comment.replace("///", "")), runbook])
         page.add(f"## {level}")
-        page.table(["code", "cause", "remedy", "runbook"], rows)
+        page.table(["code", "cause", "remedy", "notes", "runbook"], rows)
     return page

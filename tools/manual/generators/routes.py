@@ -71,7 +71,7 @@ class Types:
     def __init__(self, document: Json) -> None:
         self._schemas = document["components"]["schemas"]
         self._uses = Counter(re.findall(r"#/components/schemas/(\w+)", json.dumps(document)))
-        self._homes: dict[str, str] = {}
+        self._homes = {"ErrorResponse": "ERRORS.md"}
         self._pending: list[str] = []
 
     def name(self, page: Page, schema: Json | bool) -> str:
@@ -138,7 +138,8 @@ class Types:
 
 def describe(page: Page, route: Route, types: Types) -> None:
     operation = route.operation
-    page.add(f"## {route.title}", *map(page.prose, operation["description"].split("\n\n")))
+    # Outside a code span, mdBook would take a final `{name}` for the attributes of the heading.
+    page.add(f"## `{route.title}`", *map(page.prose, operation["description"].split("\n\n")))
     rows = []
     for it in operation["parameters"]:
         place = it["in"] + ("; required" if it["required"] and it["in"] != "path" else "")
@@ -173,6 +174,8 @@ def errors(document: Json, routes: list[Route], types: Types) -> Page:
         title = re.sub(r"(?<=.)([A-Z])", r" \1", name).capitalize()
         page.add(f"## {status} {title}")
         page.add(*map(page.prose, document["components"]["responses"][name]["description"].split("\n\n")))
+    page.add("## ErrorResponse")
+    types.describe(page, document["components"]["schemas"]["ErrorResponse"])
     types.append_pending(page)
     return page
 
@@ -186,9 +189,8 @@ def pages() -> Iterator[Page]:
         "These are all routes of the HTTP API. A daemon serves the same text as an OpenAPI document at"
         f" `/openapi.json`. {index.link('The HTTP API', '../PROTOCOL.md')} has examples, and"
         f" {index.link('Errors', 'ERRORS.md')} explains the statuses.",
-        index.prose(document["info"]["description"]),
     )
-    yield errors(document, routes, types)
+    index.add("## Conventions", *map(index.prose, document["info"]["description"].split("\n\n")))
     for name, title, _, _ in GROUPS:
         page = Page(f"routes/{name}.md", title, SOURCE)
         members = [route for route in routes if route.group == name]
@@ -199,12 +201,14 @@ def pages() -> Iterator[Page]:
                     listing.link(f"`{route.title}`", f"{page.path}#{anchor(route.title)}"),
                     listing.prose(sentence(route.operation["summary"])),
                     route.operation["x-comb-level"],
+                    route.operation["x-comb-scope"],
                 ]
                 for route in members
             ]
-            listing.table(["route", "purpose", "access"], rows)
+            listing.table(["route", "purpose", "access level", "scope rule"], rows)
         for route in members:
             describe(page, route, types)
         types.append_pending(page)
         yield page
     yield index
+    yield errors(document, routes, types)

@@ -12,12 +12,18 @@ ATTRIBUTE = re.compile(r" ?\[(default|range|alias): ([^\]]*)\]")
 VALUES = {"BOOL": "true, false", "A,B": "list", "JSON": "table", "FILE": "path", "TEXT": "text"}
 
 
+def description(text: str) -> str:
+    """The first line is a phrase without a full stop, and any details follow it."""
+    summary, _, details = text.partition("\n")
+    return f"{sentence(summary.strip())} {details}"
+
+
 def row(page: Page, key: str, entry: helptext.Entry) -> list[str]:
     attributes = dict(ATTRIBUTE.findall(entry.text))
     placeholder = entry.name.partition("<")[2].partition(">")[0]
     values = attributes.get("range") or VALUES.get(placeholder, placeholder.replace("|", ", "))
     default = attributes.get("default", "false" if placeholder == "BOOL" else "")
-    text = sentence(ATTRIBUTE.sub("", entry.text))
+    text = description(ATTRIBUTE.sub("", entry.text))
     if "alias" in attributes:
         text += f" `{attributes['alias']}` is a shorter flag."
     return [f"`{key}`", page.prose(default), values, page.prose(text)]
@@ -37,7 +43,7 @@ def page(binaries: Path) -> Page:
             if key := keys.pop(re.split(r"[ \[]", entry.name)[0], None):
                 rows.append(row(page, key, entry))
             else:
-                others.append([f"`{entry.name}`", page.prose(sentence(entry.text))])
+                others.append([f"`{entry.name}`", page.prose(description(entry.text))])
         page.add(f"## {'General' if title == 'Options' else title}")
         page.table(["setting", "default", "values", "meaning"], rows)
     if keys:
