@@ -43,7 +43,17 @@ Each setting can be given in three ways, from highest to lowest precedence:
   configuration file    body_bytes = \"64MiB\" under [limits]
 
 Sizes and durations accept units (64MiB, 30s); a plain number is in the unit
-that the setting's name states. PORT is used if COMB_PORT is not set.";
+that the setting's name states. PORT is used if COMB_PORT is not set.
+
+An empty variable counts as unset. A list is a TOML array, or entries
+separated by commas. 64M and 64MB are powers of 1000; TOML needs quotes around
+a value with a unit. A duration is never rounded, so 1500ms is rejected for
+seconds. An unknown COMB_ variable is a warning, or an error if it resembles a
+setting; those of clients, such as COMB_URL, are ignored. QUEEN_TENANCY_HEADER
+and QUEEN_PROXY_EMBEDDED are ignored with a warning. A _file setting takes
+precedence over the text that it replaces. Key and certificate files can be
+UTF-8 or UTF-16 with any line endings; invalid key material stops the start
+with status 2.";
 
 /// The command line. `-h` lists only the settings without a heading.
 pub(super) fn grammar() -> Command {
@@ -65,14 +75,27 @@ pub(super) fn grammar() -> Command {
             Arg::new("print-config")
                 .long("print-config")
                 .action(ArgAction::SetTrue)
-                .help("Print the effective configuration and exit"),
+                .help("Print the effective configuration and exit")
+                .long_help(
+                    "Print the effective configuration and exit\n\
+                     It prints TOML, with secrets as `<redacted>`. Defaults that follow `memory.limit`\n\
+                     can differ at a start, whose log shows the values in use.",
+                ),
         )
         .arg(
             Arg::new("check-config")
                 .long("check-config")
                 .action(ArgAction::SetTrue)
                 .conflicts_with("print-config")
-                .help("Check that the daemon could start, and exit"),
+                .help("Check that the daemon could start, and exit")
+                .long_help(
+                    "Check that the daemon could start, and exit\n\
+                     It loads keys and certificates, binds the ports, sets up the I/O backend, checks\n\
+                     permissions and cluster membership, and recovers the log in memory, which takes as\n\
+                     much time and memory as a start. Beside a running daemon it accepts that daemon's\n\
+                     lock and ports, and only estimates the memory. An unreachable JWKS server is a\n\
+                     warning.",
+                ),
         )
 }
 
@@ -94,9 +117,14 @@ fn everyday_text(setting: &Setting) -> Option<&'static str> {
 
 fn flag(setting: &Setting) -> Arg {
     let flag = described_flag(setting);
-    let Some(text) = everyday_text(setting) else { return flag };
-    let long = flag.get_long_help().or(flag.get_help()).cloned().unwrap_or_default();
-    flag.help(text).long_help(long)
+    let mut long = flag.get_long_help().or(flag.get_help()).map(ToString::to_string).unwrap_or_default();
+    if let Some(details) = setting.details() {
+        long = format!("{long}\n{details}");
+    }
+    match everyday_text(setting) {
+        Some(text) => flag.help(text).long_help(long),
+        None => flag.long_help(long),
+    }
 }
 
 fn described_flag(setting: &Setting) -> Arg {

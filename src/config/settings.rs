@@ -13,6 +13,14 @@ const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 
+/// The edge cases of settings. Each paragraph is a line with a key, followed by the text for `--help`.
+const DETAILS: &str = include_str!("details.txt");
+
+/// The key and the text of each paragraph of `DETAILS`.
+fn details() -> impl Iterator<Item = (&'static str, &'static str)> {
+    DETAILS.trim_end().split("\n\n").filter_map(|paragraph| paragraph.split_once('\n'))
+}
+
 /// What a setting holds.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
@@ -96,6 +104,11 @@ impl Setting {
                 Some(Unit::Time(_)) => ", or a duration in that range with a unit (ms, s, m, h, d)",
                 None => "",
             }
+    }
+
+    /// The limits and edge cases that follow `help` in `--help`.
+    pub(super) fn details(&self) -> Option<&'static str> {
+        details().find(|(key, _)| *key == self.key).map(|(_, text)| text)
     }
 
     /// The flag without its dashes.
@@ -268,7 +281,13 @@ pub(super) const SETTINGS: &[Setting] = &[
     number("log.cursor_file_bytes", 256 * KIB, GIB, 16 * MIB, "Size of a cursor file; a multiple of 4096"),
     number("log.group_bytes", 64 * KIB, GIB, 8 * MIB, "Size at which a group commit is closed"),
     number("log.pipeline_depth", 1, 8, 2, "Maximum group commits in flight"),
-    number("log.spare_segments", 0, 64, 2, "Segments written ahead"),
+    number(
+        "log.spare_segments",
+        0,
+        64,
+        2,
+        "Number of segments and cursor files to preallocate; 0 counts as 1",
+    ),
     number("log.noop_idle_ms", 1, 60_000, 100, "Idle time before the durability watermark is written"),
     number("log.tail_cache_bytes", 0, 64 * GIB, 128 * MIB, "Size of the cache of recently written log data"),
     number("log.resident_index_bytes", 0, 64 * GIB, 64 * MIB, "Size of the index cache for sealed segments"),
@@ -580,6 +599,12 @@ mod tests {
         names.sort();
         names.dedup();
         assert_eq!(names.len(), all);
+    }
+
+    #[test]
+    fn every_paragraph_of_the_details_belongs_to_a_setting() {
+        let described = SETTINGS.iter().filter(|setting| setting.details().is_some()).count();
+        assert_eq!(described, DETAILS.split("\n\n").count(), "a key is unknown or repeated");
     }
 
     #[test]

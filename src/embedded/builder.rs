@@ -100,7 +100,7 @@ impl Builder {
                     let usage = usage.to_string();
                     let cause = usage.lines().next().unwrap_or_default().trim_start_matches("error: ");
                     invalid_setting(format!(
-                        "invalid setting: {cause}; docs/OPERATIONS.md lists the settings"
+                        "invalid setting: {cause}; docs/reference/SETTINGS.md lists the settings"
                     ))
                 }
                 error => invalid_setting(error),

@@ -1,4 +1,7 @@
 //! Differences between file systems that affect durability or the reservation of space.
+//!
+//! On Btrfs, NOCOW also turns off its checksums, which Comb's own replace. Before Linux 6.1, and on unknown file
+//! systems, each write gets an explicit fdatasync.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;

@@ -5,10 +5,10 @@ use serde::Serialize;
 use super::Severity;
 
 macro_rules! codes {
-    ($($code:ident $name:literal $severity:ident $section:literal $cause:literal $remedy:literal;)*) => {
+    ($($(#[doc = $doc:literal])* $code:ident $name:literal $severity:ident $section:literal $cause:literal $remedy:literal;)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
         pub(crate) enum Code {
-            $(#[serde(rename = $name)] $code,)*
+            $($(#[doc = $doc])* #[serde(rename = $name)] $code,)*
         }
 
         impl Code {
@@ -38,6 +38,7 @@ macro_rules! codes {
 }
 
 // Name, severity and runbook section; a cause that any caller may read; the usual remedy.
+// A doc comment states thresholds and edge cases. All of this appears in docs/reference/PROBLEMS.md.
 codes! {
     NotReady "not_ready" Critical "the-daemon-is-down-or-restarts"
         "the node does not serve requests"
@@ -45,12 +46,16 @@ codes! {
     StorageStalled "storage_stalled" Critical "the-daemon-is-down-or-restarts"
         "a write has been outstanding for more than five seconds"
         "check the disk and the kernel log";
+    /// A replaced or removed shard stays inactive, and refers routing clients to the newer map. An outdated copy or
+    /// a clone waits for `combctl shards rejoin`, and a copy of a stopped shard until another shard has reached it
+    /// at the URLs in the map.
     ShardInactive "shard_inactive" Critical "a-restored-shard-is-inactive"
         "this daemon is not the current shard, so it takes no writes and delivers no messages"
         "run `combctl shards status`, which names the cause";
     ShardUnconfirmed "shard_unconfirmed" Critical "no-other-shard-confirms-this-one"
         "no other shard has confirmed this one since its start, so its work under a contract waits"
         "start another shard. If you are sure that this one was not replaced, run `combctl shards rejoin` with its URL";
+    /// It has never reached another shard, and holds its work only if one has seen commits that it lacks.
     ShardUnchecked "shard_unchecked" Warning "no-other-shard-confirms-this-one"
         "no other shard confirms this one, so it would not notice that it has been replaced"
         "let the shards reach each other at the URLs in the map. With a private CA, run `combctl shards sync --ca-cert`";
@@ -60,39 +65,53 @@ codes! {
     DiskFull "disk_full" Critical "full-disk"
         "the disk is full, so pushes are rejected"
         "enlarge it, or delete messages";
+    /// Less is free than a tenth of the disk (at most 4 GiB), or than twice `log.reserve_bytes`.
     DiskLow "disk_low" Warning "full-disk"
         "the disk is nearly full"
         "enlarge it, or shorten the retention of the largest queues";
+    /// It names the member and the cause. A round skips a segment that it cannot read for 30 seconds, or has no
+    /// space to rewrite, and erases the rest.
     ErasureOverdue "erasure_overdue" Critical "erasure-is-overdue"
         "deleted data may be on disk for longer than log.erase_within_seconds"
         "run `combctl compact --erase`, which shows what it waits for";
+    /// The original stays in place, and compression is retried.
     CompressionFailing "compression_failing" Warning "full-disk"
         "a sealed file could not be compressed, so it takes more disk space"
         "free disk space, or run `combctl verify` if the file is corrupt";
     MemoryFull "memory_full" Critical "memory-is-full"
         "memory is full, so requests that add data are being rejected"
         "drain or delete queues, or raise memory.limit";
+    /// It begins at 80% of the memory that producers may fill.
     MemoryLow "memory_low" Warning "memory-is-full"
         "memory is nearly full"
         "drain or delete queues, or raise memory.limit";
+    /// More than one id in 100, and about 100 a second, read a file in vain, or more than 32 segments wait for a
+    /// map that cannot be written.
     DedupSlow "dedup_slow" Warning "deduplication-is-slow"
         "pushes read from disk to find duplicates"
         "raise memory.limit, lower dedupWindowSeconds, or send UUIDv7 ids";
+    /// It lasts from a rejected write until the table shrinks.
     TableFull "table_full" Critical "a-table-is-full"
         "a table is full, so writes that add to it are rejected"
         "delete entries, or raise the table's memory limit";
+    /// It begins at 90% of the table's limit.
     TableLow "table_low" Warning "a-table-is-full"
         "a table is nearly full"
         "delete entries, or raise the table's memory limit";
+    /// 90% of a quota is used, and it rejected a request in the last minute.
     QuotaReached "quota_reached" Critical "a-team-is-at-its-quota"
         "a team is at a quota of its policy, and its writes are being rejected"
         "free what the quota counts, or raise it with `combctl policies set`";
+    /// 90% of a quota is used, or it rejected a request in the last minute.
     QuotaLow "quota_low" Warning "a-team-is-at-its-quota"
         "a team is near a quota of its policy"
         "free what the quota counts, or raise it with `combctl policies set`";
+    /// Its threshold is `metrics.late_seconds`.
     TimersLate "timers_late" Critical "timers-are-late"
         "timers are due but have not fired"
         "read their last error with `combctl timers list` or `combctl schedules list`; usually the queue is at maxBacklog, or the disk or memory is full";
+    /// A finding of the scrub is checked again at the start and about every ten minutes. A member whose Raft log
+    /// has lost its end reports it too, and votes only for a member that has all its commits.
     Corrupt "corrupt" Critical "corruption"
         "a data file is corrupt or missing"
         "check the disk, and run `combctl verify`";
@@ -108,15 +127,23 @@ codes! {
     UnreadableMessage "unreadable_message" Critical "a-message-is-unreadable"
         "a pop or fetch met an unreadable message in the last five minutes"
         "run `combctl verify`, and seek past the message";
+    /// It is also raised if the URL leads to another directory, such as the mount point of a missing volume, or to
+    /// another endpoint; the file `ARCHIVE` records the last location, and nothing is written until the archive is
+    /// back. A corrupt local file stops new snapshots, so the archive grows until that file is repaired or
+    /// obsolete. A response fails after 20 seconds without headers or 10 without data.
     ArchiveFailing "archive_failing" Critical "the-archive-is-behind"
         "the archive cannot be written"
         "restore access to archive.url; the daemon then catches up by itself";
+    /// Requests get 503 after about five seconds if the store hangs.
     RemoteUnavailable "remote_unavailable" Critical "old-messages-cannot-be-read"
         "offloaded messages cannot be read from the archive"
         "check the store, its mount and the credentials; consumers resume by themselves";
+    /// Nothing expires from the archive meanwhile, and more segments leave only if the disk is nearly full.
     ArchiveIncomplete "archive_incomplete" Critical "the-archive-has-lost-objects"
         "the archive has lost the only copy of offloaded messages"
         "stop whatever deletes objects, and put them back from the store's versions or a backup; `combctl verify` lists the affected messages";
+    /// If the archive was emptied, the daemon begins again with what is local, and offloads nothing for five
+    /// minutes.
     ArchiveDamaged "archive_damaged" Warning "the-archive-has-lost-objects"
         "the archive lost objects, and the daemon uploads again what it has"
         "find what deleted them, such as a lifecycle rule; `combctl verify --from` shows which restore points are lost";
@@ -126,12 +153,19 @@ codes! {
     ArchiveHeld "archive_held" Info "old-messages-cannot-be-read"
         "deleted messages stay in the archive for a restore or a backup"
         "delete this one object under holds/ only after that copy has been deleted";
+    /// The daemon notices it within 10 seconds, remembers it in the file `ARCHIVE-CONFLICT`, offloads nothing, and
+    /// places a hold on its offloaded segments. A stopped node cannot, and is protected only for the other daemon's
+    /// `archive.retention_seconds`. A node that ran without the archive until the last archived commit left its
+    /// files cannot compare, and continues after a gap.
     ArchiveConflict "archive_conflict" Critical "the-archive-is-behind"
         "the archive holds the history of another writer"
         "use a new prefix in archive.url and keep the old one, or stop this daemon if it is an unwanted copy";
+    /// Its threshold is `metrics.late_seconds`.
     ArchiveBehind "archive_behind" Critical "the-archive-is-behind"
         "the archive lacks recent commits"
         "wait for a running snapshot, or check the speed of the store";
+    /// It clears when the key is added or its queues are deleted. If the messages expire or their partitions are
+    /// deleted, it clears at the next restart or `combctl compact`.
     EncryptionKeyMissing "encryption_key_missing" Critical "keys-and-certificates"
         "an encryption key is missing"
         "add it to encryption.key_file";
@@ -144,6 +178,7 @@ codes! {
     CertificateExpired "certificate_expired" Critical "keys-and-certificates"
         "a certificate has expired or is not valid yet"
         "check the clock, and replace the certificate and key files";
+    /// It begins 14 days before, or in the last quarter of a short lifetime.
     CertificateExpiring "certificate_expiring" Warning "keys-and-certificates"
         "a certificate expires soon"
         "replace the certificate and key files";
@@ -172,28 +207,41 @@ codes! {
     Lagging "lagging" Warning "a-cluster-is-degraded"
         "a member has not applied recent commits"
         "wait, reduce the load, or check its disk";
+    /// The member lacks token authentication, `auth.issuer`, `auth.audience`, an encryption key, encryption by
+    /// default, `archive.url` or, without tokens, required client certificates; or it has more `auth.skip_paths`;
+    /// or it has a less common value of these, of token keys and roles, `queues.defaults`,
+    /// `groups.default_subscription`, `archive.retention_seconds` or `log.erase_within_seconds`. A member without
+    /// authentication has the leader check its clients, and one that also lacks required client certificates
+    /// responds with 503.
     WeakerSettings "weaker_settings" Warning "a-cluster-is-degraded"
         "a member does not lead because of its settings"
         "give it the other members' values";
+    /// Request limits and timeouts differ, so behaviour depends on which member leads. Capacities are not compared.
     DifferentSettings "different_settings" Warning "a-cluster-is-degraded"
         "the members have different settings"
         "give all members the same values";
 
+    /// It lasts for an hour, or until a restart or a change of leader. The operation keeps the verdict.
     DoubleEffect "double_effect" Critical "operations-need-attention"
         "an effect happened twice"
         "check the results with the provider, undo one, and record that with `combctl operations compensate`";
     OperationsOverdue "operations_overdue" Critical "operations-need-attention"
         "operations have been unresolved for longer than their contract allows"
         "find them with `combctl operations list`, and reconcile them or record their local commit or failure step";
+    /// An undelivered message counts as `undeliveredInDoubt`, and becomes a held operation at its first pop. An
+    /// acknowledged handoff is counted when a relay claims it.
     WorkHeld "work_held" Critical "work-is-held-after-a-restore"
         "work under a contract is held after a restore"
         "start the workers, so that their lookups find what has happened; terminate what was cancelled meanwhile, then run `combctl contracts release`";
     OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
         "the outcome of operations is unknown"
         "ask the provider, and record the results with `combctl operations reconcile`";
+    /// Of the partitions on disk it counts only a sample, and after a restart none; `combctl groups lag` diagnoses
+    /// all that it lists.
     PartitionStuck "partition_stuck" Warning "a-partition-is-stuck"
         "a failing message blocks a partition"
         "see the error with `combctl groups lag GROUP`, then use `groups retry` or `groups dead-letter`";
+    /// Its threshold is `metrics.lag_seconds`.
     ConsumerBehind "consumer_behind" Warning "a-consumer-group-is-behind"
         "a consumer group is behind"
         "`combctl groups lag` shows the reason for each partition";

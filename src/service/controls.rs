@@ -133,7 +133,8 @@ pub(crate) struct ControlledGroup {
     pub(crate) stuck_example: Option<String>,
 }
 
-/// The worker that holds a lease. After a restart or a change of leader, only the id is known.
+/// The worker that holds a lease. After a restart or a change of leader, only the id is known. It is the subject of
+/// the worker's token and its address.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -151,7 +152,8 @@ pub(crate) struct LeaseHolder {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Diagnosis {
     reason: Reason,
-    /// Whether a failing message has blocked the partition for long, or will.
+    /// Whether a failing message has blocked the partition for long, or will. A first retry that is still running
+    /// does not count, and neither does a paused group. A truncated list keeps the failing partitions.
     pub(crate) stuck: bool,
     /// The first unconsumed message.
     head_offset: Option<u64>,
@@ -162,7 +164,9 @@ pub(crate) struct Diagnosis {
     /// Its `failed` acks.
     failures: u32,
     expired_leases: u32,
-    /// The first 256 bytes of the error in the latest ack.
+    /// The first 256 bytes of the error in the latest ack. Errors and failure counts are stored until the cursor
+    /// passes the message, for up to 100,000 partitions. Errors are not encrypted, but a contract's `privacy.forbid`
+    /// applies.
     last_error: Option<String>,
     last_failed_at: Option<Timestamp>,
     /// The end of a backoff or delay.

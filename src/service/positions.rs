@@ -14,7 +14,11 @@ const POSITIONS_MAX: usize = 16_384;
 const METADATA_BYTES_MAX: usize = 4096;
 
 envelope!(
-    /// Moves the cursor of a consumer group in one partition, and ends its lease there.
+    /// Moves the cursor of a consumer group in one partition, and ends its lease there. It is applied after the
+    /// transaction's acks, resets the retry count, and is audited as `group.seek`. `offset` can be at most the end of
+    /// the partition before this transaction, and an expired one means the oldest retained message. Under a contract
+    /// it moves forward no further than the transaction's acks do. `metadata` stays until the next position; only
+    /// `combctl dump` shows it.
     strict PositionOperation {
         /// An existing queue.
         "queue" queue: Text<'a> [required] => {"minLength": 1},

@@ -2,6 +2,13 @@
 //!
 //! Survivors are appended to the active segment. If they are few, they end up among short-lived messages again, and are
 //! moved again. Sparse segments therefore wait until their survivors fill most of a segment.
+//!
+//! A segment is sparse below 25% live. A class is compacted when its live data fills three quarters of a segment,
+//! when it has 32 segments (8 without live messages), or when it takes a quarter of the free space. A segment does
+//! not wait if a tenth belongs to a deleted queue, for ten minutes after a full disk, or, unless its messages were
+//! moved before, after 5 seconds without pushes or before it is offloaded. The limit of 1.5 times the live data
+//! runs for at most a quarter of the time while there are pushes. The buffer holds one segment, and at most 1/32 of
+//! the memory limit.
 
 use crate::sorted::SortedMap;
 use crate::types::FileNumber;

@@ -25,7 +25,10 @@ envelope!(
         "partition" partition: Option<Text<'a>>,
         /// Any JSON value.
         "payload" payload: &'a RawValue [required],
-        /// Up to 64 strings and 8 KiB that are delivered with the message.
+        /// Up to 64 strings and 8 KiB that are delivered with the message. Names have 1 to 256 bytes, are
+        /// case-sensitive and must not repeat; otherwise the request gets 400 `bad_headers`. Null and `{}` mean none.
+        /// Headers count towards size limits and quotas. Operation keys and fingerprints ignore them, a duplicate
+        /// keeps those of the original, and a replay keeps them.
         "headers" headers: &'a RawValue as Option<Headers>,
         /// The deduplication key within the partition. The default is a new UUID.
         "transactionId" transaction_id: Option<Text<'a>>,

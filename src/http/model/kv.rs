@@ -46,7 +46,9 @@ pub(crate) struct KvResult {
     /// The value that was read, written or deleted. If the operation was not applied, the current value.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     value: Option<Value>,
-    /// 0 if the key does not exist.
+    /// 0 if the key does not exist. It is the time of the write in microseconds, raised above every earlier version,
+    /// so none is issued twice, even after a deletion or restart. It is below 2^53. A restore carries over the
+    /// highest version that it can read, and relies on the clock to exceed the others.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     version: Option<u64>,
     /// Null if the key never expires.

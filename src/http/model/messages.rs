@@ -126,7 +126,11 @@ pub(crate) struct MessageProgress<'a> {
     /// In a search: the replays of its dead letters. The status and the groups' states take them into account.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replays: Vec<MessageReplay<'a>>,
-    /// In a search: the reasons why the status or a group's state is not certain.
+    /// In a search: the reasons why the status or a group's state is not certain. Once the space of a removed dead
+    /// letter is reclaimed, a purged message looks like a completed one, and replays in other queues are matched only
+    /// by transaction id and payload. A completed message is also uncertain in a queue that keeps no dead letters.
+    /// The state `dead_letter_removed` means that the message failed and no replay was found. Replays are followed
+    /// for up to five seconds per result.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) caveats: Vec<&'static str>,
 }

@@ -59,7 +59,8 @@ pub(crate) struct DeliveredMessage {
     partition: String,
     lease_id: String,
     consumer_group: String,
-    /// 1 for the first delivery.
+    /// 1 for the first delivery. Counts the deliveries that start at the same message. After a partial ack it is 1
+    /// again, even for redelivered messages.
     delivery_attempt: u32,
     offset: u64,
     /// Present if the consumer group has a contract.
@@ -136,7 +137,11 @@ pub(crate) struct AckResult {
     warning: Option<String>,
 }
 
-/// The result of a transaction. A rollback also has status 200, so check `success`.
+/// The result of a transaction. A rollback also has status 200, so check `success`. The `reason` of a rollback is
+/// `rejected_ack`, `rejected_step`, `duplicate`, `kv_precondition`, `cross_shard`; `queue_not_found`, `bad_request`
+/// or `skips_messages` for a position in an unknown queue, after the end of its partition or past unproven messages;
+/// `too_large` if the records exceed a quarter of `log.cursor_file_bytes` or the messages exceed
+/// `limits.atomic_group_bytes`.
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TransactionResponse {
     #[cfg_attr(test, serde(flatten))]
@@ -259,7 +264,10 @@ pub(crate) struct DeadLetterPage {
     page: PageInfo,
 }
 
-/// A message that a consumer group failed to process.
+/// A message that a consumer group failed to process. `originalTransactionId` survives any number of replays; an ack
+/// still needs `transactionId`. Exports carry it as the reserved header `comb-original-id`, which is exempt from the
+/// header limits, and `combctl` imports the message under it if the queue has a contract. It is missing if it exceeds
+/// 64 KiB together with the headers.
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct DeadLetter {
     #[cfg_attr(test, serde(flatten))]

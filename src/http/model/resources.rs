@@ -34,7 +34,11 @@ impl From<&Counts> for MessageCounts {
     }
 }
 
-/// Retained messages by state.
+/// Retained messages by state. `completed` counts retained messages that the slowest group has passed, `processing`
+/// other messages under a live lease of any group, and `pending` the rest, or all if the queue has no group. A group
+/// without a cursor counts at its start position. Counts are computed from offsets on request; each partition is
+/// consistent, but a list is no snapshot. The age of unread messages is exact in partition lists, and accurate to a
+/// part of a segment elsewhere.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MessageStats {

@@ -24,16 +24,28 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Denied, Audit::As("cluster.add"), Limit::Normal)
             .id("addClusterMember")
             .summary("Add a waiting node; it votes when it has caught up")
+            .details(
+                "It fails with 404 `unknown_member`, 409 `change_rejected` or `not_a_cluster`, or 503 \
+                 `outcome_unknown` if the change may still take effect.",
+            )
             .body::<AddMemberRequest>()
             .example_body(r#"{"address":"node4.example.com:6732"}"#),
         Route::delete("/api/v1/raft/members/{member}", remove)
             .rules(Level::Admin, Scope::Denied, Audit::As("cluster.remove"), Limit::Drain)
             .id("removeClusterMember")
-            .summary("Remove the member with this id or peer address"),
+            .summary("Remove the member with this id or peer address")
+            .details(
+                "It fails with 404 `unknown_member`, 409 `change_rejected` or `not_a_cluster`, or 503 \
+                 `outcome_unknown` if the change may still take effect.",
+            ),
         Route::post("/api/v1/raft/transfer", transfer)
             .rules(Level::Admin, Scope::Denied, Audit::As("cluster.transfer"), Limit::Drain)
             .id("transferLeadership")
             .summary("Make another member the leader")
+            .details(
+                "It fails with 404 `unknown_member`, 409 `change_rejected` or `not_a_cluster`, or 503 \
+                 `outcome_unknown` if the change may still take effect.",
+            )
             .optional_body::<TransferRequest>()
             .example_body(r#"{"to":"node2.example.com:6732"}"#),
     ];
@@ -80,6 +92,7 @@ struct ClusterView {
     node_id: Option<String>,
     /// This node's peer address.
     address: Option<String>,
+    /// `waiting`, `learner`, `follower`, `candidate`, `leader` or `removed`.
     #[cfg_attr(test, schemars(extend("enum" = ["waiting", "learner", "follower", "candidate", "leader", "removed"])))]
     role: &'static str,
     term: u64,

@@ -31,6 +31,16 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("runKeyValueOperations")
             .summary("Read and write keys atomically")
+            .details(
+                "A namespace has 1 to 64 of `a-z`, `0-9`, `.`, `_` and `-`, and starts with a letter or \
+                 digit. A request names up to 1024 keys, where a `getPrefix` counts its `limit`, writes \
+                 up to a quarter of `log.cursor_file_bytes`, and lists up to 4 MiB of values; a key \
+                 that a truncated `getMany` left out is in neither of its lists. Pass `nextAfter` as \
+                 `after` until `truncated` is false; after a mass expiry, a page can be short or empty. \
+                 The errors are 400 `kv_bad_request`, 403 `kv_quota_exceeded` and 413 \
+                 `payload_too_large`. There is no rate limit. A scoped token cannot use the namespace \
+                 `queen-locks`.",
+            )
             .body::<KvRequest>()
             .returns::<KvResponse>()
             .example_body(BATCH_EXAMPLE)
@@ -39,6 +49,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("getKey")
             .summary("Read a key")
+            .details(
+                "`ETag` holds the version. `If-Match` has no effect on writes; use `expect`. An expired \
+                 key is absent at once.",
+            )
             .returns::<KvResult>(),
         Route::put(KEY_PATH, put)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)

@@ -27,6 +27,14 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post("/api/v1/locks", locks).rules(Level::ReadWrite, Scope::Denied, Audit::Exempt, Limit::Drain)
             .id("locks")
             .summary("Acquire, renew, release or inspect locks and semaphores")
+            .details(
+                "It takes up to 64 operations with distinct names, and 4096 slots; they succeed or fail \
+                 independently. `acquire` takes the lowest free slot. A `renew` by the owner succeeds \
+                 with an outdated token unless the permit has expired. A permit is the key `name#slot` \
+                 in the namespace `queen-locks`, and its token is that key's version. At \
+                 `kv.memory_bytes` (403) or on a full disk (507), renewals and releases still work. \
+                 Lock operations are not audited.",
+            )
             .body::<LockRequest>()
             .returns::<LockResponse>()
             .example_body(

@@ -43,11 +43,39 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::AnyRole, Scope::NoQueueData, Audit::Exempt, Limit::Drain)
             .id("getShards")
             .summary("This shard's number and the map of its deployment")
+            .details(
+                "Without a map, `shard` and `map` are null. `instance` tells running copies of one \
+                 directory apart, and `state` and `cause` say why a daemon is not active.\n\n\
+                 A name's slot is the CRC-32 of its routing key in UTF-8 modulo 1,024, and the slot \
+                 modulo the number of the rule's `shards` selects one of them. The routing key of \
+                 `Default` and of partitions that start with `Default-` is `Default`, or that of the \
+                 transaction id under a rule with `autoPartitions`. A partition id divided by 2^48 is \
+                 its shard. Send acks, extensions and steps to the shard that delivered the message; \
+                 listings, pops and operation ids cover one shard. A key that starts with \
+                 `comb-shard-N:` lives on shard N. Do not contact an entry whose `id` starts with \
+                 `removed-`.\n\n\
+                 A routing client sends `Comb-Shard: ID/VERSION` with the addressed shard's id and its \
+                 map's version, or `Comb-Shard: none`. It adopts only newer maps of the same \
+                 deployment, never that of an inactive shard or one that leads from TLS to plain HTTP, \
+                 and compares its first map with those of the other shards. 421 `wrong_shard` returns \
+                 the `map`. 409 `queue_not_configured` means that this shard lacks a spread queue; \
+                 configure it on all shards of its rule, starting with the first. 422 `cross_shard` is \
+                 a broken naming rule. 503 `shard_inactive` comes from a restored, outdated, replaced \
+                 or empty shard, which without the header still serves reads and administrative \
+                 deletions; with the header, a replaced one responds with 421. 503 `shard_unconfirmed` \
+                 rejects an `attempt` until another shard has confirmed this one, and pops under a \
+                 contract are empty meanwhile.",
+            )
             .returns::<ShardStatus>(),
         Route::put("/api/v1/shards", assign)
             .rules(Level::Admin, Scope::Denied, Audit::As("shards.assign"), Limit::Drain)
             .id("putShards")
             .summary("Store a map on this shard; `combctl shards` sends it to all of them in the right order")
+            .details(
+                "Send it to shard 0 first.\n\n\
+                 It gets 409 `shard_map_rejected` if the map could give a name two owners, or is not \
+                 the next one.",
+            )
             .body::<ShardAssignment>()
             .returns::<ShardStatus>()
             .example_body(MAP_EXAMPLE),
@@ -55,6 +83,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Public, Scope::Denied, Audit::Exempt, Limit::Drain)
             .id("compareShards")
             .summary("What this shard knows of another one, which asks whether it is current")
+            .details(
+                "It needs no token, but the id of the deployment. Each shard calls it at its start and \
+                 every second; requests wait up to two seconds for the first responses.",
+            )
             .query::<PeerQuery>()
             .returns::<PeerResponse>()
             .example_query("deployment=0193aaaa-0000-7000-8000-000000000001&from=1&to=0&version=1"),
@@ -62,6 +94,11 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
             .id("registerGroup")
             .summary("Register a consumer group unless it is registered, and return its start")
+            .details(
+                "`start` is `all`, `new` or a time. It registers the group unless it is registered, and \
+                 returns the stored start; with `{}` it only reads. Register a new group on one shard, \
+                 and pass the result to the others.",
+            )
             .body::<RegistrationRequest>()
             .returns::<Registration>()
             .example_body(r#"{"start":null}"#),

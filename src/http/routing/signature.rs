@@ -14,6 +14,7 @@ pub(super) struct Signature {
     pub(super) id: &'static str,
     pub(super) tag: &'static str,
     pub(super) summary: &'static str,
+    pub(super) details: &'static str,
     pub(super) queries: Vec<SchemaFn>,
     pub(super) body: Option<SchemaFn>,
     pub(super) is_body_required: bool,
@@ -43,6 +44,12 @@ impl Route {
     /// One line that says what the route does.
     pub(crate) fn summary(mut self, summary: &'static str) -> Route {
         self.signature.summary = summary;
+        self
+    }
+
+    /// The limits and edge cases of the route, as paragraphs of Markdown. They follow the summary.
+    pub(crate) fn details(mut self, details: &'static str) -> Route {
+        self.signature.details = details;
         self
     }
 

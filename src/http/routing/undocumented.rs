@@ -17,6 +17,7 @@ impl Route {
     ignored! {
         id(&str);
         summary(&str);
+        details(&str);
         tag(&str);
         query<T>();
         body<T>();

@@ -14,7 +14,8 @@ use crate::service::json::schema::to_value;
 use crate::sorted::SortedMap;
 use crate::types::{QueueId, QueueOptions};
 
-/// The retained messages that a change expires at once.
+/// The retained messages that a change expires at once. It leaves out messages that have already expired or that a
+/// contract holds. Counting stops after 5 seconds.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Expiring {

@@ -52,7 +52,8 @@ envelope!(
         "task" task: &'a RawValue as Option<String>,
         /// `merge` (default) keeps the options that are not given, and `replace` resets them.
         "mode" mode: &'a RawValue as Option<String> => {"enum": ["merge", "replace"]},
-        /// Options are also accepted at the top level of the body.
+        /// Options are also accepted at the top level of the body. An object such as `retryBackoff` is always
+        /// replaced as a whole.
         "options" options: Option<Object> as Option<QueueSettingsPatch>,
     }
 );

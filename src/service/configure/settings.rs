@@ -44,7 +44,8 @@ pub(crate) struct QueueSettings<'a> {
     dead_letter_queue: bool,
     /// The same as `deadLetterQueue`. Messages are dropped only if both are false.
     dlq_after_max_retries: bool,
-    /// Seconds after its push before a message can be delivered.
+    /// Seconds after its push before a message can be delivered. Downtime counts towards it and `windowBuffer`. A
+    /// wall clock that is ahead at startup can end them early.
     delayed_processing: u32,
     /// Seconds without a push before a partition's messages can be delivered.
     window_buffer: u32,
@@ -52,7 +53,7 @@ pub(crate) struct QueueSettings<'a> {
     dedup_window_seconds: u32,
     /// Enables `retentionSeconds` and `completedRetentionSeconds`.
     retention_enabled: bool,
-    /// Maximum age of any message. 0 is unlimited.
+    /// Maximum age of any message. 0 is unlimited. The messages of one push to one partition expire together.
     retention_seconds: u32,
     /// Maximum age of a message that every group has acknowledged. 0 is unlimited.
     completed_retention_seconds: u32,
@@ -65,12 +66,15 @@ pub(crate) struct QueueSettings<'a> {
     /// Stored for compatibility; has no effect.
     priority: i64,
     /// Milliseconds before a redelivery after a `failed` ack, if a request has set it and there is no `retryBackoff`.
+    /// Up to seven days; 0 turns it off. A program that reads all options and sends them back should leave it out
+    /// unless it is enforced.
     retry_delay: i64,
     /// Stored for compatibility; has no effect.
     ttl: i64,
     /// Stored for compatibility; has no effect.
     max_size: i64,
-    /// The name of an archive hold.
+    /// The name of an archive hold. Up to 64 characters of `A-Za-z0-9._-`. `retentionSinkHoldMaxSeconds` is from 60
+    /// to 31536000.
     #[cfg_attr(test, schemars(regex(pattern = "^[A-Za-z0-9._-]{0,64}$")))]
     retention_sink_hold: &'a str,
     /// With a hold, the minimum retention time.
@@ -78,21 +82,39 @@ pub(crate) struct QueueSettings<'a> {
     retention_sink_hold_max_seconds: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_backoff: Option<RetryBackoff>,
-    /// What `retryLimit` counts.
+    /// What `retryLimit` counts. With `message` or `maxDeliveries`, a request that fails several messages
+    /// dead-letters none of them. If a transaction or cycle was rejected for a temporary cause (a full backlog, disk,
+    /// memory or table, or changed stream state), a `failed` ack under the same lease then uses no retry, and delays
+    /// the partition for a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(extend("enum" = ["batch", "message"])))]
     retry_scope: Option<&'static str>,
-    /// Maximum deliveries of a message. 0 is unlimited.
+    /// Maximum deliveries of a message. 0 is unlimited. The last delivery never contains another message, so with 1 a
+    /// message that first came in a batch is delivered twice. A failed batch counts only for its first message. A
+    /// delivery does not count if Comb rejected a transaction or cycle under its lease, or a stream's gate held it
+    /// back; every fifth uncounted delivery that blocks a partition is logged. Under a contract,
+    /// `terminal.afterAttempts` applies instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     max_deliveries: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_backlog: Option<MaxBacklog>,
-    /// An empty partition is removed this long after its last push, or earlier under memory pressure. The default is 30
-    /// days. 0 never removes it.
+    /// An empty partition is removed this long after its last push, or earlier under memory pressure. The default is
+    /// 30 days. 0 never removes it. Under memory pressure it drops to a second, unless it is 0, or is unset and a
+    /// client has fetched from the queue since the daemon started. Under a contract or on a full disk, an empty
+    /// partition stays for the longest of `dedupWindowSeconds`, `completedRetentionSeconds` and 15 minutes. It also
+    /// stays until a group's start time in the future, for the full time if it has position metadata, and while eight
+    /// removed predecessors are within the deduplication window. Raising `dedupWindowSeconds` may not extend the
+    /// deduplication of a removed partition. A late ack never affects the partition's successor: a repeated
+    /// completion succeeds while its id is remembered and then fails with `no partition`, and a transaction rolls
+    /// back.
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_idle_seconds: Option<u32>,
-    /// Messages without a partition are spread over this many, by their transaction id. 0 keeps them in `Default`, and
-    /// `each` gives every one its own.
+    /// Messages without a partition are spread over this many, by their transaction id. 0 keeps them in `Default`,
+    /// and `each` gives every one its own. It applies to messages that name no partition or `Default`, in pushes,
+    /// transactions, stream output and timers when they fire. The partitions are created on first use and count
+    /// towards quotas, and `windowBuffer` and conflation apply to each. A replayed dead letter returns to its
+    /// partition. For one `dedupWindowSeconds` after a change, a push also checks the partitions where its id could
+    /// have gone before.
     #[serde(skip_serializing_if = "Option::is_none")]
     auto_partitions: Option<AutoPartitions>,
     /// `windowBuffer` ends when the oldest waiting message is this many seconds old. 0 is unlimited.
@@ -103,7 +125,10 @@ pub(crate) struct QueueSettings<'a> {
     retry_delay_enforced: Option<bool>,
 }
 
-/// The delay before a redelivery after a `failed` ack.
+/// The delay before a redelivery after a `failed` ack. The delay after the n-th failure is `initialMs` ×
+/// `multiplier`^(n−1), up to `maxMs`. Both times are from 1 ms to 7 days, and a default yields to the other time if
+/// they conflict; `multiplier` is from 1 to 1000. Downtime counts towards a delay, and changing the option does not
+/// shorten it. It also applies under a contract; without one, it ends when its message expires.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -124,7 +149,13 @@ pub(crate) struct RetryBackoff {
     jitter: Option<Number>,
 }
 
-/// The unacknowledged backlog above which pushes are rejected.
+/// The unacknowledged backlog above which pushes are rejected. Bytes are uncompressed and include each message's
+/// header and transaction id; a partly consumed push counts by its mean message size. A rejected request stores
+/// nothing in any queue. A full backlog removes expired messages without waiting for the sweep. A transaction may use
+/// the capacity that its own acks free, even at up to twice the limit. Due timers get free capacity before other
+/// requests, except transactions that ack in the same queue; if those keep it full, timers can take it to twice the
+/// limit. After a restart or a change, the first push to the queue waits until the backlog is measured, which for a
+/// byte limit reads its index entries.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

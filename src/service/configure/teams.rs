@@ -35,8 +35,11 @@ envelope!(
         "priority" priority: Option<i64>,
         /// Options that clients cannot override, except `namespace` and `task`.
         "options" options: Option<Object> as Option<QueueSettingsPatch>,
-        /// Limits for all matching queues together: `storedBytes`, `partitions`, `queues`, `kvBytes`, `timerBytes` and
-        /// `contracts`. A size may have units. An absent quota is unlimited, and 0 allows nothing.
+        /// Limits for all matching queues together: `storedBytes`, `partitions`, `queues`, `kvBytes`, `timerBytes`
+        /// and `contracts`. A size may have units. An absent quota is unlimited, and 0 allows nothing. At a quota, a
+        /// team can still dead-letter, change options, resend a stored push and overwrite a key with a value that is
+        /// no larger. Stream cycles and replays that finish one of its messages get the same 10% allowance as
+        /// transactions. `timerBytes` leaves out the timers' index.
         "quotas" quotas: Option<Object> as Option<SortedMap<String, Option<Scalar<'a>>>>,
     }
 );
@@ -87,7 +90,9 @@ pub(crate) struct PolicyStatus {
     policy: Policy,
     /// By quota. A size appears only if its quota is set.
     usage: SortedMap<&'static str, u64>,
-    /// The first count is not finished, so sizes are too low.
+    /// The first count is not finished, so sizes are too low. Sizes are counted again after a restart, a failover or
+    /// a new policy. Pushes wait up to 2 seconds for that, and are then checked against the count so far. Freed bytes
+    /// can take a second or more to show.
     measuring: bool,
     /// Requests that a quota rejected since the policy last changed, or this node began to lead.
     rejections: u64,

@@ -43,32 +43,56 @@ const TRANSACTION_ID: &str = "transactionId";
 envelope!(
     /// The terms of a contract. A response can be sent back unchanged; it may omit fields that have their default.
     strict ContractDocument {
-        /// The namespace of the operation keys.
+        /// The namespace of the operation keys. The tenant and workflow. It is part of each operation's id.
         "operationScope" scope: Option<Text<'a>>,
-        /// `transactionId` (default), or a JSON pointer into the payload.
+        /// `transactionId` (default), or a JSON pointer into the payload. The value must be a string or a number. A
+        /// replayed dead letter keeps its operation, even through other queues, if each replay follows within
+        /// `retentionHorizonSeconds` and the group has a contract at the time. Use a payload field if you add the
+        /// contract later, or push a payload again under another id.
         "operationKey" key: Option<Text<'a>> => {"pattern": "^(transactionId$|/)"},
-        /// A JSON pointer to the payload's schema version.
+        /// A JSON pointer to the payload's schema version. A string or number of up to 64 bytes is recorded.
         "schemaVersion" schema_version: Option<Text<'a>> => {"pattern": "^/"},
-        /// The schema versions that may be processed. A message with none of them is terminated.
+        /// The schema versions that may be processed. A message with none of them is terminated. Up to 32 values. The
+        /// reason is `unsupported_schema_version`; to process such a message later, add the version, reopen the
+        /// operation and replay the dead letter. Operations that a worker has already received are not affected by a
+        /// change.
         "supportedSchemaVersions" schema_versions: Option<Items<&'a RawValue>> as Option<Vec<Value>>
             => {"minItems": 1, "items": {"type": ["string", "number"]}},
         /// Where the group starts if this request registers it. It is not stored.
         "start" start: Option<Text<'a>> => {"enum": STARTS.map(|(word, _)| word)},
-        /// The payload fields that must be equal when a key is repeated.
+        /// The payload fields that must be equal when a key is repeated. `fields` are JSON pointers, and the default
+        /// is the whole payload. `1`, `1.0` and `10e-1` match; missing and null do not. Increase `version` when their
+        /// meaning changes. A repeated key is compared under the definition that its operation was created with, up
+        /// to eight definitions back. If a payload has none of the fields, or only the key, the whole payload is
+        /// compared; with `privacy.forbid` it is not hashed, and every other message with that key conflicts.
         "fingerprint" fingerprint: Option<ContractFingerprint<'a>>,
-        /// The effect in words, for statements.
+        /// The effect in words, for statements. A description of the effect, which the statement shows.
         "requiredEffect" effect: Option<Text<'a>>,
         /// What counts as evidence.
         "evidence" evidence: Option<ContractEvidence<'a>>,
-        /// Whether an `attempt` step must precede the effect.
+        /// Whether an `attempt` step must precede the effect. The default is `required`; `optional` suits local
+        /// transactions and reproducible work. Under `optional`, a terminated operation has the verdict
+        /// `indeterminate` unless each of its runs was denied or postponed. A handler that announces no attempt can
+        /// run once for each message of the operation that arrives at the same time.
         "attempt" attempt: Option<Text<'a>> => {"enum": ATTEMPTS.map(|(word, _)| word)},
         /// Maximum duration of a call to the provider.
         "attemptMaxSeconds" attempt_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
         /// The state that allows a `completed` ack.
         "commitBoundary" boundary: Option<Text<'a>> => {"enum": BOUNDARIES.map(|(word, _)| word)},
-        /// Whether a `completed` ack also needs a `commit` step after the effect is confirmed.
+        /// Whether a `completed` ack also needs a `commit` step after the effect is confirmed. It excludes
+        /// `commitBoundary: "pending_effect"`. The requirement is fixed when the effect is confirmed. If storing the
+        /// result fails, send `confirm` and ack `failed` with `retryAfterMs`. The message blocks its partition, or
+        /// with `indeterminate.order: "park"` moves to the review queue after `terminal.afterAttempts` such failures.
+        /// An operation that a forced deletion or a seek settles stays `in_progress` until an operator sends
+        /// `commit`.
         "localCommit" local_commit: Option<Text<'a>> => {"enum": REQUIREMENTS.map(|(word, _)| word)},
-        /// Whether the message of a failed operation is delivered again until a `conclude` step.
+        /// Whether the message of a failed operation is delivered again until a `conclude` step. It excludes
+        /// `commitBoundary: "pending_effect"`. The requirement is fixed at the termination, and the step is due at
+        /// once. It is not due for a conflicting operation, an unsupported schema version, a message that expired
+        /// undelivered, or a replay of an operation that was not reopened, and a later result withdraws it. After a
+        /// seek or forced deletion it cannot run, and the statement lists it as missing. If it fails, ack `failed`;
+        /// the delay is a second unless `retryAfterMs` or `retryBackoff` sets one, and the message blocks or is
+        /// parked as for a local commit. Until it is done, the operation counts as open, and a restore holds it.
         "failureStep" failure_step: Option<Text<'a>> => {"enum": REQUIREMENTS.map(|(word, _)| word)},
         /// The limit on postponements.
         "postponement" postponement: Option<ContractPostponement<'a>>,
@@ -80,15 +104,30 @@ envelope!(
         "terminal" terminal: Option<ContractTerminal<'a>>,
         /// How an unknown outcome is resolved.
         "indeterminate" unknown: Option<ContractIndeterminate<'a>>,
-        /// How long the provider deduplicates by idempotency key.
+        /// How long the provider deduplicates by idempotency key. The window starts with the first call whose outcome
+        /// is unknown, and closes early by a tenth of its length or by `attemptMaxSeconds`, whichever is less.
+        /// Afterwards the operation is indeterminate with the reason `provider_window_expired`, and only a
+        /// `did_not_happen` without `lookupId` allows another call.
         "providerDedupSeconds" dedup_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 0},
-        /// Attempt an unknown outcome again while the provider deduplicates its key.
+        /// Attempt an unknown outcome again while the provider deduplicates its key. An unknown outcome then leads to
+        /// `pending_effect` and counts as a failure; ack `retry`. The last failure of the budget leaves the operation
+        /// indeterminate.
         "retryWithinProviderWindow" retry_within_window: &'a RawValue as Option<bool>,
-        /// How long a settled operation is kept.
+        /// How long a settled operation is kept. Settled operations move to disk after a minute, or at once while
+        /// more than 100,000 have accumulated and more than about 750 settle per second. Evidence is kept longer
+        /// while a contracted group of the queue has not passed a message from before the end of the horizon;
+        /// contracts with the same horizon expire together. An expired operation is 404, and its redelivered message
+        /// is indeterminate with the reason `evidence_expired`, unless the group passed it before it had a contract,
+        /// or a deleted group of the same name did.
         "retentionHorizonSeconds" horizon_seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
-        /// Let retention delete the messages of unsettled operations.
+        /// Let retention delete the messages of unsettled operations. A delivered message moves to the review queue
+        /// first, and each range of undelivered messages is recorded as one terminated operation whose reason begins
+        /// with `expired_undelivered`.
         "retentionOverridesEvidence" retention_overrides: &'a RawValue as Option<bool>,
-        /// What must not enter the ledger.
+        /// What must not enter the ledger. `forbid` takes JSON pointers or field names, which cannot be part of the
+        /// key or fingerprint. `maxValueBytes` is 256 by default and at most 4096. A step that breaks these rules
+        /// gets 422 `value_forbidden` or `value_too_long`. A failure ack whose `error` names a forbidden field is
+        /// accepted, but only its dead letter keeps the text.
         "privacy" privacy: Option<ContractPrivacy<'a>>,
     }
 );
@@ -111,7 +150,7 @@ envelope!(
     }
 );
 envelope!(
-    /// The `lease` section of a contract.
+    /// The `lease` section of a contract. `maxExtensions` and `maxTotalSeconds` are unlimited by default.
     strict ContractLease {
         /// Maximum number of extensions.
         "maxExtensions" extensions: &'a RawValue as Option<u32>,
@@ -131,29 +170,40 @@ envelope!(
 envelope!(
     /// The `negativeAck` section of a contract.
     strict ContractNegativeAck {
-        /// The reasons that allow a retry. Null allows all.
+        /// The reasons that allow a retry. Null allows all. A failure with any other `error` is terminal at once.
         "retryableReasons" reasons: Option<Items<Text<'a>>>,
     }
 );
 envelope!(
     /// The `terminal` section of a contract.
     strict ContractTerminal {
-        /// The number of failures that ends an operation.
+        /// The number of failures that ends an operation. The default is 4, and it replaces `retryLimit`. A failure
+        /// is a `failed` ack that neither follows `postpone` nor reports a failed local commit; a lease or claim that
+        /// expires without an open attempt, for the first unfinished message of each partition; or an attempt or ack
+        /// without evidence that is reconciled as `did_not_happen`. The last three end with the reason
+        /// `attempts_exhausted`. `reopen` resets the count.
         "afterAttempts" after: &'a RawValue as Option<u32> => {"minimum": 1},
-        /// Where its message goes.
+        /// Where its message goes. `dlq` (default), or `park` for the review queue. There, `reopen` delivers the
+        /// message again, and `reopen` and `terminate` in one batch discard it after the retention horizon.
         "route" route: Option<Text<'a>> => {"enum": ROUTES.map(|(word, _)| word)},
     }
 );
 envelope!(
     /// The `indeterminate` section of a contract.
     strict ContractIndeterminate {
-        /// Who establishes the real outcome.
+        /// Who establishes the real outcome. Who resolves unknown outcomes; `lookup` says how. Only this owner may
+        /// terminate an operation that may have had an effect, and with tokens only this owner may decide outcomes.
         "owner" owner: Option<Text<'a>>,
         /// How to establish it, in words.
         "lookup" lookup: Option<Text<'a>>,
-        /// Whether the message blocks its partition or is parked.
+        /// Whether the message blocks its partition or is parked. A message is parked when its lease ends or covers
+        /// no other message. The review queue, which the log calls the lane, is a partition that only this group
+        /// reads. A parked message counts as pending and towards the lag. `happened` completes it without an ack
+        /// unless a local commit is required, and `did_not_happen` delivers it again, also to a pop of its original
+        /// partition.
         "order" order: Option<Text<'a>> => {"enum": ORDERS.map(|(word, _)| word)},
-        /// The age at which an unknown outcome is overdue.
+        /// The age at which an unknown outcome is overdue. The default is 3600. It also applies to a missing local
+        /// commit or failure step.
         "maxAgeSeconds" seconds: &'a RawValue as Option<NumberOrDuration> => {"minimum": 1},
     }
 );

@@ -43,6 +43,10 @@ pub(crate) struct VersionedContract {
 pub(crate) struct ContractResponse {
     #[serde(flatten)]
     pub(crate) version: VersionedContract,
+    /// `unbounded_redelivery`: messages never expire, so a seek can redeliver one after its evidence has expired.
+    /// `horizon_too_short`: the queue was reconfigured to keep messages longer than their evidence.
+    /// `provider_window_too_short`: a message can be redelivered after the provider has forgotten its key.
+    /// `fingerprint_field_missing`: no delivered message has had one of `fingerprint.fields`; check its spelling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) gaps: Option<Box<[ContractGap]>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -237,7 +241,10 @@ pub(crate) struct Progress {
     /// The operation is complete only with a local commit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) local_commit_required: Option<bool>,
-    /// The step before that commit may have run in an interval that a restore lost. Give what it pushes the header `comb-in-doubt: step`.
+    /// The step before that commit may have run in an interval that a restore lost. Give what it pushes the header
+    /// `comb-in-doubt: step`. A contract holds a message with that header, because the work may have been cancelled;
+    /// after a release, only one with a failure step or from after the restore does. The header does not count
+    /// towards the limit of 64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) step_in_doubt: Option<bool>,
     /// When a worker or operator reported that the application has stored the result.
@@ -334,14 +341,18 @@ pub(crate) struct OperationRecord {
     pub(crate) retention_expires_at: Option<Timestamp>,
 }
 
-/// The full record of an operation.
+/// The full record of an operation. It links to up to 16 `messages` and 16 `deadLetters`. An operation tracks about
+/// 6,900 unacknowledged messages with the default `log.cursor_file_bytes`; further ones are delivered as those are
+/// acknowledged. `ackAttemptedAt` is the time of the first `completed` ack, even a rejected one.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OperationDetail {
     #[serde(flatten)]
     pub(crate) record: OperationRecord,
-    /// Oldest first.
+    /// Oldest first. Events are listed oldest first. `by` is the name that the client gave, and `subject` that of its
+    /// token. It holds 64 events and 8 KiB of text, with 256 bytes per text; beyond that it keeps the first four and
+    /// the newest. Only the latest heartbeat and redelivery are listed.
     pub(crate) history: Vec<HistoryEvent>,
     /// Events dropped from the middle of the history.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -400,6 +411,7 @@ pub(crate) struct StepResponse {
 }
 
 /// The effect may have happened in an interval that a restore lost. Look it up before an attempt or a failure step.
+/// Send `found` if the provider has a result. If it has none yet or does not respond, ack `retry` with a delay.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -427,6 +439,10 @@ pub(crate) struct StepResult {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Statement {
     pub(crate) complete: bool,
+    /// `complete` means proven, committed locally if required, and acknowledged. `in_progress` is unsettled or lacks
+    /// its local commit. `indeterminate` may have happened, even if it was terminated. `failed` was terminated
+    /// without an effect, and `compensated` was then compensated. `double_effect` has several result ids, and a
+    /// compensation does not remove it.
     pub(crate) verdict: OperationVerdict,
     pub(crate) statement: String,
     pub(crate) contract: Option<VersionedContract>,

@@ -8,7 +8,13 @@ use crate::service::names::uuid;
 use crate::types::OperationId;
 
 envelope!(
-    /// Evidence in an ack. Without `operationId` it applies to the message's operation.
+    /// Evidence in an ack. Without `operationId` it applies to the message's operation. It is kept even if the ack is
+    /// rejected. A `completed` ack without a required local commit gets `local_commit_missing`, and a failure ack of
+    /// a proven effect gets `effect_exists`. An ack that waits for an earlier message has `pending`, and commits by
+    /// itself if that message is proven during the lease. An unproven `completed` ack, also in a transaction that
+    /// rolls back, sets `ackedWithoutEvidenceAt` on its operation and the unproven ones before it, unless they have a
+    /// handoff or this worker's denial. An `attempt`, `handoff`, `confirm` or `retry` ack during the lease withdraws
+    /// that; otherwise they become indeterminate with the reason `ack_without_evidence`.
     strict Proof {
         /// The operation's id.
         "operationId" operation: Option<Text<'a>>,

@@ -18,7 +18,11 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 envelope!(
     /// A key-value operation. A write needs either `ttlSeconds` or `forever`.
     strict KvOperation {
-        /// What to do.
+        /// What to do. `get` and `getMany` read keys, and `getPrefix` pages through them in byte order. `put`
+        /// replaces the value and the expiry, and `putIfAbsent` is a `put` with `expect: 0`. `delete` returns the
+        /// deleted value, and `check` only tests `expect`. `incr` adds `delta` to an exact decimal with 18 places
+        /// between about -1.7e20 and 1.7e20; an absent key counts as 0. An operation that is not applied has the
+        /// `reason` `exists`, `absent`, `version`, `limit` or `type`.
         "op" op: Option<Text<'a>> [required] => {"enum": ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"]},
         /// The namespace.
         "ns" ns: Option<Text<'a>> [required] => {"pattern": "^[a-z0-9][a-z0-9._-]{0,63}$"},

@@ -60,6 +60,13 @@ pub(crate) enum Command {
     ///
     /// It takes about three minutes, and uses no existing daemon, data or configuration. It saturates the disk and several
     /// cores, which slows down other programs.
+    ///
+    /// The exit status is 1 if a request or the verification failed, and 2 if the run could not be completed. It
+    /// rejects a path inside a data directory. Only a reboot or a kill of the whole container leaves its
+    /// `comb-scratch-*` directory, which the next run names. With `--sustained`, acknowledged messages expire after a
+    /// minute and ids after an hour, or proportionally sooner in a run of less than 70 minutes. The summary compares
+    /// the p99 of the first and last seventh of the run, and memory and disk use level off if they grow by at most 3%
+    /// within the last seventh.
     Bench(crate::bench::Bench),
     /// Push batches at full speed or at a fixed rate.
     Push(Push),

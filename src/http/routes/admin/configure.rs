@@ -34,6 +34,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Named, Audit::As("queue.delete"), Limit::Drain)
             .id("deleteQueue")
             .summary("Delete a queue")
+            .details(
+                "`encryptionKept` says that the next queue of this name will be encrypted; its other \
+                 options are the defaults.",
+            )
             .query::<DeleteQuery>()
             .returns::<QueueDeleted>()
             .example_query("force=false"),

@@ -50,6 +50,13 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Filtered, Audit::As("group.delete"), Limit::Drain)
             .id("deleteConsumerGroup")
             .summary("Delete a consumer group from all queues")
+            .details(
+                "A waiting long poll registers the group again at once. A group that pops by namespace \
+                 or task and is deleted from one queue restarts there at the time of the deletion. Open \
+                 operations give 409 `operations_open`, and `force` terminates them with the reason \
+                 `deleted`. The response lists `contractsEnded`, whose `contract` values can be sent to \
+                 PUT again.",
+            )
             .query::<DeleteQuery>()
             .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
@@ -57,6 +64,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Filtered, Audit::As("group.subscribe"), Limit::Normal)
             .id("setSubscription")
             .summary("Set where a consumer group starts in partitions that it has not read")
+            .details("It gets 400 in queue mode. Under a contract, moving forward gets `skips_messages`.")
             .body::<SubscriptionRequest>()
             .returns::<SubscriptionChanged>()
             .example_body(r#"{"subscriptionTimestamp":"2026-11-30T12:00:00Z"}"#),
@@ -248,7 +256,11 @@ async fn subscription(request: &mut Request) -> Reply {
     }))
 }
 
-/// The new position: exactly one of `toEnd`, `timestamp` and `offset`.
+/// The new position: exactly one of `toEnd`, `timestamp` and `offset`. For one partition, an empty body means the
+/// end. A seek wakes long polls, ends a retry delay, and registers an unknown group, which starts at the first
+/// message in the other partitions. Under a contract, a seek over unfinished messages gets 409 `skips_messages`, and
+/// with `skip` it terminates their operations. After a seek back, messages carry their evidence, and the latest
+/// delivery is listed under `anomalies` as `redelivered_after_ack`.
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, serde(rename_all = "camelCase"))]
 #[cfg_attr(test, serde(deny_unknown_fields))]

@@ -59,6 +59,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.retry"), Limit::Drain)
             .id("retryPartition")
             .summary("End the backoff of a partition")
+            .details(
+                "The failure counts stay. Under a contract, it is rejected while the operation needs a \
+                 decision.",
+            )
             .returns::<PartitionControlled>(),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/release", release)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.release"), Limit::Drain)
@@ -74,6 +78,12 @@ pub(super) fn routes() -> Vec<Route> {
         .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.dead_letter"), Limit::Drain)
         .id("deadLetterFirstMessage")
         .summary("Dead-letter the first unconsumed message of a partition")
+        .details(
+            "It stores a dead letter even if the queue otherwise keeps none. For a conflating group, \
+             the first message is the one delivered last, or else the newest. The 409 codes are \
+             `partition_changed`, `partition_leased`, `partition_empty`, `contract_applies` and \
+             `dead_letter_failed`.",
+        )
         .optional_body::<DeadLetterFirstRequest>()
         .returns::<PartitionControlled>()
         .example_body(r#"{"offset":3,"reason":"invalid address","force":false}"#),
@@ -96,7 +106,11 @@ envelope!(
 );
 
 envelope!(
-    /// Limits across all workers of the group. One that is absent or null is removed.
+    /// Limits across all workers of the group. One that is absent or null is removed. `ratePerSecond` is from 0.01 to
+    /// 1,000,000, and `concurrency` from 1 to 1,000,000. An idle group can take a second's messages at once, and a
+    /// busy one gets them evenly at about 96% of the rate; long polls are served in order of arrival. Lowering
+    /// `concurrency` ends no lease, and at the limit pops with `autoAck` wait too. Pauses and limits also apply to
+    /// streams and the embedded API, follow a rename, survive a reset, and are deleted with the group or queue.
     strict LimitsRequest {
         /// Messages delivered per second.
         "ratePerSecond" rate: Option<&'a RawValue> as Option<f64> => {"minimum": RATE_MIN, "maximum": LIMIT_MAX},
@@ -132,7 +146,8 @@ struct ControlledGroups {
     groups: Vec<ControlledGroup>,
 }
 
-/// The controls of a consumer group after the request.
+/// The controls of a consumer group after the request. `registered` is false if the group has not popped the queue
+/// yet or is misspelled. `warnings` says so, and also if messages can expire during a pause.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]

@@ -51,6 +51,15 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listDeadLetters")
             .summary("List dead letters")
+            .details(
+                "`error` is a case-sensitive substring, `from` is inclusive and `to` exclusive. `limit` \
+                 is 100 by default and at most 1000, and `total` counts all matches. Reasons count \
+                 towards `limits.page_bytes`. If a long reason cannot be read from disk, only its first \
+                 200 characters are shown and searched.\n\n\
+                 An encrypted row has `isEncrypted` and `keyId`. If its key is missing, it has a null \
+                 payload, `payloadAvailable: false` and `payloadError`; the message's detail and its \
+                 replay get 503 `encryption_key_missing`.",
+            )
             .query::<FilterQuery>()
             .query::<PageQuery>()
             .returns::<DeadLetterPage>()
@@ -59,6 +68,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Named, Audit::As("dlq.purge"), Limit::Drain)
             .id("purgeDeadLetters")
             .summary("Remove the dead letters of a queue")
+            .details(
+                "It needs `queue`, rejects `limit` and `offset`, and keeps dead letters that are \
+                 created while it runs.",
+            )
             .query::<FilterQuery>()
             .requires("queue")
             .returns::<DeadLettersPurged>()
@@ -67,6 +80,16 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::As("dlq.replay"), Limit::Normal)
             .id("replayDeadLetter")
             .summary("Move a dead letter back to a queue")
+            .details(
+                "`queue` and `partition` change the destination. The message gets a new id and time. A \
+                 second replay gets 404, so resending is safe. The dead letter stays if its replay id \
+                 already exists (`duplicate`) or the disk is full. With the scope `group`, other groups \
+                 skip the message even after a seek, and it is not part of their lag; a group that does \
+                 not read the destination is subscribed from that message on. Such a message counts \
+                 towards `maxBacklog` until its group has acknowledged it and all groups have \
+                 acknowledged the earlier ones, never replaces an unread value of a conflating group, \
+                 and is included in fetches, lists and exports.",
+            )
             .optional_body::<ReplayRequest>()
             .returns::<DeadLetterReplayed>()
             .responds::<DeadLetterGone>(StatusCode::NOT_FOUND, "There is no such dead letter.")
@@ -76,6 +99,12 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Filtered, Audit::As("dlq.replay"), Limit::Normal)
             .id("replayDeadLetters")
             .summary("Move the dead letters that match a filter back to a queue")
+            .details(
+                "It replays the oldest failures first, up to 10,000 or for about 10 seconds. Repeat it \
+                 while `remaining` is above 0, with a fixed `to` so that messages that fail again are \
+                 left alone. After an error partway, the status is 200 and `success` is false. An \
+                 unreadable message is skipped and reported in the same way.",
+            )
             .query::<FilterQuery>()
             .requires("queue")
             .query::<bulk::ReplayQuery>()

@@ -34,6 +34,19 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listMessages")
             .summary("List or search messages without consuming them")
+            .details(
+                "Messages are listed newest first, by default those of the last hour; `to` includes its \
+                 whole minute. `status` is `dead_letter` while the message has one. `total` is the \
+                 length of the page, which ends early at `limits.page_bytes` with `x-comb-truncated: \
+                 true`. A deep page can exceed `limits.page_lookups` and get 400. `busStatus` and \
+                 `mode` count only named groups. A search is ordered by the creation of queue and \
+                 partition and then by offset, and ends after `limit` results, `scanLimit` payloads or \
+                 five seconds. A search by id checks the index once per partition, so name the queue \
+                 and partition if you can.\n\n\
+                 An encrypted row has `isEncrypted` and `keyId`. If its key is missing, it has a null \
+                 payload, `payloadAvailable: false` and `payloadError`; the message's detail and its \
+                 replay get 503 `encryption_key_missing`.",
+            )
             .query::<QueueFilter>()
             .query::<ListQuery>()
             .query::<SearchQuery>()
@@ -43,6 +56,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getMessage")
             .summary("A message and each consumer group's progress with it")
+            .details(
+                "It shows the newest message with that id, or its dead letter if the message has \
+                 expired.",
+            )
             .returns::<MessageDetail>(),
     ]
 }

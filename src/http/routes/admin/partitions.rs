@@ -19,6 +19,15 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Named, Audit::As("partition.delete"), Limit::Drain)
             .id("deletePartition")
             .summary("Delete a partition's messages, dead letters, timers and traces")
+            .details(
+                "A GET of the same path previews the deletion. Under a contract, unfinished or parked \
+                 work gives 409 `operations_open` or `skips_messages`; `force=true` terminates it, like \
+                 a seek with `skip`. An operation that is reopened afterwards stays open until its \
+                 message is sent again. The empty partition stays listed while a stream uses it, and \
+                 under a contract until its ids have expired, or for `partitionIdleSeconds` if it has \
+                 moved to disk. A large deletion takes several commits, so repeat the request if it \
+                 gets no response.",
+            )
             .query::<DeletePartitionQuery>()
             .returns::<PartitionContents>()
             .example_query("force=false"),

@@ -27,6 +27,13 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Denied, Audit::As("policy.put"), Limit::Drain)
             .id("putPolicy")
             .summary("Create or replace a policy")
+            .details(
+                "There can be 256 policies with 32 patterns each, and they outlive the deletion of a \
+                 queue. A forced retention time also forces an empty `retentionSinkHold`, and a queue's \
+                 own age limits stay inactive if its own retention is off. `encryptionEnabled` can only \
+                 be forced to true, and needs a key. The response shows up to 20 affected queues in \
+                 `examples`. The embedded API enforces policies but cannot change them.",
+            )
             .query::<ChangeQuery>()
             .body::<PolicyRequest>()
             .returns::<PolicySet>()
@@ -43,6 +50,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Denied, Audit::As("config.apply"), Limit::Drain)
             .id("configureBatch")
             .summary("Change several policies and existing queues atomically")
+            .details(
+                "It takes up to 10,000 queues, and must fit a quarter of `log.cursor_file_bytes`, which \
+                 by default is about 7,000 queues.",
+            )
             .query::<ChangeQuery>()
             .body::<ConfigureBatchRequest>()
             .returns::<BatchConfigured>()

@@ -26,7 +26,19 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route("/api/v1/consumer-groups/{group}/rename", Scope::Filtered)
             .id("renameConsumerGroup")
-            .summary("Rename a consumer group in all queues"),
+            .summary("Rename a consumer group in all queues")
+            .details(
+                "Leases follow the group, and so do its subscriptions unless the request names a queue \
+                 or the token has a scope. Each queue is renamed atomically; after a timeout, repeat \
+                 the request. It gets 409 `group_exists` if a queue has both groups, and \
+                 `too_many_replays` if the messages replayed to this group cannot be readdressed in one \
+                 commit. Acks under the old name fail, so running messages are delivered again. The old \
+                 name is reserved everywhere, or with a queue or a scoped token only in the renamed \
+                 queues, which a pop by namespace or task then skips. There can be 100,000 \
+                 reservations, and the renamed group can take its old name back. Even after the name is \
+                 freed, a contract for it with the same scope gets 409 `group_renamed` while the \
+                 renamed contract exists.",
+            ),
         route("/api/v1/consumer-groups/{group}/queues/{queue}/rename", Scope::Named)
             .id("renameConsumerGroupInQueue")
             .summary("Rename a consumer group in a queue"),

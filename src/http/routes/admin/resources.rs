@@ -39,6 +39,14 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listQueues")
             .summary("List queues")
+            .details(
+                "`retainedBytes` is the messages and dead letters with their ids and headers, after a \
+                 client's compression and before that of segments; messages that were pushed together \
+                 count until the last expires. `consumedBytes` is the part that every group has \
+                 acknowledged, and `deadLetterBytes` that of dead letters. `evidenceBytes` is the \
+                 settled operations, divided by sampling among queues that share a horizon. For \
+                 partitions on disk, the bytes of a partly consumed backlog are estimates.",
+            )
             .ignores(&["queue", "namespace", "task", "limit", "offset"])
             .returns::<QueueList<Vec<ListedQueue>>>(),
         Route::get("/api/v1/resources/queues/{queue}", queue)
@@ -57,6 +65,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listPartitions")
             .summary("Partitions, most pending first")
+            .details(
+                "Partition lists stop at `limits.list_rows` rows, and then carry `x-comb-truncated: \
+                 true`.",
+            )
             .query::<PartitionsQuery>()
             .returns::<PartitionList>()
             .example_query("queue=orders&limit=100"),

@@ -23,6 +23,17 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Denied, Audit::Exempt, Limit::Listing)
             .id("listSubscriptions")
             .summary("Count each consumer group's subscriptions to future queues")
+            .details(
+                "A pop by namespace or task subscribes its group until the group is deleted, and a pop \
+                 of one partition until the group registers in that queue. There can be 100,000 of \
+                 these, and the second kind is accepted only below 90,000; beyond that the pop gets 429 \
+                 `limit_reached`. Deleting a queue subscribes the groups that read it until they pop \
+                 the new one. There can be 50,000 of those, and a group that starts at the first \
+                 message gets one only below 25,000; the deletion succeeds anyway, with a warning in \
+                 the log. A subscribed group counts for retention and lag. While a table is at least \
+                 half full, subscriptions expire if no pop has used them for 30 days or their queue was \
+                 deleted over 7 days ago, unless they apply to an existing queue.",
+            )
             .query::<SubscriptionQuery>()
             .returns::<Subscriptions>()
             .example_query(EXAMPLE),
@@ -30,6 +41,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Denied, Audit::As("group.unsubscribe"), Limit::Drain)
             .id("deleteSubscriptions")
             .summary("Delete subscriptions to future queues; registrations and cursors stay")
+            .details("It needs `consumerGroup`, `unusedSince` or both.")
             .query::<SubscriptionQuery>()
             .returns::<SubscriptionsDeleted>()
             .example_query(EXAMPLE),

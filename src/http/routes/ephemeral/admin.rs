@@ -19,6 +19,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.configure"), Limit::Normal)
             .id("configureEphemeralQueue")
             .summary("Declare an ephemeral queue")
+            .details(
+                "It waits for an fsync, and gets 507 on a full disk, where the other ephemeral routes \
+                 keep working. Declarations are part of backups and restores.",
+            )
             .body::<EphemeralConfigureRequest>()
             .responds::<EphemeralDeclaration>(StatusCode::CREATED, "The declaration is durable.")
             .example_body(CONFIGURE_EXAMPLE)

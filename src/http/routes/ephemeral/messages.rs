@@ -31,6 +31,11 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("ephemeralPush")
             .summary("Push messages to an ephemeral queue")
+            .details(
+                "A push, pop or ack has at most 10,000 messages. With `dropOldest`, even leased \
+                 messages are dropped, and only a message larger than `maxBytes` gets 429. Ephemeral \
+                 payloads are never written to a file, so they are not encrypted.",
+            )
             .body::<EphemeralPushRequest>()
             .responds::<EphemeralPushResponse>(StatusCode::CREATED, "All messages are in memory.")
             .example_body(r#"{"queue":"orders","partition":"eu","messages":[{"payload":{"online":true}}]}"#)
@@ -39,6 +44,15 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .id("ephemeralPop")
             .summary("Pop messages from an ephemeral queue")
+            .details(
+                "Each partition is delivered in order, redeliveries first, and a pop without \
+                 `partition` takes them in turn. A group's first pop subscribes it to the named \
+                 partition or the whole queue, from the oldest stored message. A queue can have 16,384 \
+                 subscriptions and 100,000 pairs of a non-empty partition and a group. At these limits \
+                 it first removes subscriptions that are idle or to an empty partition and have no long \
+                 poll, and then responds 403 `ephemeral_quota_exceeded`. A group that returns misses \
+                 the messages that were freed meanwhile.",
+            )
             .query::<EphemeralPopQuery>()
             .returns::<EphemeralPopResponse>()
             .example_query(POP_EXAMPLE),
@@ -242,6 +256,7 @@ struct EphemeralAckResponse<'a> {
 struct EphemeralAckResult<'a> {
     id: &'a str,
     /// `stale` means that the id predates a restart, and `unknown` that the group holds no lease on the message.
+    /// `acked` also means dropped after the last retry.
     #[cfg_attr(test, schemars(extend("enum" = ["acked", "redelivered", "stale", "unknown"])))]
     outcome: &'static str,
 }

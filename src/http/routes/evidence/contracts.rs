@@ -31,6 +31,19 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::As("contract.put"), Limit::Normal)
             .id("putContract")
             .summary("Give a consumer group a contract, or another version of it")
+            .details(
+                "It creates a missing queue or group, and rejects unknown fields. Fields that end in \
+                 `Seconds` accept durations such as `12h`. While operations are open, ending the \
+                 contract or changing its scope, key or fingerprint gets 409 `operations_open`. Leases \
+                 from before the contract are exempt from it. The daemon retains the newest 4,096 \
+                 replaced or ended versions, and a change gets 429 `limit_reached` if an operation is \
+                 still open under the contract's 64th newest version. 422 is `invalid_contract`, or \
+                 `horizon_too_short` if evidence would expire before its messages. A contract that is \
+                 created again under the same names finds its evidence; operations that a forced \
+                 deletion terminated need `reopen`.\n\n\
+                 A request gets 429 if a concurrent change takes away its permission, and 403 when it \
+                 is repeated.",
+            )
             .body::<ContractDocument>()
             .returns::<ContractResponse>()
             .example_body(CONTRACT_EXAMPLE)
@@ -47,6 +60,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Named, Audit::As("contract.delete"), Limit::Drain)
             .id("deleteContract")
             .summary("End a contract")
+            .details(
+                "A request gets 429 if a concurrent change takes away its permission, and 403 when it \
+                 is repeated.",
+            )
             .returns::<ContractDeleted>(),
     ]
 }

@@ -20,6 +20,11 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getLostInterval")
             .summary("The lookup period and the held work after a restore")
+            .details(
+                "A worker can reveal a rollback by sending the header `Comb-Position`: `none` at first, \
+                 and then the latest value that it received. If the log lacks that position, the work \
+                 is held before the request runs.",
+            )
             .returns::<LostIntervalReport>(),
         Route::post(PATH, declare)
             .rules(Level::Admin, Scope::Denied, Audit::As("lost_interval.declare"), Limit::Drain)
@@ -39,6 +44,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Named, Audit::As("contract.release"), Limit::Drain)
             .id("releaseLostInterval")
             .summary("Release the work that a restore left in doubt")
+            .details(
+                "It can be repeated. `releasedOperations` omits undelivered messages. 409 \
+                 `provider_keys_changed` means that lookups would miss earlier effects.",
+            )
             .body::<ReleaseRequest>()
             .returns::<IntervalReleased>()
             .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup"}"#),

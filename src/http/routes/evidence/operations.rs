@@ -15,6 +15,16 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listOperations")
             .summary("List operations, or find them by key or transactionId")
+            .details(
+                "Without filters other than `queue`, `group` and `state`, it lists only the operations \
+                 in memory, starts over after a restart, and names unknown parameters in `warnings`; \
+                 otherwise these get 400. `key=4711` finds the number and the string, with at least 16 \
+                 conflicting operations, under any retained version of the contract. If the key is a \
+                 payload field, `transactionId` finds an operation only while its message or dead \
+                 letter is retained. `settled=true` lists what settled before the first page, roughly \
+                 oldest first, and continues across restarts; it reads the cold ledger of all queues, \
+                 so set `from` on a large one. With `keys=true`, a page has at most 100 rows.",
+            )
             .query::<ListQuery>()
             .query::<KeysQuery>()
             .returns::<OperationList>()

@@ -80,6 +80,17 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getQueueHistory")
             .summary("Activity of each queue over time")
+            .details(
+                "These rules apply to all time series. `from` and `to` default to the last hour, or the \
+                 last day for `/status/analytics`. Series start with the process and include the \
+                 current minute; unmeasured values are null or absent. Buckets last 1, 5, 15 or 60 \
+                 minutes for windows of up to an hour, six hours, a day or a week, and six hours beyond \
+                 that. Lists by queue keep the newest `limits.list_rows` rows. `ackSuccess` and \
+                 `ackFailed` are the accepted acks with `completed` and with any other status, \
+                 `ackRefused` the rejected ones, and `processedMessages` includes messages that a later \
+                 ack completed. A pop counts when it responds; a transaction counts once, and its \
+                 messages and acks count with the others.",
+            )
             .query::<WindowQuery>()
             .query::<QueueFilter>()
             .returns::<QueueHistory>()

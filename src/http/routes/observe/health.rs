@@ -24,6 +24,19 @@ pub(super) fn routes() -> Vec<Route> {
             .id("getHealth")
             .placement(Placement::AnyNode)
             .summary("Whether requests are served")
+            .details(
+                "The `phase` of a 503 is `recovering` (see `progress`; also without token keys, and in \
+                 a cluster without a leader, while catching up or before joining; see `cause`), \
+                 `stopping`, `full`, `stalled` (a write has been outstanding for five seconds) or \
+                 `poisoned` (storage has failed). It describes the node that is asked, and `raft` has \
+                 its role, term and positions. `problems` has the worst of each code, checked at most \
+                 every five seconds; above about 16,000 partitions and cursors, backlogs appear only \
+                 while another view of the problems is in use. Without a token it reveals only the \
+                 codes. `archive` is null without an archive and on a follower; its `state` is `ok`, \
+                 `snapshotting` (after the first start or a gap, and until offloaded segments have been \
+                 checked), `failing` (see `error`) or `conflict`. `scrub` lists the first 10 findings, \
+                 and `encryptionErrors` the missing keys; neither changes the status.",
+            )
             .returns::<Health>()
             .responds::<Health>(StatusCode::SERVICE_UNAVAILABLE, "The node does not accept writes."),
         Route::get("/health/ready", readiness)

@@ -16,6 +16,30 @@ pub(super) fn routes() -> Vec<Route> {
         route
             .id("getMemory")
             .summary("The memory limit of this node, and what uses it")
+            .details(
+                "The parts are estimates for the node that is asked.\n\n\
+                 - `base`: 8 MiB.\n\n\
+                 - `partitions`: 210 bytes for each in memory, plus a name of more than 23 bytes, plus \
+                 45 for each further segment.\n\n\
+                 - `cursors`: for each partition and group, 30 bytes when idle or about 140 with a \
+                 lease or failure, plus 68 while it has messages.\n\n\
+                 - `queues`: 1.4 KiB per queue and 0.9 KiB per group.\n\n\
+                 - `index`: 48 bytes per message and 64 per push, until the segment has its index file.\n\n\
+                 - `filters`: up to 3 bytes per transaction id and 6 per removed partition, and at most \
+                 half of the limit.\n\n\
+                 - `dead_letters`: 0.6 to 1 KiB each, until they move to disk from 65,536 on or when \
+                 memory is short.\n\n\
+                 - `evidence`: under 1 KiB per operation, until a minute after it is settled.\n\n\
+                 - `attributes`: about 200 bytes for each option set, subscription or retry state.\n\n\
+                 - `connections`: 28 KiB each.\n\n\
+                 - `requests` and `commits`: what is in flight.\n\n\
+                 `caches`, `kv`, `timers`, `streams`, `ephemeral`, `traces` and `metrics` are limited \
+                 by their settings. Anonymous memory that no part explains is `otherBytes`, and counts \
+                 against the limit too; it includes about 120 KiB per open compressed segment, and up \
+                 to 350 KiB per connection that has sent a large body. `fullness` reaches 1 when \
+                 producers are rejected. Caches shrink from about 30% of the limit, idle state moves to \
+                 disk from 55%, and an eighth is left to the kernel and the allocator.",
+            )
             .returns::<MemoryStatus>(),
     ]
 }

@@ -24,6 +24,11 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("recordTrace")
             .summary("Record an event about a message")
+            .details(
+                "The message need not exist. There can be 64 `traceNames`; each name and the \
+                 transaction id have up to 511 bytes. A trace above `limits.trace_bytes` gets 413. \
+                 Traces outlive their partition, and `queue_name` and `partition_name` are then null.",
+            )
             .body::<TraceRequest>()
             .responds::<TraceRecorded>(StatusCode::CREATED, "The trace is recorded.")
             .example_body(RECORD_EXAMPLE)
@@ -32,6 +37,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listTraceNames")
             .summary("Names of traces, newest first")
+            .details(
+                "`limit` is at most 1000. Its default is 1000 for a message, 100 by name, and 50 for \
+                 the names. A page ends early at `limits.pop_bytes_max`.",
+            )
             .query::<PageQuery>()
             .returns::<TraceNamePage>()
             .example_query("limit=50&offset=0"),
@@ -39,6 +48,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Normal)
             .id("listTracesByName")
             .summary("Traces with a name, oldest first")
+            .details(
+                "`limit` is at most 1000. Its default is 1000 for a message, 100 by name, and 50 for \
+                 the names. A page ends early at `limits.pop_bytes_max`.",
+            )
             .query::<PageQuery>()
             .returns::<TracePage>()
             .example_query("limit=100&offset=0"),
@@ -46,6 +59,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("listMessageTraces")
             .summary("Traces of a message, oldest first")
+            .details(
+                "`limit` is at most 1000. Its default is 1000 for a message, 100 by name, and 50 for \
+                 the names. A page ends early at `limits.pop_bytes_max`.",
+            )
             .query::<PageQuery>()
             .returns::<TracePage>()
             .example_query("limit=100&offset=0"),

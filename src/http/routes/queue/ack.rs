@@ -27,6 +27,19 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("ack")
             .summary("Acknowledge messages")
+            .details(
+                "`success`, `acked` and `ok` also mean `completed`, and `dlq` needs a live lease. If a \
+                 file cannot be read, a request for several partitions can get 500 after some were \
+                 acknowledged. If the earliest of several failures has no retry left, it is \
+                 dead-lettered and the others are redelivered. Items with a repeated transaction id \
+                 refer to successive open messages of the batch, or without a live lease all to the \
+                 earliest. A message that has expired can still be completed or failed under its lease, \
+                 but is skipped instead of dead-lettered, and `dlq` then reports `dlq rejected`; so \
+                 does a `dlq` on a full disk once the reserve is used up. An id is remembered for the \
+                 longest of `dedupWindowSeconds`, `completedRetentionSeconds` and 15 minutes, and until \
+                 every registered group has passed it; a message whose id is forgotten is completed by \
+                 the ack of a later one.",
+            )
             .body::<AckRequest>()
             .returns::<Vec<AckResult>>()
             .example_body(ACK_EXAMPLE)
@@ -82,7 +95,8 @@ envelope!(
         "leaseId" lease_id: Option<Text<'a>>,
         /// The reason for a failure, kept with the dead letter.
         "error" error: &'a RawValue,
-        /// With `failed` or `retry`: the delay before redelivery.
+        /// With `failed` or `retry`: the delay before redelivery. From 0 to 7 days. At the top level of a batch it
+        /// applies to every failure without its own, and the longest delay of a partition wins.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
         /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Proof<'a>>,

@@ -36,7 +36,14 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::Lenient)
     };
     vec![
-        route("/api/v1/ack-and-pop/queue/{queue}").id("ackAndPop"),
+        route("/api/v1/ack-and-pop/queue/{queue}").id("ackAndPop").details(
+            "It applies `steps`, `acknowledgments`, `releaseLease` and the pop in this order, and \
+                 `\"pop\": false` skips the pop. Long polls that are already waiting are served first. \
+                 If the pop fails, or still runs four seconds after the results are durable, the status \
+                 is 200 with `popError`. All parts share one commit unless it fills up or a part must \
+                 wait; under a contract, the commit waits up to 1 ms for the new messages to enter the \
+                 ledger.",
+        ),
         route("/api/v1/ack-and-pop/queue/{queue}/partition/{partition}").id("ackAndPopPartition"),
     ]
 }
@@ -50,7 +57,8 @@ parameters!(WorkerQuery<'a> {
     "retryPerMessage" retry_per_message: bool,
     /// Add `alone` and `limited` to the response.
     "hints" hints: bool,
-    /// Where among the ready partitions to pop, from 0 (the oldest) to 100 (the newest). Implies `hints`.
+    /// Where among the ready partitions to pop, from 0 (the oldest) to 100 (the newest). Implies `hints`. It prefers
+    /// partitions without failures, among the last 8,192 that are in memory.
     "probe" probe: Option<u64>,
     /// A random UUID with which the worker can return the messages if it abandons this request.
     "pollId" poll_id: Option<&'a str>,
@@ -70,7 +78,9 @@ envelope!(
         "acknowledgments" acks: Option<Items<Acknowledgement<'a>>>,
         /// If present, it must equal the query parameter.
         "consumerGroup" group: Option<Text<'a>>,
-        /// A lease to release after the acks.
+        /// A lease to release after the acks. Ends this lease without counting a failure; an open attempt becomes
+        /// indeterminate. It is ignored unless it is a live lease of this queue and group, and the group has a
+        /// contract.
         "releaseLease" release: Option<Text<'a>> => {"format": "uuid"},
         /// False skips the pop.
         "pop" pop: Option<bool>,

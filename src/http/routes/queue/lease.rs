@@ -19,6 +19,12 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("extendLease")
             .summary("Extend a lease")
+            .details(
+                "Under a contract the response has `extensionsLeft` and `secondsLeft`. It fails with \
+                 `no_progress` if the contract requires a step or heartbeat since the last extension, \
+                 and with `too_many_extensions` or `lease_too_long` at the contract's limits; then \
+                 finish, hand off or send `unknown` before the lease ends.",
+            )
             .optional_body::<ExtendRequest>()
             .returns::<LeaseExtension>()
             .example_body(r#"{"seconds":60}"#)
@@ -35,7 +41,8 @@ const DEPTH_MAX: u32 = 127;
 /// Extends a lease. A lease is never shortened.
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ExtendRequest<'a> {
-    /// The new duration, counted from now. The default is 60.
+    /// The new duration, counted from now. The default is 60. A value below 1 counts as 1. A live lease is never
+    /// shortened, and an ended one cannot be extended.
     #[cfg_attr(test, schemars(with = "Option<NumberOrDuration>"))]
     seconds: Option<&'a Value>,
 }

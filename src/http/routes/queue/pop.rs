@@ -40,6 +40,14 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Filtered, Audit::Exempt, Limit::Claim)
             .id("popMatching")
             .summary("Deliver messages of a namespace or task")
+            .details(
+                "It creates no queue, and neither does a pop of one partition. It reports `conflation` \
+                 only if the group conflates in every queue.\n\n\
+                 With a scoped token, the group remembers when it subscribed, and receives all messages \
+                 of later queues. Until it has polled such a queue, it does not count towards that \
+                 queue's lag or completed retention. Only an unscoped deletion of the whole group \
+                 forgets that time.",
+            )
             .query::<DiscoveryQuery>()
             .query::<PopQuery>()
             .query::<DeliveryQuery>()
@@ -51,6 +59,19 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
             .id("pop")
             .summary("Deliver messages of a queue")
+            .details(
+                "Long polls wake whenever a message becomes deliverable, and one that has disconnected \
+                 receives nothing. Invalid parameters get \
+                 `{\"success\":false,\"error\":…,\"messages\":[]}`. Under a contract the response is \
+                 always JSON, `autoAck` gets 409 `contracted_group`, and a pop that overlaps a change \
+                 of the contract is empty; without one, `reserve` gets 409 `no_contract`.\n\n\
+                 Binary form: with `frames=true` the response is `application/x-queen-pop`; an empty \
+                 pop is 204 and errors are JSON. With codec 0 the frames are uncompressed and are \
+                 exactly the claimed messages. With codec 1 they are the producer's zstd frame, of \
+                 which only the offsets `first` to `last`, at least half of it, count as delivered. \
+                 Frames have headers only with `headers=true`. With `autopilot`, the version byte is 1 \
+                 and is followed by a u32 length and a JSON object with that key.",
+            )
             .query::<PopQuery>()
             .query::<DeliveryQuery>()
             .returns::<PopResponse>()
@@ -81,13 +102,23 @@ const POP_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerG
 parameters!(PopQuery<'a> {
     /// The consumer group. Omit it for queue mode, where all consumers share one cursor.
     "consumerGroup" consumer_group: Option<&'a str>,
-    /// Deliver only the newest message of each partition. Needs `consumerGroup`.
+    /// Deliver only the newest message of each partition. Needs `consumerGroup`. Unless the pop sets `partitions`, it
+    /// claims `batch` partitions, up to 64. Completing a message completes none that was pushed after the pop.
+    /// Failures count against the partition; when retries run out, the newest message is dead-lettered and the older
+    /// ones are skipped. It cannot be combined with `autoAck`, which could lose the latest value. A group that a seek
+    /// registered does not conflate. An omitted parameter means false, and a response with `conflation` or
+    /// `conflationConflict` is always 200 and JSON. If transaction ids repeat, an ack with a lease refers to the
+    /// message delivered under it, and one without completes an older delivered message.
     "conflation" conflation: bool,
     /// Maximum number of messages. The default is 200.
     "batch" batch: Option<i64>,
     /// Maximum number of partitions to lease.
     "partitions" partitions: Option<i64>,
-    /// Let the broker choose `batch` and `partitions` if they are omitted.
+    /// Let the broker choose `batch` and `partitions` if they are omitted. `partitions` becomes the ready partitions
+    /// divided among the group's waiting or working consumers, from 1 to 64. `batch` becomes a fifth of the messages
+    /// that the group completed in about the last second, from 100 to 1000. The response's `waitMs` suggests a pause
+    /// of 10 to 100 ms between empty polls. It chooses nothing for a conflating group, and only the batch for a pop
+    /// of one partition.
     "autopilot" autopilot: bool,
     /// With `wait`: the maximum wait in milliseconds.
     "timeout" timeout: Milliseconds,
@@ -97,7 +128,9 @@ parameters!(PopQuery<'a> {
     "leaseSeconds" lease_seconds: Seconds,
     /// Under a contract: also reserve the operation of each message.
     "reserve" reserve: bool,
-    /// Where a new consumer group starts: `new` or `all`.
+    /// Where a new consumer group starts: `new` or `all`. `new-only` means `new`, and `from_beginning` and `earliest`
+    /// mean `all`. `subscriptionFrom` overrides it. An invalid value of either is ignored if the group is already
+    /// registered in the named queue, and otherwise gets 400.
     "subscriptionMode" subscription_mode: Verbatim<'a>,
     /// Where a new consumer group starts: `now` or a time.
     "subscriptionFrom" subscription_from: Option<&'a str>,

@@ -23,6 +23,33 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("push")
             .summary("Store messages")
+            .details(
+                "An empty queue name gets 400. Transaction ids are compared by a 128-bit hash, and \
+                 repeats within one request are always deduplicated. A push to several partitions can \
+                 get 507 or 500 after some of them were stored; resend it with the same transaction \
+                 ids. Under a contract, a duplicate with different data has `payloadDiffers`.\n\n\
+                 Binary form: the first four bytes identify a binary body whatever its content type, \
+                 and `application/x-queen-push` must be binary. Flag 1: the rest is one zstd frame of \
+                 exactly `raw_len` bytes. Flag 2: the response is only `count`, `queued`, `duplicate` \
+                 and `error`. Flag 4: each message has a transaction id, which may be empty. Flag 8: \
+                 groups contain frames, and flag 4 has no effect. Flag 32, without frames: each message \
+                 has headers, as a JSON object or empty. `index` counts in wire order, several groups \
+                 for one partition are stored together, and empty groups are valid. A frame's message \
+                 id is any 16 bytes and need not be unique; its text form is the default transaction \
+                 id.\n\n\
+                 A compressed group is stored as received if its messages are all new, have transaction \
+                 ids and no white space around their payloads, it is the only group for its partition, \
+                 its zstd window is at most 8 MiB, and it saves at least an eighth. It is never stored \
+                 so for an encrypted queue or a token with a subject. Unknown flags, a wrong length or \
+                 count, trailing bytes, a name that is not UTF-8, anything but one zstd frame of the \
+                 declared size, and a payload that is not one JSON document or is nested deeper than \
+                 `limits.json_depth` minus 3 get 400 `bad_body`. A body that decompresses to more than \
+                 `limits.inflate_bytes` gets 413.\n\n\
+                 Under a contract, a duplicate whose encryption key is missing gets 503 \
+                 `encryption_key_missing`, because the payloads cannot be compared; the request's new \
+                 messages are stored. With an authenticated subject, batches that the client compressed \
+                 are stored uncompressed.",
+            )
             .body::<PushRequest>()
             .responds::<Vec<PushResult>>(StatusCode::CREATED, "The messages are durable.")
             .example_body(PUSH_EXAMPLE)
@@ -31,6 +58,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("checkPush")
             .summary("Find the duplicates among messages without storing any")
+            .details(
+                "It does not check backlog limits or quotas, and a repeat within the request is no \
+                 duplicate. The ledger records a differing payload as it does for a push.",
+            )
             .body::<PushRequest>()
             .returns::<Vec<PushCheck>>()
             .example_body(PUSH_EXAMPLE)

@@ -39,6 +39,21 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("fetch")
             .summary("Read messages by offset")
+            .details(
+                "It takes up to 1024 entries, creates nothing and ignores delivery delays. A partition \
+                 that was never written has 0 for `highWatermark` and `logStartOffset`. An entry's \
+                 `error` is `UNKNOWN_TOPIC_OR_PARTITION`, `OFFSET_OUT_OF_RANGE`, `CORRUPT_MESSAGE`, \
+                 `ENCRYPTION_KEY_MISSING` or `DECRYPTION_FAILED`. `maxBytes` is 1 MiB per entry by \
+                 default and at most 8 MiB; a response is limited by `limits.pop_bytes_max` and \
+                 `limits.pop_batch_max`, but has at least one message. `maxWaitMs` is at most 30000; an \
+                 append wakes the request, and if that is not enough it checks again after 100 ms plus \
+                 0.4 ms per entry. A queue that is created again restarts at offset 0, and its \
+                 partitions have new ids. Once a queue has been fetched from, a removed partition \
+                 continues its offsets, and a new one can start above 0, because names share 4,096 \
+                 counters; after `OFFSET_OUT_OF_RANGE`, continue at `logStartOffset`.\n\n\
+                 If an encryption key is missing, it returns the records before that message, or the \
+                 error `ENCRYPTION_KEY_MISSING`.",
+            )
             .query::<FetchQuery>()
             .body::<FetchRequest>()
             .returns::<FetchResponse>()
@@ -57,6 +72,11 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("listChangedPartitions")
             .summary("Partitions that were written to")
+            .details(
+                "Partitions are listed in creation order, up to 1000 per entry and `limits.list_rows` \
+                 in total. Pass a full page's `next` as `after`; an invalid value gets `BAD_CURSOR`. \
+                 Only writes advance `safeTime`.",
+            )
             .body::<ChangesRequest>()
             .returns::<ChangesResponse>()
             .example_body(CHANGED_EXAMPLE)

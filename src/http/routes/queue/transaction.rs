@@ -46,6 +46,20 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("transaction")
             .summary("Commit pushes, acks, state and timers atomically")
+            .details(
+                "All `requiredLeases` must be live. An unknown field gets 400. It can have up to 64 \
+                 `kv` operations on 256 keys, without `getPrefix`, 4,096 `timers` and 16,384 \
+                 `positions`, and may consist of these alone. Comb decides steps, acks, pushes, \
+                 positions, keys and timers in that order, and reports the first rejection. `results` \
+                 lists pushes and acks, then keys, timers and positions; `index` counts over all, and \
+                 `opIndex` within its list. Results of attempts that got 503 `timeout` are kept for ten \
+                 minutes, in at most 8 MiB. On a full disk, one that stores messages, values, timers or \
+                 position metadata gets 507.\n\n\
+                 Binary form: the head is empty, or the JSON body without pushes. Results list the \
+                 head's operations and then the messages. With flag 2, `results` is empty and the \
+                 response counts `acked`, `pushed` and `duplicate`, unless the transaction has keys, \
+                 timers or positions.",
+            )
             .body::<TransactionRequest>()
             .returns::<TransactionResponse>()
             .example_body(TRANSACTION_EXAMPLE)

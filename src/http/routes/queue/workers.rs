@@ -13,6 +13,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("takeStartPermit")
             .summary("Ask whether the pause and rate limit allow a delivered message to start")
+            .details(
+                "A permit or an attempt waits up to 1.1 seconds for the rate limit. The attempts of \
+                 relays, and those sent together with their outcome, are not limited.",
+            )
             .returns::<StartPermit>(),
         Route::get("/api/v1/polls/{id}", show_poll)
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
@@ -23,6 +27,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Drain)
             .id("returnPoll")
             .summary("Return the messages of an abandoned poll")
+            .details(
+                "The leases end without counting a delivery. Poll ids do not survive a restart or a \
+                 change of leader.",
+            )
             .returns::<AbandonedPoll>(),
     ]
 }

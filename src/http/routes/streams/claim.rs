@@ -18,6 +18,12 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("claimStreamPartitions")
             .summary("Lease idle partitions to close their windows")
+            .details(
+                "It takes up to 1000 partitions. Each is `claimed`, `busy` under another lease, \
+                 `backlog` if it has unread messages to pop instead, or `missing`. Queen MQ's Python \
+                 client 2.6 closes windows without a claim, and its `foreach` effects run before the \
+                 cycle, so they can repeat.",
+            )
             .body::<StreamClaimRequest>()
             .returns::<StreamClaims>()
             .example_body(

@@ -32,6 +32,15 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post("/streams/v1/cycle", cycle).rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("commitStreamCycle")
             .summary("Commit state changes, sink messages and the source ack atomically")
+            .details(
+                "A cycle has up to 65,536 state operations with keys of 4096 bytes, and must fit \
+                 `limits.atomic_group_bytes`, and its state a quarter of `log.cursor_file_bytes`. After \
+                 a failure status, the state and output still commit. A duplicate sink message does not \
+                 cause a rollback. A cycle without an ack commits again if it is resent, unless it \
+                 deletes a row or sets `expect`. For a conflating group, `ack.transactionId` must name \
+                 its one message. Under a contract, every completed message needs evidence, which the \
+                 Queen MQ runners do not send.",
+            )
             .body::<CycleRequest>()
             .returns::<CycleResponse>()
             .example_body(
@@ -132,7 +141,11 @@ struct CycleResponse<'a> {
     ack_result: Option<CycleAckResult>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<StepResult>,
-    /// A stable identifier for the cause of a rollback.
+    /// A stable identifier for the cause of a rollback. `rejected_ack`, `rejected_step`, `state_changed`,
+    /// `too_large`, `query_not_found`, `partition_not_found` or `bad_request`. Even without `expect`, `state_changed`
+    /// rejects a cycle without an ack that deletes a row that a cycle with an ack has written since it was read, and
+    /// a cycle with an ack that writes a row that a cycle without one has deleted since it was read under this lease;
+    /// the lease then ends within 3 seconds. Another client's read or a restart can hide such a conflict.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]

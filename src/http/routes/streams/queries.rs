@@ -25,6 +25,13 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post("/streams/v1/queries", register).rules(Level::ReadWrite, Scope::Named, Audit::As("stream.register"), Limit::Normal)
             .id("registerStream")
             .summary("Register or reset a stream query")
+            .details(
+                "The name and the hash have up to 256 bytes. The response's `query_id` survives a \
+                 reset. State is freed in the background after a reset or deletion, and about a minute \
+                 after the source queue is deleted. A scoped token sees only queries whose source is in \
+                 its scope, and writes only to sinks in its scope. Keep an old encryption key until the \
+                 state written with it is replaced; `combctl keys` counts it under the source queue.",
+            )
             .body::<StreamRegistration>()
             .returns::<StreamRegistered>()
             .responds::<StreamConflict>(StatusCode::CONFLICT, "The query has another `config_hash`.")
@@ -42,6 +49,9 @@ pub(super) fn routes() -> Vec<Route> {
         Route::delete("/api/v1/streams/{name}", delete).rules(Level::Admin, Scope::ById, Audit::As("stream.delete"), Limit::Drain)
             .id("deleteStream")
             .summary("Delete a stream query and its state")
+            .details(
+                "Its consumer group stays.",
+            )
             .returns::<StreamDeleted>(),
     ]
 }
@@ -83,7 +93,10 @@ struct StreamRegistered<'a> {
     fresh: bool,
     /// The state of an existing query was deleted.
     reset: bool,
-    /// Set if the source is encrypted and the sink is not, or if the source has `maxDeliveries`.
+    /// Set if the source is encrypted and the sink is not, or if the source has `maxDeliveries`. Expired leases stop
+    /// counting towards `maxDeliveries` once the group has sent a partial ack or stored state under the partition's
+    /// id, and while the default group reads state and has completed nothing yet. Then only cycles with a failure
+    /// status count.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }

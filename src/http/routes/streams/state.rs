@@ -26,6 +26,10 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post("/streams/v1/state/get", get).rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
             .id("getStreamState")
             .summary("Read a query's state for one partition")
+            .details(
+                "An unknown query or partition reads as empty. A read of more than 1024 rows is a \
+                 snapshot only under the partition's lease.",
+            )
             .body::<StreamStateRequest>()
             .returns::<StreamState>()
             .example_body(

@@ -1,6 +1,10 @@
 //! The audit log: one line for each request that configures, deletes or decides (ADR 30).
 //!
 //! Invariant: once an `Entry` exists it is written exactly once, with the response or when the request is dropped.
+//!
+//! `peer` is the client even if another node forwarded the request, and `forwarded_for` is unverified. A node
+//! audits what it rejects without forwarding. A decision inside a batch, transaction or ack-and-pop gets its own
+//! line. A response waits up to a second for its line.
 
 mod change;
 pub(crate) mod log;

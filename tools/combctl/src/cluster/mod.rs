@@ -43,6 +43,8 @@ Examples:
     ///
     /// The nodes listen on 127.0.0.1. Run the command again to continue with the same data. A node that you
     /// stop or kill is started again after ten seconds.
+    ///
+    /// With --json it prints one line when the nodes are ready.
     #[command(after_help = "Example:\n  combctl cluster trial")]
     Trial(trial::Trial),
 }

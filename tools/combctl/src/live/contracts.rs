@@ -69,6 +69,10 @@ Examples:
     ///
     /// First terminate the operations that your application cancelled in the lost interval. If an effect has no lookup,
     /// also reconcile every one that the provider recorded in that interval.
+    ///
+    /// It is rejected if the contract's key or scope has changed since the restore. A newly contracted group is held
+    /// and cannot be released while an older group of its queue has no worker, which is the sign of a lost rename.
+    /// After the release, an attempt is an ordinary unknown outcome, and a pending failure step is due again.
     Release {
         #[command(flatten)]
         key: Key,
@@ -84,6 +88,13 @@ Examples:
     ///
     /// Use it after a rollback of the machine or volume, or after an import into an empty daemon, before the workers start.
     /// All open and waiting work under contracts is held, and workers look up each new effect before they run it.
+    ///
+    /// The daemon does this by itself if it starts on a copy that has taken the place of its source, or whose source
+    /// was running, had crashed or has run again; if it starts empty on the archive of another log; or if its archive
+    /// or a worker has seen commits that it lacks, unless they are of another log and the worker's token is scoped. A
+    /// start with contracts waits up to five seconds for the archive. A cluster member counts as a copy only if it
+    /// leads before it has followed another leader for five seconds, or if that leader has no majority without
+    /// copies.
     DeclareRestore {
         /// What happened.
         #[arg(long, value_parser = name)]
@@ -94,6 +105,11 @@ Examples:
         confirm: Confirm,
     },
     /// End the period after a restore in which workers look up each effect before they run it.
+    ///
+    /// The period lasts seven days plus the lost interval, at most 90 days, without downtime, and costs one lookup
+    /// per attempt. Whenever held work continues, or work from before the restore is delivered after its end, at
+    /// least six more days follow. If a lookup finds nothing, the worker goes on once `timeout` and `grace` have
+    /// passed since the restore.
     EndLookups {
         #[command(flatten)]
         confirm: Confirm,

@@ -79,6 +79,9 @@ pub(crate) enum Command {
     /// End the pause of a group.
     Resume(Group),
     /// Limit a group's rate or concurrency across all of its workers. A limit that is not given stays.
+    ///
+    /// With shards, the rate and the concurrency are totals that are divided evenly; one that is too small to divide
+    /// is rejected.
     #[command(
         alias = "limits",
         group(ArgGroup::new("limits").args(["rate", "concurrency"]).multiple(true).required(true)),

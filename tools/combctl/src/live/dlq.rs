@@ -57,11 +57,15 @@ pub(crate) enum Command {
         queue: Option<String>,
     },
     /// Move dead letters back to a queue, oldest first.
+    ///
+    /// Dead letters that are newer than the preview are left. --id also takes a transaction id.
     #[command(
         after_help = "Example:\n  combctl dlq replay orders --error timeout --since 2h --group billing"
     )]
     Replay(Replay),
     /// Delete dead letters.
+    ///
+    /// Dead letters that are newer than the preview are left.
     #[command(after_help = "Example:\n  combctl dlq purge orders --before 30d --dry-run")]
     Purge {
         /// Queue name.

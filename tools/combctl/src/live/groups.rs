@@ -99,6 +99,8 @@ pub(crate) enum Command {
         queue: Option<String>,
     },
     /// Show a group's lag in each partition, and what it is waiting for.
+    ///
+    /// It covers at most `limits.list_rows` partitions, and warns if there are more.
     #[command(alias = "show")]
     Lag {
         /// Consumer group. Without it, shows the total lag of every group.
@@ -113,6 +115,8 @@ pub(crate) enum Command {
     /// Move a group's cursors, to skip messages or to receive them again.
     ///
     /// Ends the group's leases in the affected partitions.
+    ///
+    /// The preview covers at most `limits.list_rows` partitions, and warns if there are more.
     #[command(after_help = "\
 Examples:
   combctl groups seek billing --queue orders --to-time 2h --dry-run

@@ -65,6 +65,8 @@ pub(crate) enum Command {
         raw: bool,
     },
     /// Write a key. Replacing a value needs confirmation.
+    ///
+    /// Without --expect, it changes only the version that it previewed.
     #[command(
         alias = "set",
         after_help = "Example:\n  combctl kv put orders order-4711 '{\"paid\": true}' --ttl 24h"
@@ -100,6 +102,8 @@ pub(crate) enum Command {
         expiry: Expiry,
     },
     /// Delete a key.
+    ///
+    /// Without --expect, it changes only the version that it previewed.
     #[command(alias = "rm")]
     Delete {
         #[command(flatten)]
@@ -111,6 +115,8 @@ pub(crate) enum Command {
         confirm: Confirm,
     },
     /// Delete the keys of a namespace, except those written after the preview.
+    ///
+    /// It holds the keys in memory and deletes them in batches of 256, so it is not atomic.
     Purge {
         /// Namespace.
         #[arg(value_parser = name)]

@@ -40,6 +40,8 @@ pub(crate) enum Command {
     /// Take a lock away from its holders.
     ///
     /// Their guarded transactions and renewals then fail. Work that no guard protects can continue.
+    ///
+    /// It takes the lock from the previewed holders, even if they renewed it meanwhile, and never from a later one.
     Release {
         /// Lock name.
         #[arg(value_parser = name)]

@@ -50,6 +50,8 @@ pub(crate) enum Command {
         scope: Scope,
     },
     /// List open and recently settled operations, or those that match a filter.
+    ///
+    /// `--settled`, `--verdict`, a time or a final state extends it to the cold ledger.
     #[command(alias = "ls", after_help = "Example:\n  combctl operations list --state indeterminate")]
     List {
         #[command(flatten)]
@@ -64,6 +66,10 @@ pub(crate) enum Command {
         id: uuid::Uuid,
     },
     /// Record whether an effect happened, after checking with the provider.
+    ///
+    /// A filter needs `--queue`, `--group` or `--state`. In a text file, the result id follows after a space, tab,
+    /// comma or semicolon; JSON objects have `id` and optionally `attemptId`, `fence` and `resultId`. Decisions are
+    /// sent in batches of 100. An unknown id gives exit status 1.
     #[command(after_help = "\
 Exit status 1 means that an operation is still indeterminate, or that one of several decisions was rejected.
 
@@ -102,6 +108,8 @@ Examples:
     /// Record a refund or other remedy for a terminated operation or a double effect.
     Compensate(Compensate),
     /// Print open and settled operations as NDJSON, for an audit.
+    ///
+    /// It fails if any of the cold ledger is unreadable.
     #[command(
         after_help = "Example:\n  combctl operations export --since 2026-01-01 --before 2026-02-01 > january.ndjson"
     )]

@@ -40,6 +40,9 @@ pub(crate) enum Command {
     ///
     /// --file replaces the whole policy, and KEY=VALUE changes one field. The quotas are storedBytes, partitions,
     /// queues, kvBytes, timerBytes and contracts. Changing the retention of existing queues needs confirmation.
+    ///
+    /// With shards, `maxBacklog` and the quotas for bytes and partitions are totals that are divided evenly; one that
+    /// is too small to divide is rejected. The quotas `queues` and `contracts` apply to each shard in full.
     #[command(
         alias = "put",
         after_help = "\

@@ -57,6 +57,8 @@ pub(crate) enum Command {
         namespace: Option<String>,
     },
     /// Show a queue's counts, options and partitions.
+    ///
+    /// It covers at most `limits.list_rows` partitions, and warns if there are more.
     Show {
         /// Queue name.
         #[arg(value_parser = name)]
@@ -69,6 +71,8 @@ pub(crate) enum Command {
     ///
     /// Other options keep their values. Changing the retention of a queue that has messages needs
     /// confirmation, as does --replace.
+    ///
+    /// With shards, `maxBacklog` is a total that is divided evenly; one that is too small to divide is rejected.
     #[command(
         alias = "create",
         after_help = "\

@@ -58,6 +58,8 @@ pub(crate) enum Command {
         paging: Paging,
     },
     /// Delete a stream's state. Its consumer group keeps its position.
+    ///
+    /// Stop the runners first. To recompute the windows, also move the group back with `groups seek`.
     Reset {
         #[command(flatten)]
         stream: Stream,
@@ -65,6 +67,8 @@ pub(crate) enum Command {
         confirm: Confirm,
     },
     /// Delete a stream and its state. Its consumer group stays.
+    ///
+    /// Stop the runners first. To recompute the windows, also move the group back with `groups seek`.
     #[command(alias = "rm")]
     Delete {
         #[command(flatten)]

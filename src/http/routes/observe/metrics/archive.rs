@@ -52,7 +52,7 @@ pub(super) fn write(page: &mut Page, status: &Status) {
     let archive = &status.meters().archive;
     page.gauge(
         "queen_archive_lag_seconds",
-        "Maximum age of the commits that a restore from the archive would lose.",
+        "Maximum age of the commits that a restore from the archive would lose. It also grows while a request hangs.",
         health.lag_seconds,
     );
     page.gauge(

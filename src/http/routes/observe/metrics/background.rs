@@ -15,7 +15,7 @@ pub(super) fn write(page: &mut Page, meters: &Meters) {
     if scrub.enabled.get() > 0 {
         page.gauge(
             "queen_scrub_corrupt_files",
-            "Corrupt or missing files that are in use.",
+            "Corrupt or missing files that are in use. At most 100 are counted.",
             scrub.findings.load().len() as f64,
         );
         page.counter("queen_scrub_read_bytes", "Bytes read by the scrub.", scrub.bytes.get());
@@ -43,11 +43,11 @@ pub(super) fn write(page: &mut Page, meters: &Meters) {
 fn debts(page: &mut Page, meters: &DebtMeters) {
     let kinds = || KINDS.into_iter().zip(&meters.kinds);
     let amounts = kinds().map(|(kind, (amount, _))| (kind, amount.get() as f64));
-    page.gauges("queen_background_debt", "Unfinished background work.", by("kind", amounts));
+    page.gauges("queen_background_debt", "Unfinished background work. The kinds are tables (partitions that a start would load), index_files (waiting to be written), merges (small partition tables), compaction (segments of growth while as many waited) and checkpoints (bytes since the newest one began).", by("kind", amounts));
     let limits = kinds().map(|(kind, (_, limit))| (kind, limit.get() as f64));
     page.gauges(
         "queen_background_debt_limit",
-        "Pushes slow down from two thirds of this.",
+        "Pushes slow down from two thirds of this. With default settings the limits are about 690,000, 6, 48, 192 and 768 MiB. After five seconds at one, the daemon warns at most once a minute.",
         by("kind", limits),
     );
     let delay = [([], meters.delay_us.get() as f64 / 1e6)];
@@ -70,7 +70,7 @@ fn rewrites(page: &mut Page, meters: &Rewrites) {
         ("queen_compaction_segments", "Segments that were compacted.", &meters.compacted_segments),
         (
             "queen_compression_rewritten_messages",
-            "Live messages in segments when they were compressed.",
+            "Live messages in segments when they were compressed. It leaves out segments that tiering compressed for an upload.",
             &meters.compressed_messages,
         ),
     ] {
@@ -78,12 +78,12 @@ fn rewrites(page: &mut Page, meters: &Rewrites) {
     }
     page.gauge(
         "queen_compaction_waiting_segments",
-        "Sparse segments that wait for compaction.",
+        "Sparse segments that wait for compaction. Above 100, compaction is behind. In a cluster only the leader counts compaction.",
         meters.waiting_segments.get() as f64,
     );
     page.gauge(
         "queen_compaction_reclaimable_bytes",
-        "Local disk space that compaction could free.",
+        "Local disk space that compaction could free. It is an estimate, and 0 on a follower.",
         meters.reclaimable_bytes.get() as f64,
     );
 }

@@ -87,18 +87,18 @@ pub(super) fn write(page: &mut Page, cluster: &Cluster) {
     if status.role == Role::Leader {
         page.gauges(
             "queen_cluster_member_format_version",
-            "The newest data format version that each reachable member reads.",
+            "The newest data format version that each reachable member reads. Only the leader reports it.",
             by("member", per_member(&status, |member| member.format_version.map(f64::from))),
         );
         page.gauge(
             "queen_cluster_unreachable_members",
-            "Members that did not respond within the election timeout.",
+            "Members that did not respond within the election timeout. Only the leader reports it.",
             count(|it| it.is_reachable == Some(false)),
         );
         let slowest = status.members.iter().filter_map(|member| member.matched_index).min();
         page.gauge(
             "queen_cluster_lag_entries",
-            "Committed entries that the slowest member has not synced.",
+            "Committed entries that the slowest member has not synced. Only the leader reports it.",
             slowest.map_or(0, |index| status.commit_index.saturating_sub(index)) as f64,
         );
     }
@@ -110,7 +110,7 @@ pub(super) fn write(page: &mut Page, cluster: &Cluster) {
     let forwarded = [("answered", &meters.forwarded), ("unknown", &meters.forwarded_unknown)];
     page.counters(
         "queen_cluster_forwarded_requests",
-        "Requests that were forwarded to the leader.",
+        "Requests that were forwarded to the leader. The outcome unknown means that the leader's response was lost.",
         by("outcome", forwarded.map(|(outcome, number)| (outcome, number.get() as f64))),
     );
     page.counter(

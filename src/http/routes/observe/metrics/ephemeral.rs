@@ -13,7 +13,7 @@ pub(super) fn write(page: &mut Page, app: &App) {
     page.gauge("queen_ephemeral_bytes", "Estimated memory of ephemeral queues.", store.memory() as f64);
     page.gauge(
         "queen_ephemeral_max_bytes",
-        "Memory limit of ephemeral queues.",
+        "Memory limit of ephemeral queues. Pushes are rejected at seven eighths of it.",
         app.ephemeral.limits.memory_bytes as f64,
     );
     page.counters(
@@ -28,7 +28,7 @@ pub(super) fn write(page: &mut Page, app: &App) {
     );
     page.counters(
         "queen_ephemeral_dropped",
-        "Ephemeral messages dropped before they were completed.",
+        "Ephemeral messages dropped before they were completed. The cause ttl includes the messages of idle queues.",
         samples(
             "cause",
             [

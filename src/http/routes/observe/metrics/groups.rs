@@ -67,7 +67,7 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
     if let Some(survey) = &counted.survey {
         page.gauge(
             "queen_backlog_counted_timestamp_seconds",
-            "When messages and lag were counted.",
+            "When messages and lag were counted. Above 100,000 partitions and cursors, lag, ages and totals can be two background counts old.",
             survey.now.0 as f64 / 1e6,
         );
         for backlog in &survey.groups {
@@ -93,13 +93,13 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
     if counted.survey.is_some() {
         page.gauges(
             "queen_group_lag_messages",
-            "Messages that a group has not acknowledged.",
+            "Messages that a group has not acknowledged. It includes leased, delayed and parked messages. __QUEUE_MODE__ is the group of pops that name none.",
             samples(&shown, |row| row.lag),
         );
         let ages = samples(&shown, |row| row.age_us).map(|(labels, us)| (labels, us / 1e6));
         page.gauges(
             "queen_group_oldest_unacked_age_seconds",
-            "Age of a group's oldest unacknowledged message.",
+            "Age of a group's oldest unacknowledged message. It excludes the queue's delayedProcessing or windowBuffer.",
             ages,
         );
     }
@@ -121,12 +121,12 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
 fn write_health(page: &mut Page, mut rows: Vec<&Row<'_>>) {
     page.counters(
         "queen_group_redeliveries",
-        "Messages returned for redelivery by a nack or an expired lease.",
+        "Messages returned for redelivery by a nack or an expired lease. It includes the rest of the batch. A nack counts at once, and an expired lease at the next pop.",
         samples(&rows, |row| row.health.failures.redeliveries.total),
     );
     page.counters(
         "queen_group_rejected_acks",
-        "Rejected acks, including those that rolled a transaction back.",
+        "Rejected acks, including those that rolled a transaction back. It includes an ack that rolls a transaction back, but none for unknown groups or partitions.",
         samples(&rows, |row| row.health.failures.rejected_acks.total),
     );
     page.gauges(
@@ -142,7 +142,7 @@ fn write_health(page: &mut Page, mut rows: Vec<&Row<'_>>) {
     );
     page.gauges(
         "queen_group_overdue_operations",
-        "Operations that have been indeterminate, or have awaited their local commit or failure step, for longer than the contract allows.",
+        "Operations that have been indeterminate, or have awaited their local commit or failure step, for longer than the contract allows. Overdue means older than the contract's indeterminate.maxAgeSeconds.",
         samples(&rows, |row| row.health.overdue),
     );
     let events = rows.iter().flat_map(|row| {

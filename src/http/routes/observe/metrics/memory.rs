@@ -11,7 +11,7 @@ pub(super) fn write(page: &mut Page, app: &App) {
     page.gauges("queen_memory_part_bytes", "Estimated memory by use.", by("part", parts));
     for (name, help, bytes) in [
         ("queen_memory_limit_bytes", "The effective memory.limit.", memory.limit_bytes),
-        ("queen_memory_accounted_bytes", "The sum of the parts.", memory.accounted_bytes),
+        ("queen_memory_accounted_bytes", "The sum of queen_memory_part_bytes.", memory.accounted_bytes),
         ("queen_memory_anonymous_bytes", "Anonymous memory of the process.", memory.anonymous_bytes),
         ("queen_memory_other_bytes", "Anonymous memory that no part explains.", memory.other_bytes),
         ("queen_memory_reserved_bytes", "Memory kept for draining the backlog.", memory.reserved_bytes),

@@ -54,6 +54,15 @@ pub(super) fn routes() -> Vec<Route> {
             .id("getPrometheusMetrics")
             .placement(Placement::AnyNode)
             .summary("All metrics in the Prometheus text format")
+            .details(
+                "It responds during a storage stall, and omits what storage does not supply within a \
+                 second. Without a token it omits every series that names a queue or group, and a \
+                 scoped token gets only those of its queues. `?by=queue` adds all values of each queue, \
+                 in creation order; filter with `queue`, `namespace` or `task`. `?queue=` also \
+                 restricts the groups. Per-queue counters reset with their queue, and all but the \
+                 `queen_cluster_` counters with a change of leadership. Summaries of other brokers are \
+                 histograms here.",
+            )
             .returns_media("text/plain"),
         Route::get("/status", status)
             .rules(Level::ReadOnly, Scope::NoQueueData, Audit::Exempt, Limit::Normal)

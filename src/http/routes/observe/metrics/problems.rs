@@ -28,7 +28,7 @@ pub(super) fn write(page: &mut Page, app: &App, list: &List, shows_names: bool) 
     let expiries = app.security.validities().into_iter().map(|it| (it.setting, it.until.0 as f64 / 1e6));
     page.gauges(
         "queen_certificate_expiry_timestamp_seconds",
-        "When the loaded certificates expire.",
+        "When the loaded certificates expire. It is the first expiry in a chain, and the last in a file of authorities.",
         by("setting", expiries),
     );
 }

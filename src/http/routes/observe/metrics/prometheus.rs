@@ -1,4 +1,4 @@
-//! `GET /metrics/prometheus`: the families, which docs/MONITORING.md lists with what to alert on.
+//! `GET /metrics/prometheus`: the families, from which docs/reference/METRICS.md is generated.
 //!
 //! Invariants:
 //! - Names that dashboards of this protocol know keep their meaning. A family that could never move is not there.
@@ -32,8 +32,8 @@ use crate::types::WallTime;
 /// What is shown of single queues on request: family, help, events.
 const BY_QUEUE: &[(&str, &str, &[Event])] = &[
     ("queen_queue_push_messages", "Messages stored.", &[Event::PushMessages]),
-    ("queen_queue_pop_messages", "Messages handed out.", &[Event::PopMessages]),
-    ("queen_queue_processed_messages", "Messages that groups are through with.", &[Event::Processed]),
+    ("queen_queue_pop_messages", "Messages delivered.", &[Event::PopMessages]),
+    ("queen_queue_processed_messages", "Messages that a group finished.", &[Event::Processed]),
     ("queen_queue_failed_messages", "Messages that consumers failed.", &[Event::AckFailed]),
     ("queen_queue_dead_letters", "Messages that became dead letters.", &[Event::DeadLetters]),
     (
@@ -154,7 +154,7 @@ fn process(page: &mut Page, app: &App) {
     let (usage, requests) = (Usage::now(), &app.meters().requests);
     page.gauge(
         "queen_process_resident_memory_bytes",
-        "Memory that the process has, cached files included.",
+        "Resident memory, including mapped files.",
         usage.resident_bytes as f64,
     );
     page.gauge(
@@ -177,17 +177,17 @@ fn process(page: &mut Page, app: &App) {
     ];
     page.counters(
         "queen_http_responses",
-        "Answers to requests.",
+        "Responses by outcome, except health checks.",
         by("outcome", answers.map(|(outcome, number)| (outcome, number.get() as f64))),
     );
     page.counters(
         "queen_raft_admit",
-        "Requests that were refused with 429 because too much was under way.",
+        "Requests rejected with 429 because of overload.",
         by("outcome", [("refused", requests.overloaded.get() as f64)]),
     );
     page.gauge(
         "queen_raft_admit_bytes",
-        "Bytes of bodies and answers in memory, of limits.inflight_bytes.",
+        "Memory of request and response bodies, which limits.inflight_bytes bounds.",
         app.inflight.used_bytes() as f64,
     );
     page.counter(
@@ -199,7 +199,7 @@ fn process(page: &mut Page, app: &App) {
         ("queen_raft_push_h_total_seconds", "Time that pushes took.", &requests.push_us),
         (
             "queen_raft_pop_h_total_seconds",
-            "Time that pops took which did not wait for messages.",
+            "Duration of pops that did not wait for messages.",
             &requests.pop_us,
         ),
         ("queen_raft_ack_h_total_seconds", "Time that acks and transactions took.", &requests.ack_us),
@@ -214,21 +214,25 @@ fn counted(page: &mut Page, meters: &Meters) {
     for (name, help, value) in [
         ("queen_process_push_requests", "Pushes.", count(Event::PushRequests)),
         ("queen_process_push_messages", "Messages stored.", count(Event::PushMessages)),
-        ("queen_process_pop_requests", "Pops that were answered.", count(Event::PopRequests)),
-        ("queen_process_pop_messages", "Messages handed out.", count(Event::PopMessages)),
-        ("queen_process_ack_requests", "Ack calls.", count(Event::AckRequests)),
+        ("queen_process_pop_requests", "Completed pops.", count(Event::PopRequests)),
+        ("queen_process_pop_messages", "Messages delivered.", count(Event::PopMessages)),
+        ("queen_process_ack_requests", "Ack requests.", count(Event::AckRequests)),
         (
             "queen_process_ack_messages",
-            "Acknowledgements that counted.",
+            "Accepted acks.",
             count(Event::AckCompleted) + count(Event::AckFailed),
         ),
-        ("queen_push_duplicates", "Pushed messages that were there already.", count(Event::PushDuplicates)),
-        ("queen_pop_empty", "Pops that were answered with nothing.", count(Event::PopEmpty)),
-        ("queen_processed_messages", "Messages that groups are through with.", count(Event::Processed)),
+        ("queen_push_duplicates", "Pushed messages that were duplicates.", count(Event::PushDuplicates)),
+        ("queen_pop_empty", "Pops that returned no message.", count(Event::PopEmpty)),
+        (
+            "queen_processed_messages",
+            "Messages that a group finished, including those that a later ack completed.",
+            count(Event::Processed),
+        ),
         ("queen_dead_letters", "Messages that became dead letters.", count(Event::DeadLetters)),
         (
             "queen_conflated_messages",
-            "Messages that were passed over for a newer one.",
+            "Messages that conflation skipped for a newer one.",
             count(Event::Conflated),
         ),
         ("queen_consume_cold_claims", "Claims that were served from files.", count(Event::PopCold)),
@@ -260,7 +264,7 @@ fn counted(page: &mut Page, meters: &Meters) {
     let changes = [("created", Event::PartitionsCreated), ("deleted", Event::PartitionsDeleted)];
     page.counters(
         "queen_partition_changes",
-        "Partitions that came and went.",
+        "Partitions created and deleted.",
         by("change", counts(&changes)),
     );
     page.counters(
@@ -282,7 +286,7 @@ fn counted(page: &mut Page, meters: &Meters) {
     for (name, help, count) in meters.policies.counters() {
         page.counter(name, help, count.get());
     }
-    page.gauge("queen_long_polls", "Polls that wait now.", meters.parked.get() as f64);
+    page.gauge("queen_long_polls", "Waiting long polls.", meters.parked.get() as f64);
 }
 
 /// The log and its disk.
@@ -292,7 +296,7 @@ fn log(page: &mut Page, app: &App, unanswered: u64) {
     page.gauge("queen_ready", "Whether pushes work.", flag(accepts_pushes(app, phase)));
     page.gauge(
         "queen_raft_storage_full",
-        "Whether pushes are refused because the disk is full.",
+        "Whether pushes are rejected because the disk is full.",
         flag(phase == Phase::Full),
     );
     let (_, watermark, staged) = app.status.positions();
@@ -303,7 +307,7 @@ fn log(page: &mut Page, app: &App, unanswered: u64) {
     );
     page.gauge(
         "queen_raft_inflight",
-        "Commands that storage took and did not answer, waiting polls excepted.",
+        "Commands that wait for storage, except long polls. If it grows while the committed index is constant, the disk has stalled.",
         unanswered as f64,
     );
     page.counter(
@@ -347,10 +351,14 @@ fn recent(page: &mut Page, history: &mut History, most: usize) {
         let mean_us = late_us as f64 / timers as f64;
         page.gauge(
             "queen_event_loop_lag_avg_milliseconds",
-            "How late timers fire in the HTTP threads.",
+            "Average timer delay on the HTTP threads in the last one or two minutes.",
             mean_us / 1e3,
         );
-        page.gauge("queen_event_loop_lag_max_milliseconds", "The latest of them.", peak_us as f64 / 1e3);
+        page.gauge(
+            "queen_event_loop_lag_max_milliseconds",
+            "Maximum timer delay on the HTTP threads in the last one or two minutes.",
+            peak_us as f64 / 1e3,
+        );
     }
     let queues = history.queues(window, |_| true);
     let lag = |point: &QueuePoint, peak: bool| {
@@ -363,7 +371,11 @@ fn recent(page: &mut Page, history: &mut History, most: usize) {
         };
         [sample("avg", false), sample("max", true)]
     });
-    page.gauges("queen_queue_pop_lag_milliseconds", "Age of messages when they were handed out.", lags);
+    page.gauges(
+        "queen_queue_pop_lag_milliseconds",
+        "Age of messages at delivery. Only pops update it.",
+        lags,
+    );
     let conflated = largest(&queues, most, |point| point.sums.get(Event::Conflated));
     let conflated = conflated.into_iter().map(|point| {
         let minutes = point.measured_us as f64 / 60e6;
@@ -371,7 +383,7 @@ fn recent(page: &mut Page, history: &mut History, most: usize) {
     });
     page.gauges(
         "queen_queue_conflated_per_minute",
-        "Messages of a queue that were passed over for a newer one.",
+        "Messages of a queue that conflation skipped for a newer one.",
         by("queue", conflated),
     );
     let meters: Vec<&QueueMeter> = history.meters().collect();
@@ -397,7 +409,7 @@ fn state(page: &mut Page, survey: &Survey, most: usize, in_scope: impl Fn(&str) 
     }
     page.gauge("queen_queues", "Queues.", survey.queues.len() as f64);
     page.gauge("queen_partitions", "Partitions.", partitions as f64);
-    page.gauges("queen_messages", "Messages by what became of them.", by("state", states(&counts)));
+    page.gauges("queen_messages", "Messages by state.", by("state", states(&counts)));
     let oldest = survey.groups.iter().filter_map(|row| row.unread_since).min();
     let age_us = oldest.map_or(0, |oldest| survey.now.0.saturating_sub(oldest.0));
     page.gauge(
@@ -412,7 +424,7 @@ fn state(page: &mut Page, survey: &Survey, most: usize, in_scope: impl Fn(&str) 
         by("kind", [("groups", survey.groups.len() as f64), ("parts", cursors as f64)]),
     );
     page.gauge("queen_raft_traces_stored", "Traces that are kept.", survey.traces.0 as f64);
-    page.gauge("queen_traces_bytes", "Memory that they take.", survey.traces.1 as f64);
+    page.gauge("queen_traces_bytes", "Memory of the stored traces.", survey.traces.1 as f64);
     ledger(page, survey);
     let letters =
         largest(&survey.queues, most, |row| if in_scope(&row.name) { row.counts.dead_letters } else { 0 });
@@ -446,7 +458,7 @@ fn ledger(page: &mut Page, survey: &Survey) {
     let age_us = ledger.oldest_unknown.map_or(0, |since| survey.now.0.saturating_sub(since.0));
     page.gauge(
         "queen_operation_unknown_age_max_seconds",
-        "For how long nobody has known whether an effect happened.",
+        "Age of the oldest unknown outcome.",
         age_us as f64 / 1e6,
     );
     page.gauge(
@@ -471,7 +483,7 @@ fn queues(page: &mut Page, rows: &[&QueueRow], history: &mut History) {
         let labels = |state: &str| [("queue", row.name.to_string()), ("state", state.to_owned())];
         states(&row.counts).map(|(state, value)| (labels(state), value))
     });
-    page.gauges("queen_queue_messages", "Messages of a queue by what became of them.", states);
+    page.gauges("queen_queue_messages", "Messages of a queue by state.", states);
     let names: HashSet<&str> = rows.iter().map(|row| &*row.name).collect();
     let meters: Vec<&QueueMeter> = history.meters().filter(|meter| names.contains(&*meter.name)).collect();
     for (name, help, events) in BY_QUEUE {

@@ -17,8 +17,8 @@ pub(super) fn write(page: &mut Page, teams: &[TeamReport]) {
             })
         })
     };
-    page.gauges("queen_quota_used", "What the queues of a policy use.", each(|used, _| used));
-    page.gauges("queen_quota_limit", "The quota of a policy.", each(|_, limit| limit));
+    page.gauges("queen_quota_used", "What the queues of a policy use. Only the leader exports it, and with authentication only to a token without a scope.", each(|used, _| used));
+    page.gauges("queen_quota_limit", "The quota of a policy. Only the leader exports it, and with authentication only to a token without a scope.", each(|_, limit| limit));
     let rejections = teams.iter().map(|team| (&team.policy.name, team.rejections as f64));
-    page.counters("queen_quota_rejections", "Requests rejected by a quota.", by("policy", rejections));
+    page.counters("queen_quota_rejections", "Requests rejected by a quota. Only the leader exports it, and with authentication only to a token without a scope.", by("policy", rejections));
 }

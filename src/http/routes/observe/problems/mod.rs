@@ -27,11 +27,22 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<ProblemList>()
     };
     vec![
-        route("/api/v1/problems").id("listProblems").summary("What is wrong, with causes and remedies"),
+        route("/api/v1/problems")
+            .id("listProblems")
+            .details(
+                "It returns the worst 100 of each code, and the number `omitted`. In a cluster the \
+                 leader responds. A scoped token gets the problems of its queues, and those of the node \
+                 without details.",
+            )
+            .summary("What is wrong, with causes and remedies"),
         route("/api/v1/status/problems")
             .placement(Placement::AnyNode)
             .id("listNodeProblems")
-            .summary("The problems that the receiving node knows of, even without a leader"),
+            .summary("The problems that the receiving node knows of, even without a leader")
+            .details(
+                "It describes the receiving node, also during recovery. `queuesChecked` is false if it \
+                 could not check the queues.",
+            ),
     ]
 }
 

@@ -14,7 +14,40 @@ use crate::service::json::properties::forbid_null;
 
 const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, transactions and evidence of effects. \
     A bearer token is needed only if authentication is on. Responses may gain fields in later versions. \
-    The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.";
+    The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.\n\n\
+    Requests use HTTP/1.1 without HTTP compression. A JSON body is UTF-8, with or without a byte order \
+    mark, and the only transfer coding is `chunked`. Each path segment is decoded once, so `%2F` is a \
+    slash within a name. An unknown path gets 404 `no_such_route` and a wrong method 405; errors are \
+    JSON even for malformed HTTP. Responses to GET carry `Cache-Control: no-store` (metrics: \
+    `no-cache`), and 429 and 503 carry `Retry-After`. A client that half-closes its connection still \
+    gets its response, but lists and fetches are then cancelled after a second, and pops at once. The \
+    header `x-queen-tenant` is ignored.\n\n\
+    A boolean in a query is `true` or `false` in any case, `1` or `0`. `timeout`, `leaseSeconds`, \
+    `minLagSeconds` and the `seconds` of a lease extension also accept a duration such as `30s`. A time \
+    is `2026-12-24`, `2026/12/24`, `2026-12-24 23:07:50`, RFC 3339, RFC 2822, or Unix time with 10 or \
+    13 digits; without an offset it is UTC.\n\n\
+    Destructive and bulk requests are strict: every DELETE, seek, subscription, rename, group control, \
+    bulk replay, import, contract release and `terminate` gets 400 for an unknown or empty parameter, a \
+    parameter with two different values, or an unknown body field that is not null. Configure, the PUT \
+    of a contract, the other operation routes and the retry or replay of one dead letter ignore unknown \
+    parameters, except `dryRun`, `simulate`, `preview` and `validateOnly`, which get 400; retry and \
+    replay treat body fields in the same way, and reject `scope` in the query. Elsewhere, unknown \
+    parameters and unknown fields of messages and acks are ignored, because clients rely on that. A \
+    list gets 400 if it exceeds its count limit, or has more than 65,536 objects with under 20 bytes of \
+    body for each.\n\n\
+    In a cluster, a follower forwards every request to the leader, except `/health`, `/metrics`, \
+    `/auth`, `/openapi.json`, the console's files and `GET /api/v1/raft/status`. The follower applies \
+    its own browser rules, and the leader checks the token. A node never resends a request whose leader \
+    was lost. During a transfer of leadership, running requests finish, new ones wait, and long polls \
+    end early and empty. A node that stops hands over the leadership and finishes its requests; if it \
+    forwards long polls, all long polls in the cluster end early.\n\n\
+    `x-comb-level` is the access level, the role that a route needs. `x-comb-scope`, its scope rule, \
+    says what a scoped token gets for a queue outside its scope: `named` gives 403, whether or not the \
+    queue exists, and one such queue rejects the whole request; `by-id` responds as for an unknown id; \
+    `filtered` leaves it out; `no-queue-data` has nothing to hide; `denied` is 403 for every scoped \
+    token. The `reason` of a 403 is `role`, `scope`, `reconcile` or `owner`. A token's `sub` has up to \
+    256 bytes, and becomes the `producerSub` of its messages. Traces of a deleted queue are visible \
+    only to unscoped tokens, and a scoped token can trace only a partition that exists.";
 
 pub(super) const TAGS: &[(&str, &str)] = &[
     ("queue", "Produce and consume messages."),
@@ -36,22 +69,85 @@ pub(super) const TAGS: &[(&str, &str)] = &[
 
 /// The errors of any route: status, component name and description.
 const ERRORS: [(u16, &str, &str); 12] = [
-    (400, "BadRequest", "The request is invalid. Nothing was changed."),
-    (401, "Unauthorized", "The token is missing or invalid."),
-    (403, "Forbidden", "The caller or its browser origin lacks permission, or a memory limit is reached."),
-    (404, "NotFound", "The named object does not exist."),
+    (
+        400,
+        "BadRequest",
+        "The request is invalid. Nothing was changed.\n\n\
+         The code is `bad_body`, `bad_request` or `bad_headers`. Key-value, timer and lock routes \
+         respond with `error`, `reason` and `detail` instead, also with 403 and 413.",
+    ),
+    (
+        401,
+        "Unauthorized",
+        "The token is missing or invalid.\n\n\
+         The code is `unauthorized`.",
+    ),
+    (
+        403,
+        "Forbidden",
+        "The caller or its browser origin lacks permission, or a memory limit is reached.\n\n\
+         - `forbidden`: the token lacks a permission, which `reason` names.\n\n\
+         - `origin_not_allowed`, `host_not_allowed`: see the settings `http.allowed_origins` and \
+         `http.allowed_hosts`.",
+    ),
+    (
+        404,
+        "NotFound",
+        "The named object does not exist.\n\n\
+         An unknown path has the code `no_such_route`.",
+    ),
     (409, "Conflict", "The state forbids this. A reported result may still be recorded: read the operation."),
-    (413, "TooLarge", "A name, message or body exceeds a size limit."),
+    (
+        413,
+        "TooLarge",
+        "A name, message or body exceeds a size limit.\n\n\
+         The code is `body_too_large`, `group_too_large`, `name_too_long` or `trace_too_large`, and the \
+         message names the limit and its setting. The buffered pushes of the Queen MQ clients retry \
+         this forever, so keep the buffer of each partition below `limits.atomic_group_bytes`.",
+    ),
     (
         421,
         "WrongShard",
-        "Another shard owns a name, or the client expects another shard or map. Nothing was changed.",
+        "Another shard owns a name, or the client expects another shard or map. Nothing was changed.\n\n\
+         The code is `wrong_shard`, and the body has the `map`.",
     ),
-    (429, "Overloaded", "Backpressure. Retry after the time in `Retry-After`."),
+    (
+        429,
+        "Overloaded",
+        "Backpressure. Retry after the time in `Retry-After`.\n\n\
+         With `oversized: true`, the request is too large for the limit, so send it in parts.\n\n\
+         - `backlog_full`: the queue is at its `maxBacklog`, and `group` names the group that holds the \
+         backlog. Nothing was stored.\n\n\
+         - `quota_exceeded`: the request would exceed a quota of `policy`. Nothing was stored.\n\n\
+         - `limit_reached`: a table such as the subscriptions is full. The message says how to free \
+         entries.\n\n\
+         - `overloaded`: the daemon has too many requests or too little memory.",
+    ),
     (431, "HeadersTooLarge", "The URL or the headers are too large."),
-    (500, "InternalError", "Stored data is unreadable, or the broker has a bug."),
-    (503, "Unavailable", "Retry later. After `timeout` or `outcome_unknown`, the change may be durable."),
-    (507, "StorageFull", "The disk is full."),
+    (
+        500,
+        "InternalError",
+        "Stored data is unreadable, or the broker has a bug.\n\n\
+         The code is `internal`. For an unreadable message, the `reason` is `corrupt_message`.",
+    ),
+    (
+        503,
+        "Unavailable",
+        "Retry later. After `timeout` or `outcome_unknown`, the change may be durable.\n\n\
+         - `retry`: the daemon is starting or stopping.\n\n\
+         - `no_leader`: no leader was available for five seconds. The request was not executed.\n\n\
+         - `timeout`, `outcome_unknown`: resending is safe with transaction ids.\n\n\
+         - `encryption_key_missing`, `decryption_failed`: see docs/ENCRYPTION.md.\n\n\
+         - `remote_unavailable`: the messages are offloaded, and the archive cannot be read. Nothing \
+         was skipped.\n\n\
+         - `shard_inactive`, `shard_unconfirmed`: see `GET /api/v1/shards`.",
+    ),
+    (
+        507,
+        "StorageFull",
+        "The disk is full.\n\n\
+         The code is `storage_full`. Pops, acks and deletions still work.",
+    ),
 ];
 
 /// The further errors of a route that reads a body.
@@ -84,14 +180,13 @@ impl Schemas {
 
     pub(super) fn operation(&mut self, route: &Route) -> Map<String, Value> {
         let is_public = route.level == Level::Public;
+        let (summary, details) = (route.signature.summary, route.signature.details);
+        let description = format!("{summary}. Access level: {}.\n\n{details}", route.level.name());
         let fields = [
             ("operationId", route.signature.id.into()),
             ("tags", json!([route.signature.tag])),
             ("summary", route.signature.summary.into()),
-            (
-                "description",
-                format!("{}. Access level: {}.", route.signature.summary, route.level.name()).into(),
-            ),
+            ("description", description.trim_end().into()),
             ("parameters", parameters::of(route, &mut self.requests).into()),
             ("responses", self.responses(route).into()),
             (

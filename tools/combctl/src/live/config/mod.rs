@@ -22,15 +22,24 @@ use crate::output::warn;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Print the policies, queues, contracts, group limits and schedules as TOML, or as JSON with --json.
+    ///
+    /// If shards differ, it warns, and exits with 1 if it had to choose a value.
     #[command(after_help = "Example:\n  combctl config export > queues.toml")]
     Export,
     /// Validate a file, and show what applying it would change.
+    ///
+    /// It needs a read-only token, a read-write one if a schedule differs, and an admin one if a policy does.
     #[command(after_help = "Exit status: 0 no differences, 1 differences, 2 or higher an error.")]
     Diff(Source),
     /// Make the daemon's configuration match a file.
     ///
     /// The whole file is validated first. Options that a listed queue leaves out are reset. Changes to retention,
     /// to encryption and to existing contracts and schedules need confirmation, as do removals.
+    ///
+    /// `namespace` and `task` follow the dotted name in a new queue, or if they do already. A queue's table holds its
+    /// own values, not forced ones. Pauses are kept. `payloadJson` gives a schedule's payload as JSON text, for nulls
+    /// and exact numbers. Each queue goes straight to its final options, even after a kill: if a policy changes, all
+    /// policies and existing queues change in one request, after new contracts are set. Contracts end last.
     Apply {
         #[command(flatten)]
         source: Source,

@@ -25,6 +25,9 @@ pub(crate) enum Command {
         urls: Vec<String>,
     },
     /// Add empty daemons or clusters as shards, with the policies of the others. Only later rules use them.
+    ///
+    /// It rejects a daemon whose authentication, TLS or encryption is weaker than the deployment's. The shard first
+    /// gets the policies of the others, and the options, groups, contracts, limits and pauses of its spread queues.
     #[command(after_help = "Example:\n  combctl shards add https://b1:6632,https://b2:6632,https://b3:6632")]
     Add {
         /// The URLs at which clients reach the nodes. Those of one cluster become one shard.
@@ -32,6 +35,8 @@ pub(crate) enum Command {
         urls: Vec<String>,
     },
     /// Remove a shard that no rule names. It need not be running.
+    ///
+    /// A later `add` takes its number.
     Remove {
         /// The number of the shard.
         shard: u8,
@@ -39,6 +44,9 @@ pub(crate) enum Command {
         confirm: Confirm,
     },
     /// Pin a prefix of queue names, key namespaces and lock names to a shard, or spread it. A rule never changes.
+    ///
+    /// It is rejected while shard 0 holds anything under the prefix, including timers and the evidence of a deleted
+    /// queue. `--auto-partitions` gives the queues 16 automatic partitions on each shard by default.
     #[command(after_help = "\
 Examples:
   combctl shards rule orders --spread
@@ -46,13 +54,20 @@ Examples:
   combctl shards rule billing. --pin 2")]
     Rule(NewRule),
     /// Show the shards and the rules.
+    ///
+    /// It exits with 1 if a URL is unreachable or leads to another daemon, or if a shard is inactive, unconfirmed or
+    /// lacks the newest map.
     #[command(
         after_help = "Exit status: 0 every shard has the newest map, 1 one does not or is unreachable."
     )]
     Status,
     /// Send the newest map to the shards that missed a change.
+    ///
+    /// It also sends the certificates of `--ca-cert`, which the shards trust besides the system's.
     Sync,
     /// Change the URLs of a shard, after it has moved to other machines.
+    ///
+    /// It fails while the old daemon still responds, or if the directory is an outdated copy.
     #[command(
         after_help = "Example:\n  combctl shards urls 1 https://c1:6632,https://c2:6632,https://c3:6632"
     )]
@@ -64,6 +79,10 @@ Examples:
         urls: Vec<String>,
     },
     /// Let restored, salvaged or outdated shards take writes again, or declare an unconfirmed shard current.
+    ///
+    /// It rejects a daemon whose authentication, TLS or encryption is weaker than the deployment's. The shard first
+    /// gets the policies of the others, and the options, groups, contracts, limits and pauses of its spread queues.
+    /// It names and keeps the policies, pauses and limits that only the copy has.
     #[command(after_help = "\
 Examples:
   combctl shards rejoin https://b1:6632
