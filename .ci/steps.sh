@@ -161,8 +161,12 @@ step_examples() {
     "$target/debug/examples/embedded"
 }
 
-step manual main build "the commands in the tutorial and the guides"
-step_manual() { tools/manual/run.py --bin "$target/debug"; }
+step manual main build "the generated reference, the links of the site, and the commands in the guides"
+step_manual() {
+    tools/manual/reference.py --bin "$target/debug" --check
+    tools/manual/site.sh
+    tools/manual/run.py --bin "$target/debug"
+}
 
 step compat main build "compatibility with the releases"
 step_compat() { tools/compat/run.sh; }

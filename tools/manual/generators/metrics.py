@@ -81,7 +81,7 @@ def page() -> Page:
     )
     for title, names in SECTIONS.items():
         paths = [(ROOT / SOURCE / name).resolve() for name in names]
-        code = "".join(sources.pop(path, None) or path.read_text() for path in paths)
+        code = "".join(sources.pop(path, "") or path.read_text() for path in paths)
         page.add(f"## {title}")
         page.table(["family", "type", "labels", "meaning"], sorted(rows(page, code)))
     for path, code in sources.items():
