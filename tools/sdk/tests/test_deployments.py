@@ -111,6 +111,14 @@ async def test_each_warning_of_the_daemon_is_logged_once(shop: Shop, proxy: Prox
     assert lines == ["first, with a comma", "second"]
 
 
+@pytest.mark.parametrize("language", ["python"])
+async def test_an_unknown_ack_status_is_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    await shop.push("a")
+    (message,) = await shop.client.pop(QUEUE)
+    await shop.client.ack(message, "complete")
+    assert "unknown ack status 'complete'" in caplog.text
+
+
 async def test_the_warnings_of_a_client_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
     async def warning(request: web.BaseRequest) -> web.Response:
         return web.json_response({}, headers=[("Comb-Warning", f"{request.path} {number}") for number in range(50)])

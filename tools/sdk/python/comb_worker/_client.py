@@ -24,6 +24,9 @@ from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, l
 
 File = str | os.PathLike[str]
 
+# With the other names that the daemon has for "completed".
+ACK_STATUSES = ("completed", "failed", "retry", "dlq", "success", "acked", "ok", None)
+
 
 def _tls_context(ca_file: File | None, cert_file: File | None, key_file: File | None) -> ssl.SSLContext | None:
     if key_file and not cert_file:
@@ -197,6 +200,10 @@ class Client:
 
     async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
         """Acknowledges a message from `pop`. Check the result's `success`."""
+        if status not in ACK_STATUSES:
+            self._transport.warn_once(
+                f"the unknown ack status {status!r} counts as 'failed'; use 'completed' for success"
+            )
         body = {"consumerGroup": message.group, **ack_item(message, status, error)}
         (result,) = await self._post(Route(shard_of_partition(message.partition_id)), "/api/v1/ack", body)
         return AckResult(result["success"], result["error"])

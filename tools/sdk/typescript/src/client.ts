@@ -19,6 +19,9 @@ import { search } from "./spread.js";
 import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
+// With the other names that the daemon has for "completed".
+const ACK_STATUSES = ["completed", "failed", "retry", "dlq", "success", "acked", "ok", null];
+
 export interface ClientOptions {
   /** One daemon, or the nodes of a cluster. Default: COMB_URL, or the local daemon. */
   url?: string | readonly string[];
@@ -209,6 +212,8 @@ export class Client {
     status: AckStatus = "completed",
     { error, ...options }: Abortable & { error?: string } = {},
   ): Promise<AckResult> {
+    if (!ACK_STATUSES.includes(status))
+      this.transport.warnOnce(`the unknown ack status ${show(status)} counts as 'failed'; use 'completed' for success`);
     const body = { consumerGroup: message.group, ...ackItem(message, status, error) };
     checkOptions(options, { signal: is.signal });
     const limits = { ...options, retryFor: this.#retryFor, route: () => shardOfId(message.partitionId) };

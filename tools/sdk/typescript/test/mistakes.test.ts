@@ -20,9 +20,16 @@ test("a row count is no compensation, and ignored options are logged", async (t)
     handler: ({ deliveryAttempt }) => deliveryAttempt > 1 || Promise.reject(new Retry("busy", 5 as never)),
   });
   await worker.client.push("mail", 1, 5000 as never);
+  await worker.client.ack((await worker.client.pop("orders"))[0]!, "complete" as never);
   await comb.runUntilIdle(worker);
   assert.equal((await operation())?.verdict, "failed");
-  for (const text of [/row count/, /"retryAfter" is ignored/, /ignored; use new Retry/, /ignored; use push/])
+  for (const text of [
+    /row count/,
+    /"retryAfter" is ignored/,
+    /ignored; use new Retry/,
+    /ignored; use push/,
+    /ack status/,
+  ])
     assert.match(log(), text);
 });
 
