@@ -135,7 +135,7 @@ def usage_failures(binaries: Path) -> Iterator[str]:
     commands = {}
     for page in [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]:
         scripts = "".join(body for name, body in blocks(page).items() if name.endswith(".sh")).replace("\\\n", "")
-        inline = re.findall(r"`combctl ([^`\[<]+)", page.read_text())
+        inline = re.findall(r"`combctl (?!COMMAND)([^`\[<]+)", page.read_text())
         for arguments in inline + re.findall(r"(?:^|[(|] ?)combctl ([^\n|>&)]+)", scripts, re.MULTILINE):
             commands[tuple(shlex.split(arguments, comments=True))] = page.name
     for words, name in commands.items():
