@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { loaded } from "./browser.js";
 import { startDaemon } from "./daemon.js";
-import { click, confirm, daemon, dialog, field, follow, page, pop, row, see, signIn, visit } from "./user.js";
+import { click, confirm, daemon, dialog, field, follow, navigate, page, pop, row, see, signIn, visit } from "./user.js";
 
 const push = (queue = "", transactionId = "", partition = "p") =>
   daemon.call("push", { items: [{ queue, partition, transactionId, payload: 1 }] });
@@ -152,7 +152,7 @@ test("a list offers a next page only if that has rows", async () => {
   const search = "/find?by=payload&queue=mixed&pointer=/kind&value=match";
   const rows = () => page.locator("tbody tr, article").count();
   for (const path of ["/messages?queue=exact", "/operations?view=open&queue=exact", search]) {
-    await visit(path);
+    await navigate(path);
     assert.deepEqual([await rows(), await pager()], [50, []], path);
   }
 
@@ -160,7 +160,7 @@ test("a list offers a next page only if that has rows", async () => {
   await pop("exact", "billing", "batch=1&reserve=true");
   await pushMany("mixed", 1);
   for (const path of ["/messages?queue=exact", "/operations?view=open&queue=exact", search]) {
-    await visit(path);
+    await navigate(path);
     await follow("Next");
     await loaded(page);
     assert.equal(await rows(), 1, path);

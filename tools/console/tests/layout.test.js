@@ -4,10 +4,10 @@ import { test } from "node:test";
 import { loaded } from "./browser.js";
 import { acquire, batch, createStream, put, schedule } from "./records.js";
 import { assertFits, PHONE } from "./screens.js";
-import { click, daemon, follow, page, row, see, signIn } from "./user.js";
+import { click, daemon, follow, navigate, page, row, see, signIn } from "./user.js";
 
-/** It has no hyphen or space, at which a browser would break the line anyway. */
-const long = (kind = "", length = 120) => `${kind}_`.padEnd(length, "settlement_reconciliation_europe_");
+/** One word, so a browser finds no natural place to break the line. */
+const long = (kind = "", length = 120) => kind.padEnd(length, "settlementreconciliationeurope");
 const [queue, group, partition, id] = [long("queue"), long("group"), long("partition"), long("id")];
 const [namespace, error] = [long("namespace", 64), long("error", 400)];
 
@@ -70,15 +70,11 @@ const VIEWS = {
   cluster: ["/cluster"],
   runbooks: ["/runbooks"],
   runbook: ["/runbooks/full-disk"],
+  "problem codes": ["/runbooks/problems"],
 };
 
-/** Navigates within the application, which costs far less than loading it again. */
 async function open(path = "", links = /** @type {string[]} */ ([])) {
-  await page.evaluate((path) => {
-    history.pushState(null, "", path);
-    dispatchEvent(new Event("popstate"));
-  }, path);
-  await loaded(page);
+  await navigate(path);
   for (const link of links) {
     await page.locator(`td:first-child a[title="${link}"]`).first().dispatchEvent("click");
     await loaded(page);

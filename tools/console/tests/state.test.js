@@ -135,10 +135,13 @@ test("a schedule shows its exact payload, description and warnings, and is delet
     description: "at <b>02:30</b>",
     warnings: ["it is <i>odd</i>"],
   };
-  await page.route(`**/${path}`, (route) => route.fulfill({ json: described }), { times: 1 });
+  await page.route(`**/${path}`, (route) => route.fulfill({ json: described }));
+  await page.route("**/api/v1/schedules?*", (route) => route.fulfill({ json: { schedules: [described] } }));
   await page.reload();
   await dialog().getByText("at <b>02:30</b>").waitFor();
   await dialog().getByText("It is <i>odd</i>.").waitFor();
+  await page.locator("tr", { hasText: /at <b>02:30<\/b>.*1 warning/ }).waitFor();
+  await page.unrouteAll();
 
   await click("Delete schedule");
   await confirm("Delete", "Deleted schedule nightly.");

@@ -34,6 +34,15 @@ export const row = (name = "") => page.getByRole("row").filter({ has: page.getBy
 export const problem = (text = "") => page.locator(".issues li").filter({ hasText: text });
 export const visit = (path = "") => page.goto(daemon.url + path).then(() => loaded(page));
 
+/** Like `visit` without loading the application again, which costs far less. */
+export async function navigate(path = "") {
+  await page.evaluate((path) => {
+    history.pushState(null, "", path);
+    dispatchEvent(new Event("popstate"));
+  }, path);
+  await loaded(page);
+}
+
 export async function confirm(name = "", result = "") {
   await dialog().locator("footer").getByRole("button", { name }).click();
   await see(result);

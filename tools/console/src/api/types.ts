@@ -293,7 +293,7 @@ export interface Schedule {
   timezone: string | null;
   everySeconds: number | null;
   /** When it runs, in words. An older leader omits this and `warnings`. */
-  description?: string;
+  description?: string | null;
   warnings?: string[];
   headers: Record<string, string> | null;
   partition: string | null;

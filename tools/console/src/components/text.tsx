@@ -34,8 +34,12 @@ const TONES: Record<string, Tone> = {
 
 export const toneOf = (state: string) => TONES[state] ?? "plain";
 
+/** Lets a name wrap after its dots, underscores and slashes rather than within a word. */
+const breakable = (text: string) =>
+  text.split(/(?<=\p{L}[._/])(?=\p{L})/u).flatMap((part, index) => (index ? [<wbr />, part] : part));
+
 /** Text that a client chose. */
-export const Text = ({ value }: { value?: string | null }) => <bdi>{value ? visible(value) : DASH}</bdi>;
+export const Text = ({ value }: { value?: string | null }) => <bdi>{value ? breakable(visible(value)) : DASH}</bdi>;
 /** Text of any length in a list, cut after a few lines. */
 export const Excerpt = ({ value }: { value?: string | null }) => (
   <span class="clamp" title={visible(value ?? "")}>

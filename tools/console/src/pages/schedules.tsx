@@ -79,25 +79,34 @@ const Status = ({ schedule: { paused, lastError, skipped } }: { schedule: Schedu
   </>
 );
 
-const when = ({ cron, timezone, everySeconds, description }: Schedule) => (
+const Rule = ({ of: { cron, timezone, everySeconds } }: { of: Schedule }) => (
   <div>
     <Code value={cron ?? `every ${inputText(everySeconds, "seconds")}`} />
-    {timezone && !description?.includes(timezone) && <div class="muted">{timezone}</div>}
-    {description && <Excerpt value={description} />}
+    <div class="muted">{timezone}</div>
   </div>
 );
 
+const detailsLink = ({ queue, name }: Schedule) => here({ schedule: `${queue}/${name}` });
+
 const COLUMNS: Column<Schedule>[] = [
-  { title: "Schedule", cell: (row) => <Link href={here({ schedule: `${row.queue}/${row.name}` })} text={row.name} /> },
+  { title: "Schedule", cell: (row) => <Link href={detailsLink(row)} text={row.name} /> },
   { title: "Queue", cell: (row) => <QueueLink name={row.queue} /> },
-  { title: "When", cell: when },
+  {
+    title: "When",
+    cell: (row) => (
+      <>
+        <Rule of={row} />
+        {row.description && <Excerpt value={row.description} />}
+      </>
+    ),
+  },
   {
     title: "Status",
     cell: (row) => (
       <>
         <Status schedule={row} />{" "}
         {!!row.warnings?.length && (
-          <a href={here({ schedule: `${row.queue}/${row.name}` })}>
+          <a href={detailsLink(row)}>
             <Badge tone="warn">{plural(row.warnings.length, "warning")}</Badge>
           </a>
         )}
@@ -142,7 +151,8 @@ function Details({ schedule, source }: { schedule: Schedule; source: string | nu
               Name: <Code value={schedule.name} />,
               Queue: <QueueLink name={queue} />,
               Partition: schedule.partition && <Text value={schedule.partition} />,
-              When: when(schedule),
+              When: <Rule of={schedule} />,
+              "In words": schedule.description && <Text value={schedule.description} />,
               Status: <Status schedule={schedule} />,
               "Next runs":
                 nextRuns.length > 0 &&
