@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Builds the Debian package into target/debian and prints its path. Needs dpkg-dev, binutils and xz-utils.
+# Builds the Debian package into target/debian and prints its path. Needs dpkg-dev, binutils, python3 and xz-utils.
 # Usage: build-deb.sh [--bin DIRECTORY] [CARGO-DEB FLAG...]
 # --bin packages the combd, combctl and combload in that directory instead of building them.
 . "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 
 # Without dpkg-shlibdeps, cargo-deb would omit the dependency on the C library.
-for program in dpkg-shlibdeps strip xz; do
-    command -v $program >/dev/null || { echo "$program is missing; install dpkg-dev, binutils and xz-utils" >&2; exit 1; }
+for program in dpkg-shlibdeps python3 strip xz; do
+    command -v $program >/dev/null || { echo "$program is missing; install dpkg-dev, binutils, python3 and xz-utils" >&2; exit 1; }
 done
 if [ "${1:-}" = --bin ]; then
     binaries="$(realpath -e "${2:?--bin needs a directory}")"
@@ -28,6 +28,16 @@ gzip -9n "$assets"/man/*
 for shell in bash zsh fish; do
     "$assets/combctl" completions $shell >"$assets/combctl.$shell"
 done
+
+tools/manual/stage.py "$assets/manual"
+gzip -9n <CHANGELOG.md >"$assets/changelog.gz"
+gzip -9n >"$assets/changelog.Debian.gz" <<EOF
+comb ($("$assets/combd" --version | cut -d ' ' -f 2)-1) unstable; urgency=medium
+
+  * New upstream release; see CHANGELOG.md.
+
+ -- $(sed -n 's/^maintainer = "\(.*\)"$/\1/p' Cargo.toml)  $(date -uR -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}")
+EOF
 
 # The licences of the statically linked crates require their notices in a binary distribution.
 shopt -s nullglob nocaseglob

@@ -1,6 +1,7 @@
 """The files and maintainer scripts of the package."""
 
 import gzip
+import re
 import shutil
 from pathlib import Path
 
@@ -27,6 +28,13 @@ def test_manuals_completions_and_licences_are_included(root: Path) -> None:
     }.items():
         content = (root / "usr/share" / name).read_bytes()
         assert text in (gzip.decompress(content) if name.endswith(".gz") else content), name
+
+
+def test_the_links_of_the_manual_lead_to_packaged_files(root: Path) -> None:
+    pages = list((root / "usr/share/doc/comb").rglob("*.md"))
+    links = [(page, target) for page in pages for target in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text())]
+    assert len(links) > 500
+    assert [f"{page.name}: {target}" for page, target in links if not (page.parent / target).is_file()] == []
 
 
 def test_the_benchmark_needs_only_the_package(root: Path) -> None:
