@@ -1,4 +1,9 @@
-"""The `comb-worker` command."""
+"""The `comb-worker` command.
+
+In `comb-worker run MODULE:NAME`, NAME is a worker, a relay or a function that returns one, and defaults to `worker`.
+Modules are also imported from the current directory. If one target ends, the others stop. Django's broken and expired
+connections are closed around each call of a handler.
+"""
 
 import argparse
 import asyncio

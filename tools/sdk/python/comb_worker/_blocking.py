@@ -138,7 +138,10 @@ class BlockingClaim:
 
 
 class BlockingClient:
-    """`Client` without `await`. One instance serves all threads, and stays usable on both sides of a fork."""
+    """`Client` without `await`. One instance serves all threads, and stays usable on both sides of a fork.
+
+    Closing it is optional. A call that involves several shards uses a thread for each.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,15 @@
-"""Stops an effect whose outcomes keep being unknown, so that a bad deployment puts few operations in doubt."""
+"""Stops an effect whose outcomes keep being unknown, so that a bad deployment puts few operations in doubt.
+
+An operation that fails repeatedly counts once, and lookups continue during the pause. Probes start after a second, at
+intervals that double up to 12 seconds, or up to a minute for operations that have already failed here. They alternate
+between the newest ready partition and other places. A failed probe uses the operation's failure budget like any unknown
+outcome.
+
+After three failed probes, the worker tries the next messages of one partition: up to 64 times `pause_after`, or 6 times
+without a lookup. It then tries four places a second all over the backlog: up to 6 times `pause_after`, or twice without
+a lookup. After a success, pops stay at that place for 30 seconds. The number of unknown outcomes that pauses the worker
+also doubles, up to 8 times `pause_after`, until no new operation has failed for a minute.
+"""
 
 import asyncio
 import contextlib

@@ -71,7 +71,10 @@ class Call:
         self._progress()
 
     def record(self, result_id: ResultId) -> None:
-        """Records a result in the background, even if the handler has been cancelled."""
+        """Records a result in the background, even if the handler has been cancelled.
+
+        Call it from a thread or task that can outlive the timeout. It confirms the effect, or reveals a double effect.
+        """
         if self._record:
             self._record(result_id)
         else:

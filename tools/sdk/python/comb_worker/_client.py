@@ -61,6 +61,25 @@ class Client:
     `url` (default: COMB_URL, or the local daemon) is one address, or those of a cluster. `token` (default:
     COMB_TOKEN) is a string, or a function that is called for each request. `ca_file` (default: COMB_CA_CERT) replaces
     the system's certificate authorities. A request that fails temporarily is resent for `retry_for` seconds.
+
+    A 401 is retried if the token comes from a function or a file, or if only some shards send it. A token function is
+    called for each push in the caller's context, and only calls with the same token share a request, so cache the
+    token.
+
+    A response that is not Comb's, such as a proxy's 404, a redirect or a maintenance page, is an error until the client
+    has reached the daemon, and an outage after that. A proxy's 413, 414 or 431 is always an error.
+
+    With several URLs, the client reads `/health` from each every two seconds while it is in use. It sends to the
+    leader, or to a follower if the leader is not listed, and tries the next node after a refused connection or a 5xx.
+    If a leader hangs and another node takes over, the client abandons its requests, including long polls, and resends
+    them. The attribute `url` is the node in use.
+
+    With shards, the client checks its first map with other shards, and follows new rules and moved shards. It rejects
+    the map of another deployment or of a restored copy, and an `http` URL if its own are `https`. A shard counts as
+    down while it is inactive, or rejects a token that the others accept. A call that can do without a shard waits 2
+    seconds for it, or half a second if it has failed before. Such calls are `cancel`, `pop`, requests for an operation,
+    creating a queue and starting a worker. If no shard has the message or operation and one is down, the error is
+    `Unavailable`.
     """
 
     _transport_type: ClassVar[type[Transport]] = AsyncTransport
@@ -139,6 +158,18 @@ class Client:
 
         Concurrent calls share requests. Those for one partition are stored in the order in which they started.
         With `delay` in seconds, or `at`, the message joins its queue at that time, unless `cancel` removes it.
+
+        A generated transaction id is a UUIDv7. For a spread queue it starts with the routing key, such as
+        `{customer-9}`. After a lost response the result is a duplicate, or a second message if the queue has
+        `dedupWindowSeconds: 0`. A cancelled call that was already sent may be stored, but is not resent. If nothing
+        responds, `Unavailable` is raised at the latest 33 seconds per URL after `retry_for`.
+
+        A call that meets a full backlog or quota is resent for `retry_for` seconds, and delays only later calls for its
+        partitions. One that exceeds the whole limit fails at once. The order of calls holds within one event loop.
+
+        `at` needs a time zone and follows the daemon's clock; a past time is due at once. The result of a delayed push
+        has `deliver_at`, the requested partition and the offset -1. At the daemon's `timers.memory_bytes`, a delayed
+        push raises `Rejected` with the code `timers_quota_exceeded`.
         """
         name = generated_id() if transaction_id is None else transaction_id
         push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {}, delay=delay, at=at)
@@ -148,6 +179,9 @@ class Client:
         """Stores messages with one request. Those for the same partition are stored atomically and in order.
 
         Each shard and the delayed messages have requests of their own, so see the `results` of an error.
+
+        Immediate messages are stored first, and then delayed ones in requests of up to 256. After an error, repeat the
+        call with the same transaction ids.
         """
         if not (pushes := list(map(with_doubt, messages))):
             return []
@@ -165,6 +199,9 @@ class Client:
         """Cancels a delayed message, in any partition by default. Returns False if none with this id was pending.
 
         Raises `Unavailable` if it is not pending after a request without a response, which may have cancelled it.
+
+        The call is rejected if several partitions or shards have the id. A copy on a shard that is down is not noticed.
+        A `write-only` token cannot read the shards first, so it cancels on each shard that has the id in one partition.
         """
         return await withdraw(self._transport, self._retry_for, queue, transaction_id, partition)
 
@@ -193,7 +230,11 @@ class Client:
     async def pop(
         self, queue: str, *, group: str = "", batch: int = 1, wait: float = 0, lease: int = 0, reserve: bool = False
     ) -> list[Message]:
-        """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease."""
+        """Leases messages, waiting up to `wait` seconds. Unlike a worker, it does not renew the lease.
+
+        With shards, it returns the messages of one shard. If a skipped shard delivers messages later, the client
+        returns them to the queue.
+        """
         response = await self._pops.pop(queue, group, batch, wait, lease, reserve)
         # Callers build their own acks from `transaction_id`.
         return [replace(each, transaction_id=each.ack_id) for each in Message.parse_all(response, queue)]
@@ -213,7 +254,12 @@ class Client:
         return (await self._find("POST", f"{segment(key)}/{segment(step)}", fields))[1]
 
     async def claim(self, key: str, seconds: int = 60) -> Claim:
-        """Takes over the handed-off operation with this provider key for `seconds`."""
+        """Takes over the handed-off operation with this provider key for `seconds`.
+
+        It is rejected with `reserved` until the handoff is recorded, and while another claim lasts. If the claim's
+        `operation` has `lookupFirst`, ask the provider before `attempt`, and confirm what you find. Finding nothing
+        counts only once `secondsSinceRestore` has reached the effect's `timeout + grace`.
+        """
         route, operation = await self._find("POST", f"{segment(key)}/claim", {"seconds": seconds})
         if "lookupFirst" in operation and not self._has_warned_of_restore:
             self._has_warned_of_restore = True

@@ -1,4 +1,9 @@
-"""Creates the contract of an effect, or checks the existing one."""
+"""Creates the contract of an effect, or checks the existing one.
+
+If a restored daemon lacks the contract, the worker repeats its start-up, and the group begins at the oldest message
+whatever `start` says. A deleted contract stops the worker. So does a lost change of `operationKey` or `operationScope`,
+if the worker has a lookup and started after that change.
+"""
 
 import json
 import math

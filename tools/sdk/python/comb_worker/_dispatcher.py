@@ -5,6 +5,15 @@ See docs/adr/0097-effects-share-requests.md for what differs for effects.
 The shards of a spread queue share the handlers. A pop reserves the capacity that it may fill, and the shard that holds
 the fewest batches pops first. Only a shard whose pop was empty gets a long poll. That reserves nothing, so it may
 deliver more than can start, and the excess is returned.
+
+An effect takes only the partitions that can start at once. Its steps share requests and wait at most 50 ms for that,
+unless the group has a rate limit. After a shared request has failed, each partition resends its part. Partitions with
+the same operation run one after another. A pop takes only one partition while the worker probes, under
+`lease.requireProgress`, and under `attempt: "optional"` unless the effect is `repeatable`.
+
+After an unknown outcome or a rejected ack, the worker releases that partition, which the audit log shows if others of
+its pop are still running. The partition may stay leased until those finish if the effect is `repeatable`, the message
+is parked, or the partition is named `.` or `..`.
 """
 
 import asyncio

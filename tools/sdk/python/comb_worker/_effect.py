@@ -53,6 +53,15 @@ class Effect(Generic[T]):
         It receives the key and returns the result id, returns None if the effect did not happen, or raises if it
         cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
         With a second parameter, it also receives the message.
+
+        One worker at a time repeats the lookup, at intervals from a second to a minute. The number 0 is not a usable
+        id. For a relay's attempt or a later recheck the message can be gone, and a lookup with two parameters then
+        counts as failed. While 32 lookup threads are overdue, no other starts.
+
+        None allows no attempt if the operation has no recorded attempt, has a contradicting result, was acknowledged
+        without evidence, is held after a restore, or is older than `providerDedupSeconds`. After a restore, None counts
+        once `timeout + grace` has passed since the restore. That wait counts neither as a failure nor towards
+        `pause_after`.
         """
         require_function(function, *(("key", "message") if takes_message(function) else ("key",)))
         if self._lookup:
@@ -65,6 +74,15 @@ class Effect(Generic[T]):
 
         It receives the message and the result id, whether the handler, a lookup or an operator confirmed the effect.
         It is retried until it succeeds, so it must be idempotent. The effect is never repeated for it.
+
+        The worker creates its contract with `localCommit: "required"`, under which a worker without this step does not
+        start. Under another contract, the step covers only the operations that this worker attempts or looks up.
+
+        Once the step has killed its worker three times, it is skipped for 15 deliveries after each crash, and the
+        message moves to the review queue. A newly started worker tries it at once, unless it has crashed six times.
+
+        If the step may already have run before a restore, what it pushes through this library gets the header
+        `comb-in-doubt: step`. Tasks and threads outside its context do not add that header.
         """
         require_function(function, "message", "result_id")
         if self._confirmed:
@@ -78,6 +96,14 @@ class Effect(Generic[T]):
         It receives the message and the reason, whether the handler, a budget or an operator ended the operation, but
         never if the effect may have happened. It is retried until it succeeds, so it must be idempotent. If it returns
         a string or a UUID, that is recorded as the id of a compensation. A number, such as a row count, is not.
+
+        The reason is the text of the `NoEffect` or the operator's reason, or it begins with `attempts_exhausted` or
+        `postponement_expired`. The step does not run for a key that is reused with other data, a payload that `decode`
+        rejects, or a `repeatable` effect of which a run ended without `NoEffect`. It cannot be combined with `handoff`.
+
+        The worker creates its contract with `failureStep: "required"`. A worker without this step does not start under
+        that contract, and one that is already running returns these messages. Under another contract, the step covers
+        only this worker's operations, and a restore does not hold the cancelled work that a repeated step pushes.
         """
         require_function(function, "message", "reason")
         if self._failed:

@@ -2,6 +2,15 @@
 
 A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
 so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
+
+A batch is a suspect if its lease has expired twice, or once with one delivery left. Within two deliveries of
+`maxDeliveries`, it starts only when the worker is empty, and other messages wait until it is acknowledged. If the
+worker is not empty after 10 seconds, it resumes, and waits twice as long the next time.
+
+Otherwise, an effect's suspect waits up to a second for running consumers and 10 seconds for running effects, and then
+runs alone to its end. A consumer's suspect waits and runs alone for a second. In a worker with effects, that time is 10
+seconds per delivery, up to five minutes. A consumer acknowledges each message of a suspect before it starts the next.
+Afterwards, other messages get as much time as they have lost.
 """
 
 import asyncio

@@ -93,7 +93,10 @@ class AckResult:
 
 @dataclass(frozen=True)
 class Message:
-    """A delivered message. `operation` is set if the consumer group has a contract."""
+    """A delivered message. `operation` is set if the consumer group has a contract.
+
+    Prefer `ack_id` in acks that you send yourself, because it also works after a restart of the daemon.
+    """
 
     data: Any = field(repr=False)
     id: str

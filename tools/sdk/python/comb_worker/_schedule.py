@@ -5,6 +5,10 @@ A call is sent after the earlier calls for its partitions have ended, or in the 
 The calls of a failed request continue in channels of their own. Only MAX_TURNS of those send to a shard at a time,
 which bounds the connections. The others wait in one line per queue, and the lines take turns, so a full queue cannot
 starve another.
+
+Calls that arrive during a request share the next one, up to 1,000 messages or 512 KiB, or 256 delayed messages. Each
+keeps its own trace context. A shared request that fails is halved until each error belongs to one call. After one to
+two seconds, calls for other partitions stop waiting for a slow request.
 """
 
 import bisect

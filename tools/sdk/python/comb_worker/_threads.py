@@ -1,4 +1,10 @@
-"""Runs plain functions on threads, and reports a blocked event loop."""
+"""Runs plain functions on threads, and reports a blocked event loop.
+
+An overdue handler counts towards `concurrency`, and its stack is logged every minute. The worker keeps extending the
+window of its attempt, and raises `WindowLost` if only half of `grace` is left. Without a token that may reconcile, the
+attempt stays open instead, which protects the call only while the lease lasts. `retryWithinProviderWindow` does not
+wait for the thread.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,10 @@
-"""OpenTelemetry spans, and W3C trace context in message headers. Without OpenTelemetry, nothing is recorded."""
+"""OpenTelemetry spans, and W3C trace context in message headers. Without OpenTelemetry, nothing is recorded.
+
+The spans are `send`, `create` (an outbox row), `process`, `confirm` and `conclude` (the failed step), each followed by
+the queue's name. They have the standard `messaging.*` attributes, and `messaging.comb.transaction_id`, `.attempt` and
+`.operation_id`. Pops, acks and lookups have no span. A message keeps a `traceparent` that it already has, and is sent
+without the added headers if the daemon rejects them.
+"""
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

@@ -72,6 +72,15 @@ class Worker:
         Returning completes the message. An exception fails it; see also `Retry` and `DeadLetter`.
         A new group handles the existing messages unless `start` is "new". Without `start`, the worker logs a warning
         if another group has finished some of them.
+
+        The lease is renewed at a third of its length. The consumer takes more than `concurrency` partitions only while
+        they need under 25 ms on average, and these count towards the group's limits. If no handler is free for a
+        second, the partitions that have not started return to the queue. That uses no retry, but raises their
+        `delivery_attempt`. An ack waits at most 50 ms to share a request.
+
+        With shards, `concurrency` covers all of them and a new group has one starting point, while contracts, lookups
+        and an effect's `pause_after` apply to each shard. On a shard that was replaced, the worker repeats its
+        start-up: the queue, the group's starting point, the contract and the schedule.
         """
         options = Options(queue, group, concurrency, batch, lease, backoff, start)
 
@@ -105,6 +114,13 @@ class Worker:
         """Like `consume`, and at its start the worker declares a schedule that pushes a message at each occurrence.
 
         The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
+
+        `headers` and `partition` describe the message, and the options of `consume` apply. The worker logs the next
+        times, warns if the queue has other schedules, and does not start if the daemon rejects the schedule. A paused
+        schedule stays paused, and changing `name` leaves the old schedule in place.
+
+        The worker checks the schedule every 5 seconds. If it was deleted with its queue and was not paused, the worker
+        declares it again. After any other deletion it only logs a warning.
 
         Args:
             cron: An expression such as "0 2 * * *".
@@ -152,6 +168,23 @@ class Worker:
 
         Raise `NoEffect` if the provider certainly did nothing. After any other exception the outcome is unknown, and
         the handler is not called again until `Effect.lookup` or an operator finds that the effect did not happen.
+
+        A result that is None, blank, too long, a JSON document or a placeholder such as "null" is an unknown outcome. A
+        lookup can confirm it, but only an operator can allow another attempt. The text of an exception other than
+        `NoEffect` goes to the logger `comb_worker`, and not to the ledger. The handler does not start if recording the
+        attempt took more than half of `timeout`. A replayed dead letter is dead-lettered again unless its operation was
+        reopened. If a `repeatable` effect uses up its failures, the verdict is `indeterminate` unless each was a
+        `NoEffect`.
+
+        A contract that the worker creates requires a result id, parks unknown outcomes, ends an operation after 10
+        failures, and has an `attemptMaxSeconds` of `timeout + grace + 1`. `update_contract` never lowers that value,
+        and keeps the fields that the options do not concern. Like a lookup, it needs a token that may reconcile, with
+        `--owner` if the contract has an owner.
+
+        If an existing contract's `attemptMaxSeconds` is less than `timeout + grace`, the worker records its own longer
+        window with each attempt. It does not start if `contract` sets the shorter value. If `grace` is unset and the
+        contract leaves less than 30 seconds after `timeout`, the worker uses the remainder and warns; if nothing
+        remains, it uses 30 seconds.
 
         Args:
             timeout: Seconds until a call or a lookup is cancelled. A thread runs on, and delays the next attempt.
@@ -212,7 +245,15 @@ class Worker:
         asyncio.run(self.run(signals=signals))
 
     async def run(self, *, signals: bool = True) -> None:
-        """Runs until `stop`, SIGINT or SIGTERM. Waits out daemon outages, and raises errors that a retry cannot fix."""
+        """Runs until `stop`, SIGINT or SIGTERM. Waits out daemon outages, and raises errors that a retry cannot fix.
+
+        A second signal is ignored for two seconds, because launchers such as `uv run` forward the first. At
+        `shutdown_timeout`, the worker logs each result id that it could not record.
+
+        A process that a handler forks with `multiprocessing` survives the first signal from outside. `terminate()`
+        still ends it, with SIGKILL after a second. Children of the `spawn` and `forkserver` methods have the default
+        signal handlers.
+        """
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
             async with self._session() as (session, dispatchers):
                 await self._serve(session, dispatchers)

@@ -186,6 +186,7 @@ impl Client {
     /// Stores a message durably.
     ///
     /// Concurrent calls share requests. Those for one partition are stored in the order of their first poll.
+    /// A call starts at that poll; keep polling it, or drop it.
     pub async fn push<T: Serialize>(&self, message: Push<T>) -> Result<PushResult, Error> {
         Ok(self.store(&[message]).await?.pop().expect("every message has a result"))
     }
@@ -256,6 +257,9 @@ impl Client {
     /// Cancels a delayed message, in any partition unless one is named. Returns false if none with this id was pending.
     ///
     /// Returns [`Error::Unavailable`] if it is not pending after a request without a response, which may have cancelled it.
+    ///
+    /// The call is rejected if several partitions or shards have the id. A copy on a shard that is down is not noticed.
+    /// A `write-only` token cannot read the shards first, so it cancels on each shard that has the id in one partition.
     pub async fn cancel(
         &self,
         queue: &str,

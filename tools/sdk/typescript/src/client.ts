@@ -108,7 +108,7 @@ export class Client {
     return this.transport.deployment.configured.current;
   }
 
-  /** Closes the connections. A later request opens new ones. */
+  /** Closes the connections. A later request opens new ones. Idle connections do not keep the process alive. */
   close(): void {
     this.transport.connections.close();
   }
@@ -116,7 +116,7 @@ export class Client {
   /**
    * Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend.
    *
-   * With shards it goes to shard 0, and from there to the shard that owns its names.
+   * With shards it goes to shard 0, and from there to the shard that owns its names. A listing covers only shard 0.
    */
   async request<T = unknown>(method: string, path: string, body?: unknown, options: Abortable = {}): Promise<T> {
     checkOptions(options, { signal: is.signal });
@@ -125,7 +125,12 @@ export class Client {
     return this.transport.request(method, path, body, { retryFor: this.#retryFor, ...options });
   }
 
-  /** Stores a message durably. Concurrent calls share requests, and those for one partition keep their order. */
+  /**
+   * Stores a message durably. Concurrent calls share requests, and those for one partition keep their order.
+   *
+   * It rejects `NaN`, `Infinity`, a `Map`, a `Set` and a promise, which `JSON.stringify` would silently change. After
+   * an aborted `signal`, any part may have been stored.
+   */
   async push(queue: string, data: unknown, pushOptions: PushOptions = {}): Promise<PushResult> {
     const { signal, ...options } = this.#warnUnlessObject(pushOptions, "push(queue, data, { delaySeconds, at })");
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
@@ -179,6 +184,9 @@ export class Client {
    * Cancels a delayed message, in any partition by default. Returns false if none with this id was pending.
    *
    * Throws `Unavailable` if it is not pending after a request without a response, which may have cancelled it.
+   *
+   * The call is rejected if several partitions or shards have the id. A copy on a shard that is down is not noticed. A
+   * `write-only` token cannot read the shards first, so it cancels on each shard that has the id in one partition.
    */
   async cancel(
     queue: string,
@@ -191,7 +199,12 @@ export class Client {
     return withdraw(this.transport, { queue, txn: transactionId, partition }, { retryFor: this.#retryFor, signal });
   }
 
-  /** Leases messages. Unlike a worker, it does not renew the lease. */
+  /**
+   * Leases messages. Unlike a worker, it does not renew the lease.
+   *
+   * With shards, it returns the messages of one shard. If a skipped shard delivers messages later, the client returns
+   * them to the queue.
+   */
   async pop<T = unknown>(queue: string, options: PopOptions = {}): Promise<Message<T>[]> {
     checkOptions(options, {
       group: is.text,

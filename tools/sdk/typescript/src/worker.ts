@@ -207,7 +207,12 @@ export class Worker {
     return this;
   }
 
-  /** Runs until it is stopped. Waits out daemon outages, and throws errors that a retry cannot fix. */
+  /**
+   * Runs until it is stopped. Waits out daemon outages, and throws errors that a retry cannot fix.
+   *
+   * A graceful stop does not abort `call.signal` before `shutdownTimeoutSeconds`. The worker logs a warning if the
+   * event loop is blocked for more than a second.
+   */
   async run(options: RunOptions = {}): Promise<void> {
     is.checkOptions(options, { signal: is.signal, processSignals: is.flag });
     if (this.#active)

@@ -103,6 +103,13 @@ def add(
 
     The options are those of `Client.push`, and a `delay` counts from this call. With an asynchronous connection, await
     the result.
+
+    A delay is at most 10 years, and a delayed message has at most 1 MiB of data. A session with `autoflush` is flushed
+    first. With OpenTelemetry, the call records the span `create QUEUE`. In a queue without a contract, the relay
+    deletes a duplicate with a warning, whatever its data.
+
+    A generated id has no routing key. For a named partition of a spread queue with a contract, pass an id such as
+    `{customer-9}order-4711`; otherwise the row is rejected with `cross_shard`.
     """
     name = random_id() if transaction_id is None else transaction_id
     push = Push(queue, data, partition=partition, transaction_id=name, headers=headers or {})

@@ -26,6 +26,28 @@ WARNING_INTERVAL_SECONDS = 5
 class Relay:
     """Publishes the committed rows of an outbox and deletes them. Any number of relays can share one outbox.
 
+    A relay holds no lease. It exits if the tables are missing, its token is rejected, or its `DELETE` or `UPDATE` has
+    no effect. A batch has at most 1,000 rows, and also ends at 1 MiB. Of an `AsyncEngine`, only the URL is used.
+
+    Before each batch, it makes the database flush its log. In PostgreSQL it locks one row `FOR KEY SHARE` for that; a
+    role that cannot lock rows writes an empty logical message with the prefix `comb-outbox` instead. It gives up a
+    statement after 60 seconds, and an attempt to connect after 15 seconds, doubling up to 120 while that repeats. A
+    driver cannot be interrupted, so the relay keeps up to 16 abandoned connections, and opens no more until one ends.
+
+    A row that is too large or meets `timers.memory_bytes` is retried at intervals from 1 to 30 seconds. A queue that is
+    full, lacks its key or is outside the token's scope is retried once a second. While other rows are ready, failed
+    retries take about a twentieth of the time. A rejected delayed row blocks only later rows with its id.
+
+    A queue that rejects rows is read after the others, until one of its rows is published or 60 seconds have passed. A
+    quota has that effect on all queues of its policy at once, if the token may read the policy. Rows of these queues
+    that would be accepted still wait for the rejected ones before them.
+
+    Each shard has its own receipt. Its key is the `name` in `comb_outbox_identity`, with the prefix `comb-shard-N:`
+    except on shard 0; delete it when you remove the outbox. A shard counts as down if it does not respond within 3
+    seconds, is inactive or rejects the token. The first row of each of its partitions then has the error `waiting for
+    shard N` and counts as rejected, and `drain` raises after it has published the rest. A cancellation without a
+    partition is deleted when every shard of its queue has applied it.
+
     Args:
         database: A PostgreSQL URL, an SQLite file, an SQLAlchemy engine, `django.db.connection`, or a function that
             returns a new connection of psycopg or sqlite3.

@@ -137,6 +137,9 @@ class Daemon:
         Each fault applies to one call of a handler, in order. Retries have no backoff. Effects have no grace, never
         pause, and time out after at most `call_timeout` seconds. A new group starts at the first message.
         It waits for messages whose delay is at most `call_timeout`. Schedules are validated, but do not run.
+
+        A `retry_after` still applies, and an `attemptMaxSeconds` in `contract` is ignored. The run fails if a fault
+        never fires.
         """
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()

@@ -87,6 +87,8 @@ impl DaemonBuilder {
 }
 
 /// A real daemon with small files. Dropping it kills the process and deletes its data.
+///
+/// It has no shards, so it does not check their naming rules.
 #[derive(Debug)]
 pub struct Daemon {
     settings: DaemonBuilder,
