@@ -54,7 +54,7 @@ pub(super) enum Relief {
     Wanted,
     /// Maintenance was asked for it.
     Asked,
-    /// It is the last segment. Pushes do not get into it until an ordinary one is ready behind it.
+    /// It is the last segment, whether it is active yet or not. Pushes are rejected until an ordinary one is ready behind it.
     There,
 }
 
@@ -111,7 +111,8 @@ impl<R: Ring> Engine<R> {
     /// Whether so many bytes of runs can be moved: on a full disk, only into what is left of the last segment. If they cannot,
     /// one is asked for that may take more.
     pub fn can_move(&mut self, bytes: u64) -> bool {
-        let can = self.has_room_to_move(bytes);
+        // What does not fit continues in the next segment, so no part of the active one is wasted.
+        let can = self.has_room_to_move(bytes) || self.has_segment_for_moves();
         if !can {
             self.want_relief();
         }
@@ -125,17 +126,19 @@ impl<R: Ring> Engine<R> {
         !self.lacks_segment() || frames < self.segments.active.room()
     }
 
-    /// Whether the disk is full, but pushes still have a good part of the last segment. Beginning a segment from the reserve
-    /// would end that, because it takes no pushes.
-    pub(crate) fn is_in_last_segment(&self) -> bool {
-        self.lacks_segment() && !self.is_in_reserve() && self.segment_room() > self.segment_bytes() / 16
+    /// Whether compaction should leave the last segment of a full disk to producers: they still have a good part of it,
+    /// and there is too little garbage to give them another. A segment from the reserve would stop pushes at once.
+    pub(crate) fn keeps_last_segment(&self) -> bool {
+        self.lacks_segment()
+            && self.segment_room() > self.copies_reserve() + self.segment_bytes() / 16
+            && self.meters.rewrites.reclaimable_bytes.get() < 2 * self.segment_bytes()
     }
 
     /// Something has to be moved and finds no room: asks for a segment out of the space that is kept free.
     pub fn want_relief(&mut self) {
         if self.segments.has_next() && !self.has_next_segment() {
-            // This disk has space, and the followers use their reserves.
-            self.roll_asked |= !self.is_in_reserve();
+            // The followers use their reserves.
+            self.roll_asked |= self.has_segment_for_moves();
         } else if self.relief == Relief::None {
             self.relief = Relief::Wanted;
         }

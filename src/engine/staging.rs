@@ -62,7 +62,7 @@ impl fmt::Debug for Bytesource {
 impl<R: Ring> Engine<R> {
     /// Bytes at the end of the last segment that are for dead-letter copies, and for what moves on to free another one,
     /// while no successor is ready.
-    fn copies_reserve(&self) -> u64 {
+    pub(super) fn copies_reserve(&self) -> u64 {
         if self.is_in_reserve() {
             return self.segments.active.room();
         }

@@ -189,6 +189,26 @@ async fn a_full_disk_refuses_pushes_lets_consumers_go_on_and_stops_no_start() {
 
 #[tokio::test]
 #[ignore = "needs root, to mount a small disk"]
+async fn erasing_a_seventh_of_each_segment_frees_a_full_disk() {
+    let disk = SmallDisk::new(40 << 20);
+    let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304", "--log-compression=off"]].concat();
+    let daemon = Arc::new(Daemon::start_through(&[], Some(&disk.path().join("data")), &flags));
+    let lane = Lane::on(daemon, "filled");
+    let item =
+        |number| json!({"queue": lane.queue, "partition": format!("p{number}"), "payload": "x".repeat(9000)});
+    let push = json!({"items": (0..7).map(item).collect::<Value>()});
+    while lane.api.post("/api/v1/push", &push).await.status == 201 {}
+    let path = format!("/api/v1/resources/queues/{}/partitions/p3", lane.queue);
+    assert_eq!(lane.api.delete(&path).await.status, 200);
+    lane.api.post("/api/v1/compaction?erase=true", &json!({})).await;
+    let erasure = async || lane.api.get("/api/v1/compaction").await.json()["erasure"].take();
+    wait::until(async || erasure().await["members"][0]["round"] == 1).await;
+    assert_eq!(erasure().await["skippedSegments"], 0);
+    push_until_taken(&lane, 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn key_value_writes_leave_space_for_checkpoints_and_deletions() {
     let disk = SmallDisk::new(48 << 20);
     let flags = [SMALL_FILES, &["--log-reserve-bytes=4194304"]].concat();

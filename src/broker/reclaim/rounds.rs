@@ -1,7 +1,8 @@
 //! Compaction on request, and the leader's part of a round of erasure (`docs/adr/0099`).
 //!
 //! A pass waits for the sweeps that remove what is already invisible: expired messages and keys, and unreachable stream
-//! state. It then notes the segments that have deleted messages, and hands them to `Space` in batches. Whatever is deleted
+//! state. An erasure also removes the traces of deleted queues and partitions.
+//! The pass then notes the segments that have deleted messages, and hands them to `Space` in batches. Whatever is deleted
 //! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
 //! the segments that are still left.
 
@@ -14,12 +15,12 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::engine::commit::Engine;
-use crate::format::attribute::Owner;
-use crate::format::attribute::erasure::{Erasure, SINCE_FORMAT};
+use crate::format::attribute::erasure::{DeletedAt, Erasure, SINCE_FORMAT};
+use crate::format::attribute::{Key, Owner};
 use crate::format::row::Space;
 use crate::io::Ring;
 use crate::sorted::SortedSet;
-use crate::types::{FileNumber, LogTime, Seq, WallTime};
+use crate::types::{FileNumber, LogTime, PartitionId, Seq, WallTime};
 
 /// How often a pass checks what it waits for, in microseconds.
 const POLL_US: u64 = 50_000;
@@ -28,7 +29,10 @@ const POLL_US: u64 = 50_000;
 const BLOCKED_US: u64 = 30_000_000;
 
 /// Without erasure, a segment is compacted if that frees one part in so many.
-const WORTHWHILE: u64 = 20;
+pub(super) const WORTHWHILE: u64 = 20;
+
+/// Maximum traces that one step examines.
+const TRACES_PER_STEP: usize = 1024;
 
 /// The schedule follows the wall clock, so it is checked at least this often.
 const SCHEDULE_US: u64 = 10_000_000;
@@ -36,6 +40,8 @@ const SCHEDULE_US: u64 = 10_000_000;
 #[derive(Debug)]
 enum Stage {
     Sweeping,
+    /// The traces of this partition and the later ones are yet to be examined.
+    Traces(PartitionId),
     /// The sweep of stream state has yet to begin, or is running.
     StreamsDue,
     Streams,
@@ -56,6 +62,8 @@ struct Pass {
     keys_until: WallTime,
     stage: Stage,
     blocked_since: Option<LogTime>,
+    /// It has begun to free a full disk, and does not stop halfway.
+    may_stop_pushes: bool,
 }
 
 /// What a pass needs from `Space`.
@@ -155,14 +163,22 @@ impl Rounds {
         if self.pass.is_none() && (pending.is_some() || requests.requested > requests.finished) {
             let (request, begun) = (requests.requested, cx.now);
             let (keys_until, stage) = (cx.view().steady_now(), Stage::Sweeping);
+            let (erasure, blocked_since, may_stop_pushes) = (pending, None, false);
             self.pass =
-                Some(Pass { erasure: pending, request, begun, keys_until, stage, blocked_since: None });
+                Some(Pass { erasure, request, begun, keys_until, stage, blocked_since, may_stop_pushes });
         }
         if let Some(pass @ Pass { stage: Stage::Sweeping, .. }) = &mut self.pass
             && retention.sweep_since(cx.view(), pass.begun)
             // The messages of a deleted queue count as live until its remains are freed.
             && !cx.state.has_remains()
             && cx.state.rows(Space::KeyValue).next_deadline().is_none_or(|next| next > pass.keys_until)
+        {
+            pass.stage =
+                if pass.erasure.is_some() { Stage::Traces(PartitionId(0)) } else { Stage::StreamsDue };
+        }
+        if let Some(pass) = &mut self.pass
+            && let Stage::Traces(next) = &mut pass.stage
+            && remove_orphaned_traces(cx, next)?
         {
             pass.stage = Stage::StreamsDue;
         }
@@ -222,11 +238,16 @@ impl Rounds {
             pass.stage = Stage::Compacting(targets);
         }
         if let Stage::Compacting(targets) = &mut pass.stage {
-            if targets.contains(&active) && !cx.journal.is_in_last_segment() {
+            pass.may_stop_pushes |= cx.journal.is_full() && !cx.journal.keeps_last_segment();
+            let keeps_last = !pass.may_stop_pushes && cx.journal.keeps_last_segment();
+            if targets.contains(&active) && !keeps_last {
                 cx.journal.roll_soon();
+                if cx.journal.is_full() && targets.len() == 1 {
+                    cx.journal.want_relief();
+                }
             }
-            let work =
-                next_work(cx, targets, (!erases).then_some((garbage, begun)), |it| is_usable(it, begun));
+            let thrift = (!erases).then_some((garbage, begun));
+            let work = next_work(cx, targets, (thrift, keeps_last), |it| is_usable(it, begun));
             let skipped = targets.len() as u64;
             let before = std::mem::replace(&mut cx.journal.meters.erasure.requests.lock().remaining, skipped);
             pass.blocked_since.take_if(|_| skipped != before);
@@ -263,12 +284,38 @@ impl Rounds {
     }
 }
 
+/// Removes some traces of partitions that no longer exist, from `next` on, and returns whether none is left. A partition
+/// with traces is never removed as idle, so each of these was deleted on request.
+fn remove_orphaned_traces(
+    cx: &mut Staging<'_, impl Journal>,
+    next: &mut PartitionId,
+) -> Result<bool, NoRoom> {
+    let mut left = TRACES_PER_STEP;
+    while let Some(id) = cx.state.traces.first_partition(*next) {
+        if left == 0 {
+            return Ok(false);
+        }
+        if cx.state.resident(id).is_some() || cx.state.is_cold(id) {
+            (*next, left) = (PartitionId(id.0 + 1), left - 1);
+            continue;
+        }
+        cx.room(2 * DELTA_BYTES)?;
+        let mut times = cx.state.traces.times_of(id);
+        times.truncate(left);
+        left -= times.len();
+        let key = Key::new(Owner::Log, id.0.into());
+        cx.set_attribute(key, DeletedAt(times.pop().unwrap_or_default()));
+        cx.remove_attribute::<DeletedAt>(key);
+    }
+    Ok(true)
+}
+
 /// Removes the targets that are done, and chooses the next ones. With `thrift`, a segment that has lost messages is first
-/// weighed after that time, and then kept if it has little garbage.
+/// weighed after that time, and then kept if it has little garbage. With `keeps_last`, no segment is taken from the reserve.
 fn next_work(
     cx: &mut Staging<'_, Engine<impl Ring>>,
     targets: &mut SortedSet<FileNumber>,
-    thrift: Option<(&Garbage, LogTime)>,
+    (thrift, keeps_last): (Option<(&Garbage, LogTime)>, bool),
     is_usable: impl Fn(FileNumber) -> bool,
 ) -> Option<Work> {
     let (mut batch, mut bytes, mut after) = (Vec::new(), 0, FileNumber(0));
@@ -297,7 +344,7 @@ fn next_work(
             }
         }
         let moved = segment.useful_bytes() + segment.dead_bytes().1;
-        let would_stop_pushes = cx.journal.is_in_last_segment() && !cx.journal.has_room_to_move(moved);
+        let would_stop_pushes = keeps_last && !cx.journal.has_room_to_move(moved);
         if !would_stop_pushes && cx.journal.can_move(moved) {
             batch.push(number);
             bytes += moved;

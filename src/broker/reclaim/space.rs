@@ -4,13 +4,13 @@
 //!
 //! Must not: decide what expires (`retention`), remove files (`engine`).
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::batches::{Batches, Candidate};
 use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
 use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
-use super::rounds::{Rounds, Work};
+use super::rounds::{Rounds, WORTHWHILE, Work};
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::commit::Engine;
@@ -109,6 +109,8 @@ pub(in crate::broker) struct Space {
     task: Task,
     /// Segments that could not be read, or that found no room.
     left: HashMap<FileNumber, Left>,
+    /// Offloaded segments without live messages whose ids the archive has lost. They are dropped as if those had expired.
+    without_ids: HashSet<FileNumber>,
     looked: LogTime,
     /// `Index::changes` when it was looked last.
     changes: u64,
@@ -221,6 +223,10 @@ impl Space {
             self.paused = Some(cx.now.plus_us(FETCH_US));
             return Task::Idle;
         }
+        let is_lost = cx.tier.is_remote(segment) && cx.tier.fetcher.is_lost(segment);
+        if is_lost && cx.state.index.live(segment) == 0 && self.without_ids.insert(segment) {
+            return Task::Idle;
+        }
         if cx.tier.is_remote(segment) && cx.tier.fetcher.is_failing(segment) {
             self.remote_due = cx.now.plus_us(REMOTE_US);
             return self.leave(cx, segment, 5 * REMOTE_US);
@@ -265,6 +271,7 @@ impl Space {
             return;
         }
         self.left.retain(|_, left| left.until > now);
+        self.without_ids.retain(|number| cx.state.index.segment(*number).is_some());
         self.garbage.contents.retain(|number, _| cx.state.index.segment(*number).is_some());
         let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();
         let rests = pushed.unwrap_or_default().plus_us(QUIET_US);
@@ -279,6 +286,8 @@ impl Space {
         let (mut local_candidates, mut free_segment) = (0, None);
         // In a shortage: the segment whose compaction frees the most.
         let mut best: Option<(u64, FileNumber, u64)> = None;
+        // On a full disk, even a small gain is better than rejected pushes.
+        let worthwhile = if engine.is_full() && !engine.keeps_last_segment() { WORTHWHILE } else { SPARSE };
         let mut batches =
             Batches::new(engine.segment_bytes(), if is_short { 0 } else { engine.spare_bytes() });
         for (number, segment) in cx.state.index.segments() {
@@ -313,7 +322,7 @@ impl Space {
             }
             // Then nobody asks for an id in it any more.
             let free = segment.last_logged().plus_seconds(horizon).plus_us(1);
-            let is_free = live == 0 && free <= now;
+            let is_free = live == 0 && (free <= now || self.without_ids.contains(&number));
             if live == 0 && !is_free {
                 wait(free);
             }
@@ -371,7 +380,7 @@ impl Space {
                 continue;
             }
             let freed = segment.packed_bytes().saturating_sub(moved);
-            let pays = freed * SPARSE >= file_bytes && peak_bytes <= rows_max - rows_max / SPARSE;
+            let pays = freed * worthwhile >= file_bytes && peak_bytes <= rows_max - rows_max / SPARSE;
             if is_short && live > 0 && !is_light && pays && !is_remote {
                 best = best.max(Some((freed, number, moved)));
             }

@@ -178,6 +178,11 @@ impl Traces {
         self.messages.range((partition, IdHash(0))..).next().is_some_and(|((id, _), _)| *id == partition)
     }
 
+    /// The first partition with a trace, from this id on.
+    pub(in crate::broker) fn first_partition(&self, from: PartitionId) -> Option<PartitionId> {
+        self.messages.range((from, IdHash(0))..).next().map(|((id, _), _)| *id)
+    }
+
     /// Traces with a name, oldest first, from one on; and how many there are.
     pub fn of_name(&self, name: &str, from: usize) -> (usize, impl Iterator<Item = &Trace>) {
         self.list(self.names.get(name).map(|name| &name.traces), from)

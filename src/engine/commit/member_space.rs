@@ -28,6 +28,12 @@ impl<R: Ring> Engine<R> {
         self.segments.has_next() && self.active_segment() < self.allowance.pushes
     }
 
+    /// Whether a segment that may take moved runs is ready. A cluster goes one segment beyond those for pushes.
+    pub(in crate::engine) fn has_segment_for_moves(&self) -> bool {
+        let active = self.active_segment();
+        self.segments.has_next() && active <= self.allowance.pushes && active < self.allowance.moves
+    }
+
     /// Whether the active segment takes only what frees space.
     pub(in crate::engine) fn is_in_reserve(&self) -> bool {
         self.relief == Relief::There || self.active_segment() > self.allowance.pushes

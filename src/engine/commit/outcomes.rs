@@ -25,7 +25,6 @@ impl<R: Ring> Engine<R> {
                         self.segments.supply(*prepared);
                         if self.relief == Relief::Asked {
                             self.relief = Relief::There;
-                            self.roll_asked = !self.follows();
                         } else {
                             self.relief = Relief::None;
                             self.full_free_bytes = None;

@@ -28,6 +28,8 @@ attribute!(Erasure = 90, "erasure" {
 });
 
 /// A partition was deleted at this time. Applying the record removes the partition's traces up to then.
+///
+/// If the partition no longer exists, the log owns the attribute, and the id of the key is the partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeletedAt(pub(crate) WallTime);
 

@@ -164,10 +164,7 @@ fn remaining_copies(erasure: &Value) -> String {
                 .to_owned(),
         );
     }
-    lines.push(
-        "A deleted queue's traces stay for log.trace_retention_seconds, and its timers until they fire."
-            .to_owned(),
-    );
+    lines.push("The timers of a deleted queue stay until they fire or are cancelled.".to_owned());
     lines.push("Earlier backups and exports still have it, as does any archive that this log was restored or moved from.".to_owned());
     print::sections(&[print::sparse_table(MEMBERS, rows(&erasure["members"])), lines.join("\n")])
 }

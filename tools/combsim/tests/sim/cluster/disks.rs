@@ -6,8 +6,11 @@ use comb::io::sim::Crash;
 use super::*;
 
 fn with_disks(seed: u64, mib: [u64; 3]) -> Cluster {
-    let (mut cluster, ..) =
-        three_with(seed, 256 << 10, |host| host.settings.engine.reserve_bytes = 256 << 10);
+    with_reserve(seed, mib, 256 << 10)
+}
+
+fn with_reserve(seed: u64, mib: [u64; 3], bytes: u64) -> Cluster {
+    let (mut cluster, ..) = three_with(seed, 256 << 10, |host| host.settings.engine.reserve_bytes = bytes);
     lead(&mut cluster, 0);
     (0..3).for_each(|host| cluster.host(host).limit_disk(mib[host] << 20));
     cluster
@@ -66,6 +69,30 @@ fn pushes_end_when_a_majority_is_full_and_a_deletion_frees_every_node() {
         push(&mut cluster, kept, 20_000);
         (0..3).for_each(|host| assert_eq!(read_on(&mut cluster, host), Vec::from_iter(0..=kept)));
         assert!(!cluster.counts.contains_key("unknown outcomes"));
+    }
+}
+
+#[test]
+fn deleting_a_seventh_of_each_segment_frees_a_full_cluster() {
+    for (seed, mib) in (0..).zip([[4, 4, 4], [8, 4, 4]]) {
+        // This is the smallest reserve that the manual advises: eight cursor files.
+        let mut cluster = with_reserve(seed, mib, 512 << 10);
+        let (mut kept, mut rejections) = (0, 0);
+        while rejections < 4 {
+            // A message of each queue nearly fills two blocks, so the segments have little padding.
+            let is_stored = (kept % 6 != 0 || try_push(&mut cluster, ("bulk", "p"), kept, 7600))
+                && try_push(&mut cluster, QUEUE, kept, 7600);
+            (kept, rejections) = if is_stored { (kept + 1, 0) } else { (kept, rejections + 1) };
+            rounds(&mut cluster, if is_stored { 0 } else { ELECTION_ROUNDS });
+        }
+        delete_bulk(&mut cluster);
+        let is_accepted = (0..200).any(|_| {
+            rounds(&mut cluster, ELECTION_ROUNDS);
+            try_push(&mut cluster, QUEUE, kept, 7600)
+        });
+        assert!(is_accepted, "disks of {mib:?} MiB, {kept} messages");
+        cluster.become_healthy().unwrap();
+        (0..3).for_each(|host| assert_eq!(read_on(&mut cluster, host), Vec::from_iter(0..=kept)));
     }
 }
 

@@ -148,3 +148,19 @@ async fn a_loss_ends_when_its_messages_are_deleted() {
     expect_none(&lane.api, "archive_incomplete").await;
     expect_none(&lane.api, "remote_unavailable").await;
 }
+
+#[tokio::test]
+async fn a_loss_ends_with_its_queue_although_another_queue_remembers_ids() {
+    let archive = Archive::new(&[TIERED, CHECKED].concat());
+    let (daemon, lane) = tiered(&archive).await;
+    daemon.kill();
+    copy_of(&archive, 2).iter().for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
+    daemon.restart();
+    expect(&lane.api, "archive_incomplete").await;
+    Lane::on(Arc::clone(&daemon), "other").push(&["remembered"]).await;
+    delete_queue(&lane).await;
+    for code in ["archive_incomplete", "remote_unavailable", "tiering_failing"] {
+        expect_none(&lane.api, code).await;
+    }
+    eventually(async || (!daemon.data().join("segments/0000000000000002.seg").exists()).then_some(())).await;
+}

@@ -102,6 +102,9 @@ async fn plant(daemon: &Arc<Daemon>) -> Planted {
             post(lane, "traces", trace).await;
         }
     }
+    let partition_id = queues[3].pop(1).await.partition_id;
+    let trace = json!({"transactionId": "t", "partitionId": partition_id, "data": {"text": mark("trace")}});
+    post(&customer, "traces", trace).await;
     // The payloads are the quoted marks `timer` and `cancelled`.
     for (partition, payload) in
         [(&*customer.partition, "Ik1BUks8dGltZXI+Ig=="), ("other", "Ik1BUks8Y2FuY2VsbGVkPiI=")]
