@@ -494,11 +494,12 @@ fn count_partition(
         // No unread message is older than the first one of its segment: most need no closer look.
         let span = partition.spans.holding(cursor.next).filter(|_| lag > 0);
         let not_before = span.map(|span| span.first_created);
-        if query.groups
+        let due = consumer.id().and_then(|id| cx.state.postponed_until(partition, id, cursor));
+        if let Some(due) = due.filter(|_| lag > 0) {
+            row.unread_since = row.unread_since.into_iter().chain((due <= cx.moment()).then_some(due)).min();
+        } else if query.groups
             && let Some(not_before) = not_before
             && row.unread_since.is_none_or(|since| not_before < since)
-            && !(lag == 1
-                && consumer.id().is_some_and(|id| cx.state.is_postponed((partition.id, id), cursor, cx.now)))
         {
             looks += 1;
             match pushed_at(cx.state, partition, cursor.next) {
@@ -516,11 +517,8 @@ fn count_partition(
         }
         let mut is_old = |least: u64| {
             looks += 1;
-            let since = pushed_at(cx.state, partition, cursor.next)
-                .unwrap_or(not_before)
-                .into_iter()
-                .chain(parked_since)
-                .min();
+            let since = due.or_else(|| pushed_at(cx.state, partition, cursor.next).unwrap_or(not_before));
+            let since = since.into_iter().chain(parked_since).min();
             since.is_some_and(|since| cx.view().age_us(since) >= least.saturating_add(delay_us))
         };
         if query.pairs > 0

@@ -1,7 +1,7 @@
 //! Reads queue policies and the failure history of cursors.
 
 use super::cursors::CursorKey;
-use super::{Group, Queue, State};
+use super::{Group, Partition, Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::dispatch::DispatchOptions;
@@ -10,7 +10,7 @@ use crate::format::attribute::partitions::PartitionIdle;
 use crate::format::attribute::policy::{Isolation, QueuePolicy, Retries, RetryScope};
 use crate::format::delta::CursorState;
 use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// Time between attempts to dead-letter a message, for example while the disk is full.
 pub(in crate::broker) const RETRY_SECONDS: u64 = 5;
@@ -57,10 +57,19 @@ impl State {
             .is_some_and(|it| it.failures > 0 || it.expired_leases > 0)
     }
 
-    /// Whether a worker has put the cursor's next message off without a failure.
-    pub(in crate::broker) fn is_postponed(&self, key: CursorKey, cursor: &CursorState, now: LogTime) -> bool {
-        let until = self.groups.get(&key.1).and_then(|group| self.withheld_until(key.0, group, cursor, now));
-        until.is_some() && cursor.retries_used == 0 && !self.is_failing(key)
+    /// If a worker has put off a partition's only unread message without a failure, the time at which it is due again.
+    /// Its lag begins then. This depends only on what a row of a partition table stores.
+    pub(in crate::broker) fn postponed_until(
+        &self,
+        partition: &Partition,
+        group: GroupId,
+        cursor: &CursorState,
+    ) -> Option<WallTime> {
+        let key = (partition.id, group);
+        let retries = self.attributes.get::<Retries>(cursor_owner(key))?;
+        let is_alone = cursor.next == retries.offset && cursor.next.next() == partition.next;
+        (is_alone && cursor.retries_used == 0 && !self.is_failing(key))
+            .then(|| WallTime(retries.wall.0.saturating_add(retries.delay_us)))
     }
 
     /// The time until which a policy withholds a partition that has no live lease.

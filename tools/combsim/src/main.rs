@@ -135,7 +135,10 @@ fn effects(mut seeds: std::ops::Range<u64>) -> ExitCode {
 fn equivalence(seeds: std::ops::Range<u64>) -> ExitCode {
     let mut failed = 0;
     for seed in seeds.clone() {
-        match std::panic::catch_unwind(|| combsim::equivalence::run(seed).map(drop)) {
+        // A wide history takes several times as long.
+        let run =
+            if seed.is_multiple_of(10) { combsim::equivalence::run_wide } else { combsim::equivalence::run };
+        match std::panic::catch_unwind(|| run(seed).map(drop)) {
             Ok(Ok(())) => continue,
             Ok(Err(failure)) => println!("seed {seed}: {failure}"),
             Err(_) => println!("seed {seed}: a broker panicked"),

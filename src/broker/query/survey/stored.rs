@@ -28,7 +28,10 @@ pub(super) fn begin(cx: &mut Staging<'_, impl Journal>, query: &SurveyQuery, ope
         oldest: consumers.clone().filter(|_| query.groups).collect(),
         largest: (query.partitions > 0).then_some((position, query.partitions)),
         lagging: consumers.filter(|_| query.pairs > 0).map(|consumer| (consumer, query.pairs)).collect(),
-        unread_since: query.unread_us.map(|age| WallTime(cx.moment().0.saturating_sub(age))),
+        // The lag of a postponed message begins in the future, and an age of 0 includes it.
+        unread_since: query
+            .unread_us
+            .map(|age| WallTime(if age == 0 { u64::MAX } else { cx.moment().0.saturating_sub(age) })),
     };
     open.partitions = PartitionWalk::descending(cx.state.begin_count(id, &detail));
     let (retained, pending) = (cx.state.stored_sum(id, Position::Start), cx.state.stored_sum(id, position));
@@ -39,6 +42,6 @@ pub(super) fn begin(cx: &mut Staging<'_, impl Journal>, query: &SurveyQuery, ope
         let unread = cx.state.stored_sum(id, Position::Of(*consumer));
         (row.cursors, row.consumed) = (unread.cursors, unread.advanced > 0);
         (row.lag, row.lagging) = (unread.messages, unread.partitions);
-        row.unread_since = unread.oldest.filter(|_| query.groups);
+        row.unread_since = unread.oldest.filter(|since| query.groups && *since <= cx.moment());
     }
 }

@@ -14,8 +14,9 @@ use crate::format::table::summary::{Ages, Summary, Unread, Zone};
 use crate::sorted::SortedSet;
 use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 
-/// Maximum zones that one count visits only to find the exact age of the oldest unread message.
-const REFINED_ZONES_MAX: usize = 8;
+/// About how many partitions one count visits only to find the exact age of the oldest unread message. These are eight
+/// zones, or more if little memory makes the zones small.
+const REFINED_MAX: u64 = 8 * 4 * BATCH as u64;
 
 /// A position in every partition of a queue.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +78,7 @@ fn top_zones(
 }
 
 fn detailed_zones(summary: &Summary, detail: &Detail) -> SortedSet<PartitionId> {
-    let mut zones = SortedSet::new();
+    let (mut zones, mut refined) = (SortedSet::new(), 0);
     for consumer in &detail.oldest {
         let of = selector(summary, Position::Of(*consumer));
         let ages = summary
@@ -87,9 +88,11 @@ fn detailed_zones(summary: &Summary, detail: &Detail) -> SortedSet<PartitionId> 
         let exact = ages.clone().filter(|(_, is_exact, _)| *is_exact).min();
         let mut older: Vec<_> = ages.filter(|age| exact.is_none_or(|exact| *age < exact)).collect();
         older.sort_unstable();
-        zones.extend(
-            older.iter().take(REFINED_ZONES_MAX.saturating_sub(zones.len())).map(|(.., first)| *first),
-        );
+        for (.., first) in older {
+            if refined < REFINED_MAX && zones.insert(first) {
+                refined += summary.zones.get(&first).map_or(0, |zone| zone.members);
+            }
+        }
     }
     let has_expired = |zone: &Zone| zone.ages.message.is_some() && zone.ages.message < detail.expired;
     zones.extend(summary.zones.iter().filter(|(_, zone)| has_expired(zone)).map(|(first, _)| *first));

@@ -133,7 +133,9 @@ impl State {
         let (first, mut lowest) = (partition.spans.iter().next(), partition.next);
         let mut is_countable = partition.spans.iter().all(|span| span.stored_bytes().is_some());
         let readers = readers.iter().map(|reader| {
-            let cursor = self.cursors.get(&(partition.id, reader.group)).map(|cursor| cursor.next);
+            let cursor = self.cursors.get(&(partition.id, reader.group));
+            let due = cursor.and_then(|cursor| self.postponed_until(partition, reader.group, &cursor));
+            let cursor = cursor.map(|cursor| cursor.next);
             let next = match (cursor, reader.start) {
                 (Some(next), _) => next.max(partition.start),
                 (None, StartPolicy::All) => partition.start,
@@ -146,10 +148,12 @@ impl State {
                 }
             };
             lowest = lowest.min(next);
+            let unread = unread(partition, next);
             Unread {
                 cursors: cursor.is_some().into(),
                 advanced: (cursor.is_some() && next > Offset(0)).into(),
-                ..unread(partition, next)
+                oldest: unread.oldest.map(|pushed| due.unwrap_or(pushed)),
+                ..unread
             }
         });
         let readers: SmallVec<[Unread; 2]> = readers.collect();

@@ -59,6 +59,7 @@ pub(super) enum Action {
         acks: Option<u64>,
     },
     List(Vec<&'static str>),
+    Work(super::wide::Work),
 }
 
 impl fmt::Display for Action {
@@ -68,6 +69,7 @@ impl fmt::Display for Action {
             Action::Push(id, partitions) => write!(f, "push t{id} to {partitions:?}"),
             Action::Consume { route, .. } => f.write_str(route),
             Action::List(paths) => write!(f, "{} listings", paths.len()),
+            Action::Work(work) => write!(f, "{work:?}"),
         }
     }
 }
@@ -208,6 +210,7 @@ impl Action {
                 })
                 .collect(),
             Action::Consume { route, group, acks } => drain(broker, route, group, *acks),
+            Action::Work(work) => work.play(broker),
         }
     }
 }

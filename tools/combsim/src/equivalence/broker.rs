@@ -152,7 +152,10 @@ impl Broker {
     }
 
     /// A current listing. Some routes cache their counts, and omit those that take too much real time.
-    pub(super) fn list(&mut self, path: &str) -> Result<(u16, Value), Failure> {
+    ///
+    /// # Errors
+    /// There is no response.
+    pub fn list(&mut self, path: &str) -> Result<(u16, Value), Failure> {
         let route = format!("GET {path}");
         if !["/metrics/prometheus", "problems", "console/queues", "console/groups"].contains(&path) {
             return self.receive(&self.send(&route, &Value::Null));

@@ -9,6 +9,7 @@
 mod actions;
 mod broker;
 mod compare;
+mod wide;
 
 use comb::io::sim::Crash;
 
@@ -28,6 +29,18 @@ const LENGTHS: [u64; 4] = [8, 12, 16, 32];
 /// # Errors
 /// The first responses that differ, with the actions that led to them.
 pub fn run(seed: u64) -> Result<Broker, Failure> {
+    run_history(seed, |_, actions| actions)
+}
+
+/// Like [`run`], with further queues and groups, a contract, postponements and timers.
+///
+/// # Errors
+/// As `run`.
+pub fn run_wide(seed: u64) -> Result<Broker, Failure> {
+    run_history(seed, wide::widen)
+}
+
+fn run_history(seed: u64, extend: fn(&mut Chance, Vec<Action>) -> Vec<Action>) -> Result<Broker, Failure> {
     let mut random = Chance::new(seed, 53);
     let placement = Placement {
         partitions: Some(random.pick(&[1, 3, 8, 12])),
@@ -41,7 +54,8 @@ pub fn run(seed: u64) -> Result<Broker, Failure> {
     let mut history = vec![format!("{placement:?}")];
     let (length, mut exempt) = (random.pick(&LENGTHS), Vec::new());
     exempt.extend(compare::ESTIMATED.into_iter().filter(|_| placement.offloads));
-    for (tick, action) in (1..).zip(actions::draw(&mut random, length)) {
+    let actions = actions::draw(&mut random, length);
+    for (tick, action) in (1..).zip(extend(&mut random, actions)) {
         if random.one_in(12) {
             history.push("restart".to_owned());
             let crash = random.pick(&[Crash::Kill, Crash::Power]);

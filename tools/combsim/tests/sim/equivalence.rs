@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use combsim::equivalence::{Broker, Placement, run};
+use combsim::equivalence::{Broker, Placement, run, run_wide};
 use serde_json::{Value, json};
 
 const POP: &str = "GET pop/queue/q?consumerGroup=g&subscriptionMode=all&autoAck=true";
@@ -275,4 +275,32 @@ fn a_full_backlog_finds_expired_messages_after_many_unexpired_partitions() {
     broker.settle(330);
     push(&mut broker, 50..59);
     assert_eq!(drain(&mut broker), 49 + usize::from(is_stored));
+}
+
+#[test]
+fn wide_histories() {
+    for seed in 0..4 {
+        run_wide(seed).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+    }
+}
+
+#[test]
+fn postponed_partitions_on_disk_are_not_behind() {
+    let mut broker = paged(8, 64 << 10);
+    push(&mut broker, 0..200);
+    while let Some([message]) = broker.call("GET pop/queue/q?consumerGroup=g&batch=1", &Value::Null).unwrap()
+        ["messages"]
+        .as_array()
+        .map(Vec::as_slice)
+    {
+        let mut ack = json!({"consumerGroup": "g", "status": "retry", "retryAfterMs": 3_600_000});
+        ["transactionId", "partitionId", "leaseId"].iter().for_each(|key| ack[key] = message[key].clone());
+        broker.call("POST ack", &ack).unwrap();
+    }
+    let mut is_behind = |second: u64| {
+        (0..20).for_each(|step| broker.settle(second + 10 * step));
+        assert!(metric(&mut broker, "queen_stored_partitions") > 100);
+        broker.list("problems").unwrap().1.to_string().contains("consumer_behind")
+    };
+    assert_eq!([1800, 9000].map(&mut is_behind), [false, true]);
 }
