@@ -59,6 +59,8 @@ pub(super) struct Checkpointing {
     /// The newest checkpoint began here; another of the same seq would say the same.
     newest: Seq,
     requested: bool,
+    /// The state lacks records that must stay in the log.
+    is_suspended: bool,
     /// The last attempt failed.
     has_failed: bool,
     chunks_in_flight: usize,
@@ -174,6 +176,12 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.requested = true;
     }
 
+    /// While this is set, no checkpoint begins, so every file since the kept checkpoints stays.
+    #[inline]
+    pub(crate) fn suspend_checkpoints(&mut self, is_suspended: bool) {
+        self.checkpointing.is_suspended = is_suspended;
+    }
+
     /// Whether a checkpoint is being taken or written.
     #[must_use]
     pub fn is_checkpointing(&self) -> bool {
@@ -234,9 +242,10 @@ impl<R: Ring> Engine<R> {
             }
             None => self.settings.checkpoint_cursor_bytes.max(4 * this.file_bytes),
         };
-        this.requested
+        let is_due = this.requested
             || this.cursor_bytes > cursor_bytes
-            || this.message_bytes > self.settings.checkpoint_message_bytes.max(4 * this.file_bytes)
+            || this.message_bytes > self.settings.checkpoint_message_bytes.max(4 * this.file_bytes);
+        is_due && !this.is_suspended
     }
 
     /// Begins a checkpoint if one is due, or takes its next slice, or ends it. A bounded step.

@@ -119,6 +119,7 @@ impl Pager {
         if has_tables {
             self.tend(state, engine, now);
         }
+        engine.suspend_checkpoints(state.store.has_deferred());
         if engine.is_checkpointing() || !state.store.is_flushing() {
             if engine.is_checkpoint_due() {
                 engine.set_manifest(state.store.freeze(&state.index, engine.active_segment()));

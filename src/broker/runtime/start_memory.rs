@@ -52,6 +52,7 @@ pub(super) fn recover<F: Fs>(
         guard.copies.retain(|(number, _)| store.tables().all(|table| table.file.number != *number));
         store.jobs.extend(guard.copies.iter().map(|(number, _)| TableJob::Release(*number)));
         store.reset_counters();
+        store.allow_deferral(false);
         return Ok(recovered);
     };
     release_thread_memory();
@@ -271,6 +272,8 @@ impl MemoryGuard<State> for Guard<'_> {
             Some(Scope::Unlimited) | None => {}
         }
         state.allow_sharding(self.scope.is_none());
+        // `verify` uses `Within` to find out whether a start would succeed.
+        state.store.allow_deferral(matches!(self.scope, None | Some(Scope::Within { .. })));
         true
     }
 

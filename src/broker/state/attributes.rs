@@ -195,7 +195,11 @@ impl State {
     }
 
     pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
-        record.key.owner.partition().map_or(Ok(()), |id| self.will_change(id))?;
+        if let Some(id) = record.key.owner.partition()
+            && let Err(error) = self.will_change(id)
+        {
+            return self.defer(id, error);
+        }
         let (key, has_owner) = (record.key, self.has_owner(record.key.owner));
         if has_owner || record.value.is_none() {
             self.attributes.apply(record);
@@ -206,9 +210,9 @@ impl State {
         if record.kind == Subscriber::KIND && record.value.is_none() {
             self.subscriptions.remove(&Subscriber::subscription(key));
         }
-        if let (Owner::Partition(id), Some(DeletedAt(until))) = (key.owner, record.value()) {
+        if let Some(DeletedAt(until)) = record.value() {
             self.note_stamp(*until);
-            self.traces.remove_of(id, *until);
+            self.traces.remove_of(key.owner.partition().unwrap_or(PartitionId(key.id as u64)), *until);
         }
         if has_owner && let Owner::Cursor(partition, group) = key.owner {
             self.touched.push(Touched::Cursor(partition, group));

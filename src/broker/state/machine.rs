@@ -20,7 +20,11 @@ impl Machine for State {
         if self.store.focus.is_some() && self.skips(delta) {
             return Ok(());
         }
-        self.before_delta(delta)?;
+        if let Err(error) = self.before_delta(delta)
+            && !self.defer_delta(delta, error)?
+        {
+            return Ok(());
+        }
         match delta {
             Delta::Queue(def) => self.apply_queue(def)?,
             Delta::QueueDeleted(id) => self.apply_queue_deleted(*id),
@@ -124,8 +128,8 @@ impl Machine for State {
             let is_resident = self.resident(run.partition).is_some();
             // Ids without messages change no partition.
             if run.form != RunForm::Bare && (is_resident || self.is_cold(run.partition)) {
-                self.will_change(run.partition)?;
-                // With a focus, other partitions stay on disk.
+                self.will_change(run.partition).or_else(|error| self.defer(run.partition, error))?;
+                // Deferred partitions stay on disk, and so do the others of a state with a focus.
                 if self.resident(run.partition).is_some() {
                     self.store.note_push_to_stored();
                     self.mark_changed(run.partition);

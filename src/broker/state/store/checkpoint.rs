@@ -23,6 +23,7 @@ impl Store {
     /// Begins a checkpoint. Without stored partitions it has no manifest, and holds everything itself.
     pub(in crate::broker) fn freeze(&mut self, index: &Index, active_segment: FileNumber) -> EncodedManifest {
         assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
+        assert!(!self.has_deferred(), "invariant violated: a checkpoint would lose deferred records");
         (self.unlisted_bytes, self.checkpoints_owed) = (0, self.checkpoints_owed.saturating_sub(1));
         self.flush.newly_listed = std::mem::take(&mut self.flush.unlisted);
         self.queues.retain(|_, stored| !stored.summary.stored.is_empty());
@@ -110,12 +111,16 @@ impl State {
         {
             return Err(Impossible(failure.clone()));
         }
+        self.verify_deferred()?;
         self.verify_stored_letters()?;
         let incomplete =
             self.store.incomplete.first().map(|id| format!("messages of partition {id} are missing"));
         let mut segments = self.store.queues.values().flat_map(|stored| stored.summary.segments.keys());
-        let short =
-            segments.find(|number| self.index.segment(**number).is_none_or(|it| it.live() > it.messages()));
+        // The sums of a partition with deferred records still have the segments that it has left since.
+        let short = segments.find(|number| {
+            !(self.store.has_deferred() && self.is_dropped(**number))
+                && self.index.segment(**number).is_none_or(|it| it.live() > it.messages())
+        });
         let truncated = self.store.sealed.iter().find(|(number, messages)| {
             !self.is_dropped(**number)
                 && self.index.segment(**number).map_or(0, |it| it.messages()) < **messages

@@ -254,6 +254,11 @@ impl State {
                 let is_current = self.store.tables.get(at).is_some_and(|open| open.live.contains(id));
                 let is_walked =
                     wanted.walked.binary_search(&id).is_ok() && wanted.ids.binary_search(&id).is_err();
+                // A row that has become readable again lacks the deferred records.
+                let row = match self.store.deferred.partitions.contains(id) {
+                    true => row.and(Err(std::io::Error::other("its table was replaced; restart the daemon"))),
+                    false => row,
+                };
                 if is_current
                     && !self.is_resident(id)
                     && let Err(error) = row.and_then(|row| self.install(id, &row, is_walked))

@@ -13,6 +13,7 @@ mod access;
 pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
+mod deferred;
 #[cfg(feature = "unstable")]
 pub(crate) mod expected;
 mod flush;
@@ -155,6 +156,7 @@ pub(in crate::broker) struct Store {
     left_resident: usize,
     pub(in crate::broker) letters: letters::Letters,
     loads: loads::Loads,
+    deferred: deferred::Deferred,
     flush: flush::Flush,
     merge: merge::Merge,
     /// While a checkpoint is taken: the partitions that were changed at its start, and the active segment then.
@@ -195,6 +197,8 @@ pub(crate) struct TableReport {
     /// The numbers of the tables with a corrupt copy, and of those with a block that is corrupt in both.
     pub(crate) degraded: Vec<u64>,
     pub(crate) lost: Vec<u64>,
+    /// The lost partitions whose records the start had to leave out.
+    pub(crate) deferred: u64,
     /// Degraded tables that were replaced.
     pub(crate) repaired: u64,
     pub(crate) loaded: u64,
@@ -325,6 +329,7 @@ impl Store {
                 .map(|table| table.file.number)
                 .collect(),
             lost: self.lost_tables(),
+            deferred: self.deferred.partitions.len(),
             repaired: self.merge.repaired,
             loaded: self.loads.loaded,
             blocking_loads: self.loads.blocking,

@@ -131,7 +131,11 @@ impl State {
         summary.segments.iter().for_each(|(segment, messages)| self.index.died(*segment, *messages));
         let tables = self.store.tables.iter_mut().map(|open| &mut open.live);
         tables
-            .chain([&mut self.store.flush.live, &mut self.store.incomplete])
+            .chain([
+                &mut self.store.flush.live,
+                &mut self.store.incomplete,
+                &mut self.store.deferred.partitions,
+            ])
             .for_each(|ids| ids.remove_all(&summary.stored));
     }
 

@@ -158,13 +158,23 @@ fn corruption(app: &App, list: &mut Vec<Problem>) {
 fn partition_tables(app: &App, list: &mut Vec<Problem>) {
     let mut report = app.status.tables();
     report.degraded.retain(|number| !report.lost.contains(number));
-    for (code, numbers) in
-        [(Code::PartitionTableLost, &report.lost), (Code::PartitionTableDegraded, &report.degraded)]
-    {
-        list.extend(
-            numbers.iter().map(|number| code.generic().subject(&format!("checkpoints/{number}.tab"))),
-        );
+    let lost = || {
+        match report.deferred {
+        0 => Code::PartitionTableLost.generic(),
+        count => Code::PartitionTableLost
+            .because(format!(
+                "both copies of a partition table are corrupt, so requests for some partitions fail; the latest \
+                 changes of {count} of them are only in the log, so no checkpoint is written and the disk fills"
+            ))
+            .remedy(
+                "stop the daemon, and copy the table from a backup that has it or run `combctl salvage`; deleting the \
+                 affected queues also ends this",
+            ),
     }
+    };
+    let file = |number: &u64| format!("checkpoints/{number}.tab");
+    list.extend(report.lost.iter().map(|number| lost().subject(&file(number))));
+    list.extend(report.degraded.iter().map(|it| Code::PartitionTableDegraded.generic().subject(&file(it))));
     // The error has the path of the data directory, which `/health` must not show.
     if report.failure.is_some() && report.lost.is_empty() {
         list.push(Code::PartitionTableFailing.generic());
