@@ -26,6 +26,8 @@ pub use self::evidence::{Contract, Evidence, Operation, Step};
 use self::executor::Executor;
 pub use self::kv::{Entry, Put};
 pub use self::pop::{Extended, Message, Pop, Start};
+#[cfg(feature = "unstable")]
+pub use self::push::retained;
 pub use self::push::{Push, Pushed};
 pub use self::transaction::{Committed, Transaction};
 use crate::broker::protocol::BrokerError;

@@ -157,3 +157,28 @@ pub(super) fn results(
     };
     places.iter().enumerate().map(result).collect()
 }
+
+/// For each queue, partition and offset, whether a message is stored there.
+///
+/// # Errors
+/// The directory is closed.
+#[cfg(feature = "unstable")]
+pub fn retained(comb: &Comb, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, Error> {
+    use crate::service::messages::{Fetch, FetchEntry};
+    use crate::types::Offset;
+
+    // An offset after the end reads nothing, and the response has the bounds.
+    let entry = |(queue, partition, _): &(&str, &str, u64)| FetchEntry {
+        queue: (*queue).to_owned(),
+        partition: (*partition).to_owned(),
+        offset: Offset(u64::MAX),
+        bytes: 1,
+    };
+    let (ticket, entries) = (comb.service.fetch_ticket()?, places.iter().map(entry).collect());
+    let fetch = Fetch { ticket, entries, messages: 1, bytes: 1, min_bytes: 0, wait_us: 0 };
+    let found = comb.executor.run(comb.service.fetch(fetch, true))?;
+    let has = |(it, (.., offset)): (crate::service::messages::Fetched, &(&str, &str, u64))| {
+        (it.bounds.start..it.bounds.next).contains(&Offset(*offset))
+    };
+    Ok(found.into_iter().zip(places).map(has).collect())
+}

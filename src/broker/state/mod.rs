@@ -18,6 +18,8 @@ mod first_offsets;
 mod former_names;
 mod graveyard;
 mod groups;
+#[cfg(feature = "unstable")]
+pub(crate) mod inventory;
 pub(crate) mod journal;
 pub(super) mod key_ranges;
 pub(crate) mod ledger;

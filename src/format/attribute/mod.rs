@@ -89,6 +89,11 @@ const KINDS: &[Kind] = &[
     Kind::of::<tests::Label>(super::FORMAT_VERSION),
 ];
 
+#[cfg(all(test, feature = "unstable"))]
+pub(crate) fn kind_names() -> impl Iterator<Item = &'static str> {
+    KINDS.iter().map(|kind| kind.name)
+}
+
 /// The value of an attribute.
 pub trait Attribute: Debug + Send + Sync + Sized + 'static {
     /// Its record kind, from 64 to 127.

@@ -90,7 +90,7 @@ macro_rules! fields {
 }
 
 /// In the order of the bits of [`Forced`], so add new ones at the end.
-const FIELDS: &[Field] = fields! {
+pub(crate) const FIELDS: &[Field] = fields! {
     "leaseTime" base.lease_seconds,
     "retryLimit" base.retry_limit,
     "deadLetterQueue" base.dead_letter_queue,

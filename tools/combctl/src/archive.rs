@@ -22,6 +22,7 @@ use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
+use crate::partitions::has_replacement;
 use crate::progress::Progress;
 use crate::table::{self, Table};
 
@@ -91,6 +92,12 @@ impl MessageSource {
         selection: &crate::export::Selection,
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
+        let command = |directory: &mut Directory| {
+            let is_renamed =
+                !directory.lost_rows.is_empty() && has_replacement(&directory.state, &selection.queue);
+            // One partition that still has its name is complete.
+            Ok(command(directory)? && (!is_renamed || selection.partition.is_some()))
+        };
         let Some(remote) = self.source.open()? else {
             return command(&mut selection.loading().during(|| Directory::open_confirmed(data))?);
         };

@@ -15,6 +15,7 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::inspect::add;
 use crate::output::{Output, warn};
+use crate::partitions::LostRows;
 use crate::progress::Progress;
 use crate::spool::Spool;
 use crate::unreadable::Unreadable;
@@ -155,6 +156,13 @@ impl Completeness {
         let rest = rest.as_deref().unwrap_or("`combctl --json verify` on the new directory lists all");
         self.text.extend(all.summary(state, rest).into_iter().map(line));
         Ok((all.count(), Vec::new()))
+    }
+
+    /// Adds what the source's partition tables have lost.
+    pub(crate) fn note_lost_rows(&mut self, lost: &[LostRows], document: &mut Value) {
+        self.has_loss |= !lost.is_empty();
+        self.text.extend(lost.iter().map(|lost| format!("lost: {}\n", lost.cost())));
+        crate::inspect::add(document, "lostRows", lost.iter().map(LostRows::cost).collect());
     }
 
     /// The first line of a report, without its end.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::destination::{Item, Status, Verdict};
+use crate::destination::{Destination, Item, Status, Verdict};
+use crate::inside::Inside;
 use crate::live::{Client, fetch};
 use crate::output::warn;
 
@@ -21,6 +22,8 @@ pub(crate) struct Conflicts {
     found: BTreeMap<Position, Vec<Conflict>>,
     /// The target's messages cannot be read, for example with a write-only token.
     is_unreadable: bool,
+    /// The duplicates whose message may be gone.
+    unchecked: u64,
 }
 
 struct Conflict {
@@ -37,6 +40,8 @@ enum Stored {
     Other,
     /// It was deleted or has expired, and only its id is left.
     Gone,
+    /// It has the message, whose payload was not compared.
+    Present,
     Unknown,
 }
 
@@ -53,16 +58,46 @@ pub(crate) fn is_same_json(a: &str, b: &str) -> bool {
         || parse(a).is_some_and(|a| Some(a) == parse(b))
 }
 
+/// Whether an offline target still has the message of each duplicate.
+fn look_up(inside: &Inside, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
+    let places = duplicates
+        .iter()
+        .map(|(item, verdict)| (&*item.queue, &*item.partition, verdict.offset.unwrap_or(0)));
+    let retained = inside.retained(&places.collect::<Vec<_>>()).unwrap_or_default();
+    let stored = |(at, (item, _)): (usize, &(&Item, &Verdict))| match retained.get(at) {
+        Some(true) => Stored::Present,
+        // With autoPartitions, the offset can belong to another partition.
+        Some(false) if !item.partition.starts_with(comb::types::DEFAULT_PARTITION) => Stored::Gone,
+        _ => Stored::Unknown,
+    };
+    duplicates.iter().enumerate().map(stored).collect()
+}
+
 impl Conflicts {
-    /// Examines the duplicates of one request, which went to `client` unless the target is offline.
-    pub(crate) fn note(&mut self, client: Option<&Client>, items: &[Item], verdicts: &[Verdict]) {
+    /// Says how many duplicates may lack their message.
+    pub(crate) fn report_unchecked(&self) {
+        if self.unchecked > 0 {
+            warn(&format!(
+                "duplicates of which only the id is known to be in the target: {}. If their messages were deleted or have \
+                 expired, they are not stored; to find out, repeat this with --to and a token that can read",
+                self.unchecked
+            ));
+        }
+    }
+
+    /// Examines the duplicates of one request to a shard of the target.
+    pub(crate) fn note(&mut self, (target, shard): (&Destination, u8), items: &[Item], verdicts: &[Verdict]) {
         let duplicates: Vec<_> =
             items.iter().zip(verdicts).filter(|(_, verdict)| verdict.status == Status::Duplicate).collect();
-        let stored = self.compare(client, &duplicates);
+        let stored = match target {
+            Destination::Running(client) => self.compare(&client.shard(shard), &duplicates),
+            Destination::Offline(inside) => look_up(inside, &duplicates),
+        };
+        self.unchecked += stored.iter().filter(|stored| **stored == Stored::Unknown).count() as u64;
         for ((item, verdict), stored) in duplicates.into_iter().zip(stored) {
             let position = (item.queue.clone(), item.partition.clone(), verdict.offset);
             let is_missing = match stored {
-                Stored::Unknown => item.is_ambiguous || verdict.payload_differs,
+                Stored::Present | Stored::Unknown => item.is_ambiguous || verdict.payload_differs,
                 stored => stored != Stored::Same,
             };
             if item.repeat_id.is_some() && stored != Stored::Gone {
@@ -82,9 +117,8 @@ impl Conflicts {
     }
 
     /// What the target has for each duplicate.
-    fn compare(&mut self, client: Option<&Client>, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
+    fn compare(&mut self, client: &Client, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
         let mut differs = vec![Stored::Unknown; duplicates.len()];
-        let Some(client) = client else { return differs };
         let mut unread: Vec<_> = duplicates
             .iter()
             .zip(&mut differs)
@@ -118,7 +152,9 @@ impl Conflicts {
                         }
                     }
                     // The message exists, but is corrupt or lacks its key.
-                    _ if entry.error.is_some_and(|error| error != "OFFSET_OUT_OF_RANGE") => {}
+                    _ if entry.error.is_some_and(|error| error != "OFFSET_OUT_OF_RANGE") => {
+                        *differs = Stored::Present
+                    }
                     _ => *differs = Stored::Gone,
                 }
             }

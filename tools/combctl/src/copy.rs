@@ -78,8 +78,8 @@ pub(crate) fn backup(
 ) -> Result<bool, Failure> {
     let mut directory = Directory::open_whole(path)?;
     let mut lost = LostWork::default();
-    // A member's peers continue while it is stopped.
-    if directory.live.is_some() || is_member(path) {
+    // A member's peers continue while it is stopped, and the messages of lost rows are delivered again.
+    if directory.live.is_some() || is_member(path) || !directory.lost_rows.is_empty() {
         lost = LostWork::mark(&mut directory, &MadeUp::new())?;
     } else if !directory.state.ledger.contracts.is_empty() {
         warn(
@@ -196,7 +196,8 @@ fn report(
     let new_log = Some(copy.log()).filter(|log| *log != directory.log());
     drop(copy);
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
-    let checked = Completeness::check(target, new_log, &corrupt, output, &mut document)?;
+    let mut checked = Completeness::check(target, new_log, &corrupt, output, &mut document)?;
+    checked.note_lost_rows(&directory.lost_rows, &mut document);
     match output.is_json {
         true => {
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());

@@ -29,6 +29,7 @@ use crate::history::{History, hide_obsolete};
 use crate::member::{self, Until};
 use crate::messages::Messages;
 use crate::output::warn;
+use crate::partitions::LostRows;
 use crate::progress::Progress;
 use crate::view::{Horizon, Retired as _, View};
 
@@ -84,6 +85,8 @@ pub(crate) struct Directory {
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
     pub(crate) report: Report,
+    /// What the state lacks because partition tables are damaged.
+    pub(crate) lost_rows: Vec<LostRows>,
 }
 
 /// The layout of a directory, its superblock, and the process that writes to it.
@@ -247,7 +250,9 @@ impl Directory {
     /// Undoes `release_state`, without the changes that the command had made.
     pub(crate) fn reload_state(&mut self) -> Result<(), Failure> {
         self.state =
-            crate::partitions::recover_state(&self.view, &self.layout, &self.superblock, &|_, _| ())?.machine;
+            crate::partitions::recover_state(&self.view, &self.layout, &self.superblock, &|_, _| ())?
+                .0
+                .machine;
         Ok(())
     }
 
@@ -270,7 +275,19 @@ impl Directory {
             // `salvage` would give up the state if this passed for corruption.
             crate::remote::check_reachable()?;
         }
-        let mut recovered = recovered?;
+        let (mut recovered, lost_rows) = recovered?;
+        if !lost_rows.is_empty() {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| {
+                for lost in &lost_rows {
+                    warn(&format!(
+                        "both copies of {} have lost {}",
+                        lost.table.paths[0].display(),
+                        lost.cost()
+                    ));
+                }
+            });
+        }
         if recovered.report.checkpoint < block.checkpoint {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
@@ -298,6 +315,7 @@ impl Directory {
             raft_commits: 0,
             checkpoints: recovered.checkpoints,
             report: recovered.report,
+            lost_rows,
         })
     }
 

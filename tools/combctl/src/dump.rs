@@ -159,7 +159,7 @@ impl Dump<'_> {
             )));
         };
         if kind == FileKind::Segment {
-            crate::scan::redo(&view, &layout, &superblock)?;
+            crate::frame_copies::redo(&view, &layout, &superblock)?;
         }
         let path = layout.path(kind, number);
         let file = view.open(&path, OpenMode::Read)?;

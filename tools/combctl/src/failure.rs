@@ -35,7 +35,7 @@ pub(crate) enum Failure {
         error: String,
     },
     /// A start would be refused.
-    #[error("{}: {why}", consequence(why))]
+    #[error("the daemon cannot start: {why}")]
     Refused {
         /// The text of the daemon.
         why: String,
@@ -106,14 +106,6 @@ impl Failure {
             Failure::Decode(error) => Failure::file(path, 0, error),
             other => other,
         }
-    }
-}
-
-/// What a failed recovery means. A start reads only some rows of a partition table, so it can survive a lost block.
-pub(crate) fn consequence(why: &str) -> &'static str {
-    match why.contains("both copies of this partition table") {
-        true => "the command cannot read every partition",
-        false => "the daemon cannot start",
     }
 }
 

@@ -11,32 +11,55 @@ use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::format::file_header::FileKind;
 use comb::format::frame::FrameKind;
+use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, OpenMode};
 use comb::log::walk::{Found, Walk};
 use comb::types::{FileNumber, LogId};
-use comb::unstable::frame_copy;
+use comb::unstable::{Redo, frame_copy};
 
 use crate::messages::Messages;
 use crate::scan::Scan;
 use crate::view::View;
 
-/// Calls `each` with every valid commit of the cursor files, also after damage.
+/// Calls `each` with every valid frame of the cursor files, also after damage.
+fn each_frame(view: &View, layout: &Layout, log: LogId, each: &mut dyn FnMut(&Found)) -> io::Result<()> {
+    for number in layout.numbers(view, FileKind::Cursor)?.0 {
+        let file = match view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read) {
+            // A running daemon has removed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        let Ok(mut scan) = Walk::open(file, log, FileKind::Cursor, number).map(Scan::new) else { continue };
+        while let Some(found) = scan.next()? {
+            each(&found);
+        }
+    }
+    Ok(())
+}
+
+/// Calls `each` with every valid commit of the cursor files.
 pub(crate) fn each_commit(
     view: &View,
     layout: &Layout,
     log: LogId,
     mut each: impl FnMut(&Found),
 ) -> io::Result<()> {
-    for number in layout.numbers(view, FileKind::Cursor)?.0 {
-        let file = view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read)?;
-        let Ok(mut scan) = Walk::open(file, log, FileKind::Cursor, number).map(Scan::new) else { continue };
-        while let Some(found) = scan.next()? {
-            if found.header.kind == FrameKind::Commit {
-                each(&found);
-            }
+    each_frame(view, layout, log, &mut |found| {
+        if found.header.kind == FrameKind::Commit {
+            each(found);
         }
+    })
+}
+
+/// Adds the message frames to a view that a crash left only in the cursor files, for commands that read it without recovery.
+pub(crate) fn redo(view: &View, layout: &Layout, block: &Superblock) -> io::Result<()> {
+    let mut redo = Redo::new(block);
+    each_frame(view, layout, block.log, &mut |found| redo.note(found))?;
+    match redo.write(view, layout) {
+        // The caller reports missing files.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        written => written,
     }
-    Ok(())
 }
 
 /// The newest segment in which a readable commit has stored messages.

@@ -100,6 +100,11 @@ impl Inside {
         comb::unstable::held_queues(&self.comb.borrow()).map_err(|error| Failure::Plain(error.to_string()))
     }
 
+    /// For each queue, partition and offset, whether a message is stored there.
+    pub(crate) fn retained(&self, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, comb::Error> {
+        if places.is_empty() { Ok(Vec::new()) } else { comb::unstable::retained(&self.comb.borrow(), places) }
+    }
+
     /// Sets `encryptionEnabled` on a queue.
     pub(crate) fn encrypt(&self, queue: &str) -> Result<(), Failure> {
         let configured = self.comb.borrow().configure(queue, serde_json::json!({"encryptionEnabled": true}));

@@ -32,10 +32,12 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
     let files = files(&layout)?;
     let mut document = json!({"superblock": described(&superblock), "files": files, "liveProcess": live});
     let has_objects = archives(&layout, &mut document)?;
+    let mut has_all_rows = true;
     let looked = Directory::look(
         || Directory::open(path),
         |directory| {
             add(&mut document, "superblock", described(&directory.superblock));
+            has_all_rows = directory.lost_rows.is_empty();
             add(&mut document, "log", output.about(directory));
             add(&mut document, "checkpoints", checkpoints(directory));
             add(&mut document, "recovery", recovery(directory)?);
@@ -45,7 +47,7 @@ pub(crate) fn run(path: &Path, queue: Option<&str>, output: &Output) -> Result<b
             state(directory, &used, queue, &mut document)
         },
     );
-    let is_sound = looked.is_ok();
+    let is_sound = looked.is_ok() && has_all_rows;
     let listings = match looked {
         Ok(listings) => listings,
         Err(Failure::Refused { why, .. }) => {
@@ -359,7 +361,7 @@ fn text(document: &Value) -> String {
                 let _ = write!(text, "\n{}", Table::of(fields, rows).text());
             }
             Value::String(why) => {
-                let _ = writeln!(text, "\nT{}: {why}", &crate::failure::consequence(why)[1..]);
+                let _ = writeln!(text, "\nThe daemon cannot start: {why}");
             }
             _ => {}
         }

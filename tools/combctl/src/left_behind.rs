@@ -1,60 +1,64 @@
 //! What a queue has besides the messages that `export` and `replay` copy.
 
 use comb::broker::state::State;
-use comb::format::row::Space;
+use comb::unstable::QueuePart;
 
 use crate::export::Selection;
-use crate::live::print::count;
 use crate::output::warn;
 use crate::pending_timers;
 
-/// Follows the name of the queue in the row of a schedule.
-const SCHEDULE_SEPARATOR: u8 = 0xFE;
+/// Each part with the number of its items, if that is known.
+pub(crate) struct LeftBehind(pub(crate) Vec<(QueuePart, Option<u64>)>);
 
-#[derive(Default)]
-pub(crate) struct LeftBehind {
-    /// Each has cursors, and may have controls or belong to a stream.
-    pub(crate) groups: u64,
-    /// Each has operations and evidence.
-    pub(crate) contracts: u64,
-    pub(crate) dead_letters: u64,
-    pub(crate) timers: u64,
-    pub(crate) schedules: u64,
+/// The plural of a part's noun, and what its absence means for the target.
+fn describe(part: QueuePart) -> (&'static str, &'static str) {
+    match part {
+        QueuePart::Messages => ("messages", ""),
+        QueuePart::Timers => ("timers", " (delayed messages too; `replay` copies them)"),
+        QueuePart::Schedules => ("schedules", ""),
+        QueuePart::Options => ("queue options", ""),
+        QueuePart::Policies => ("team policies", ""),
+        QueuePart::Groups => ("consumer groups", " (so consumed messages are delivered again)"),
+        QueuePart::Pauses => ("pauses", " (so the group runs)"),
+        QueuePart::Limits => ("group limits", ""),
+        QueuePart::FormerNames => ("former group names", ""),
+        QueuePart::DeadLetters => ("dead letters", ""),
+        QueuePart::Audiences => ("replays to one group", " (every group gets those messages)"),
+        QueuePart::Contracts => ("contracts", " (and the evidence)"),
+        QueuePart::Streams => ("streams", " (and the state)"),
+        QueuePart::Traces => ("traces", ""),
+        QueuePart::RemovedIds => ("removed messages' ids", " (so a resend is stored again)"),
+    }
 }
 
 impl LeftBehind {
     pub(crate) fn of(state: &State, selection: &Selection, copies_timers: bool) -> LeftBehind {
-        let queue = state.queue_named(&selection.queue);
-        let groups = || queue.into_iter().flat_map(|queue| queue.groups.values());
-        let letters = queue.into_iter().flat_map(|queue| state.groups_with_letters(Some(queue.id)));
-        let schedules = [selection.queue.as_bytes(), &[SCHEDULE_SEPARATOR]].concat();
-        LeftBehind {
-            groups: groups().count() as u64,
-            contracts: groups().filter(|group| state.ledger.contract(**group).is_some()).count() as u64,
-            dead_letters: letters.map(|group| u64::from(group.letters)).sum(),
-            timers: if copies_timers { 0 } else { pending_timers::selected(state, selection).count() as u64 },
-            schedules: state.rows(Space::Timers).scan(&schedules, None).count() as u64,
-        }
+        let count = |part| match part {
+            QueuePart::Messages => Some(0),
+            QueuePart::Timers if copies_timers => Some(0),
+            QueuePart::Timers => Some(pending_timers::selected(state, selection).count() as u64),
+            part => QueuePart::count(part, state, &selection.queue),
+        };
+        LeftBehind(QueuePart::ALL.map(|part| (part, count(part))).into())
     }
 
-    /// Names it on standard error.
+    /// Names it on standard error, unless nothing is known to be there.
     pub(crate) fn report(&self, queue: &str) {
-        let LeftBehind { groups, contracts, dead_letters, timers, schedules } = *self;
-        let kinds = [
-            (timers, "timer", " (delayed messages too; `replay` copies them)"),
-            (schedules, "schedule", ""),
-            (dead_letters, "dead letter", ""),
-            (groups, "consumer group", " (so consumed messages are delivered again)"),
-            (contracts, "contract", " (and the evidence)"),
-        ];
-        let present = kinds.into_iter().filter(|(number, ..)| *number > 0);
-        let named: Vec<_> = present.map(|(number, noun, note)| count(number, noun) + note).collect();
-        if !named.is_empty() {
-            warn(&format!(
-                "not copied from queue {queue:?}: {}, and any options and traces; `combctl config` copies settings, and \
-                 `combctl backup` everything",
-                named.join(", ")
-            ));
+        if self.0.iter().all(|(_, count)| count.unwrap_or(0) == 0) {
+            return;
         }
+        let phrase = |(part, count): &(QueuePart, Option<u64>)| {
+            let (plural, note) = describe(*part);
+            match count {
+                None => Some(format!("any {plural}{note}")),
+                Some(0) => None,
+                Some(1) => Some(format!("1 {}{note}", part.noun())),
+                Some(count) => Some(format!("{count} {plural}{note}")),
+            }
+        };
+        warn(&format!(
+            "not copied from queue {queue:?}: {}; `combctl config` copies settings, and `combctl backup` everything",
+            self.0.iter().filter_map(phrase).collect::<Vec<_>>().join(", ")
+        ));
     }
 }

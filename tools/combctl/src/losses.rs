@@ -1,23 +1,26 @@
-//! Counts the messages that a corrupt, truncated or missing segment has lost, without a recovered state.
+//! Counts the messages that a corrupt, truncated or missing segment has lost, also if the daemon cannot start.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::format::index::RunRow;
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
-use comb::types::{FileNumber, LogId, PartitionId};
+use comb::types::{FileNumber, LogId, Offset, PartitionId};
+use comb::unstable::tables::is_on_disk;
 
 use crate::failure::Failure;
 use crate::frame_copies::each_commit;
 use crate::messages::Messages;
+use crate::partitions::load_only;
 use crate::table::size;
 use crate::view::View;
 
-/// Unreadable messages, including any that were already consumed or expired.
+/// Unreadable messages. Without a state, they include any that had expired or were deleted.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Loss {
     pub(crate) messages: u64,
@@ -55,6 +58,15 @@ impl fmt::Display for Loss {
     }
 }
 
+/// Whether a state still has a message, or is too old to know of it.
+fn is_retained(state: &mut State, id: PartitionId, offset: Offset) -> bool {
+    let is_known = !is_on_disk(state, id) || load_only(state, &[id]).is_ok();
+    match state.partitions.get(&id) {
+        Some(partition) => offset >= partition.start && state.queues.contains_key(&partition.queue),
+        None => !is_known || id >= state.next_partition,
+    }
+}
+
 /// Counts the loss in these segments.
 ///
 /// # Errors
@@ -64,13 +76,19 @@ pub(crate) fn count(
     view: &View,
     log: LogId,
     segments: impl IntoIterator<Item = FileNumber>,
+    mut state: Option<&mut State>,
 ) -> Result<Loss, Failure> {
     let mut messages = Messages::new(layout, view, log);
     let mut losses = BTreeMap::new();
     for segment in segments {
         let runs = indexed_runs(layout, view, log, segment);
-        let lost =
-            runs.iter().flatten().map(|(partition, run)| messages.lost(*partition, run).len() as u64).sum();
+        let mut lost = 0;
+        for (id, run) in runs.iter().flatten() {
+            let offsets = messages.lost(*id, run).into_iter();
+            lost += offsets
+                .filter(|it| state.as_mut().is_none_or(|state| is_retained(state, *id, *it)))
+                .count() as u64;
+        }
         losses.insert(segment, Loss { messages: lost, is_minimum: runs.is_none(), uncounted_bytes: 0 });
     }
     if losses.values().all(|loss| !loss.is_minimum) {

@@ -74,18 +74,39 @@ use live::Connection;
 use output::Output;
 use remote::Offloaded;
 
-/// Operate a Comb daemon, and inspect, back up and recover its data directory.
-#[derive(Parser)]
-#[command(
-    version,
-    after_help = "\
+const FOOTER: &str = "\
 Run `combctl COMMAND --help` for its options and examples.
 
 Daemon commands connect to --url. File commands, `backup` and `restore` read --data, which only `reindex` modifies.
 Except for `reindex` and `salvage`, they also work while a daemon is running, and see what was durable when they started.
 
 Exit status: 0 success, 1 negative result or cancelled, 2 invalid input or other failure.
-Commands that use --url: 3 not found, 4 access denied, 5 daemon unavailable."
+Commands that use --url: 3 not found, 4 access denied, 5 daemon unavailable.";
+
+/// What `--help` adds to `-h`.
+const DETAILS: &str = "\
+A path may begin with `~`. Names need no URL encoding. Control and bidirectional characters are printed as
+escapes. `--json` prints an array for a list and an object for anything else; `peek` and `tail` print one object
+per line. Long lists are read in pages, and are not snapshots. Input files are UTF-8, or UTF-16 with a byte
+order mark. A closed pipe counts as success.
+
+--url may have a reverse proxy's path prefix. `COMB_URL` does not redirect file commands; `export` uses it only
+if no directory is given and ./data does not exist.
+
+File commands see the commits that a cluster member has applied. `backup`, `restore` and `salvage` also read its
+Raft log, which must fit in memory, and so do `export`, `replay` and `evidence` if it has stopped. If a
+partition table is corrupt in both copies, only `verify`, `salvage` and the export of one intact partition work.
+Changed partitions move to a temporary file above 48 MiB, or the number in `COMB_MEMORY_PARTITIONS`.
+
+Requests to the archive are repeated for two minutes. A killed command leaves `.combctl-download-*` in the work
+directory; `restore` resumes from it, and otherwise you delete it.";
+
+/// Operate a Comb daemon, and inspect, back up and recover its data directory.
+#[derive(Parser)]
+#[command(
+    version,
+    after_help = FOOTER,
+    after_long_help = format!("{FOOTER}\n\n{DETAILS}")
 )]
 struct Args {
     /// Data directory of offline commands, as given to `combd --data`.
@@ -110,6 +131,16 @@ enum Command {
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// Join daemons or clusters into a sharded deployment, and change its map.
+    ///
+    /// These commands work through any shard, end by printing the map, and exit with 5 if a change did not reach
+    /// every shard.
+    ///
+    /// Other commands address all shards, unless --shard is given. Counts are totals, and a shard that hangs for 1.5
+    /// seconds, or `--timeout`, counts as missing; `status`, `find`, `tail`, `pop` and `timers cancel --id` then use
+    /// the others. Changes go to the rule's first shard first, and stop at one that fails, except `groups pause` and
+    /// `resume`. `peek` and `dlq replay` go shard by shard. `export` of a spread queue, `migrate`, `demo` and the
+    /// controls of an automatic partition need --shard. `cluster` commands, and any command to an inactive shard,
+    /// address only the given URL.
     #[command(subcommand, alias = "shard")]
     Shards(live::topology::Command),
     /// Show the outcome of an operation and the evidence for it.
@@ -117,6 +148,10 @@ enum Command {
     /// Prints the same completion statement as `GET /api/v1/operations/{id}/statement`, followed by each
     /// supporting log record, checkpoint and archive entry with its file, byte position, sequence number and
     /// log time.
+    ///
+    /// The records are `operation` (a step), `cursor passed`, `lease ended`, `checkpoint` (older records that are no
+    /// longer kept), `forgotten` (evicted from memory) and `archive` (the cold ledger). It exits with 2 if the
+    /// records do not reproduce the ledger's state.
     #[command(after_help = "\
 Exit status: 0 complete, 1 not complete, 2 unknown operation or unreadable files.
 
@@ -132,6 +167,8 @@ Example:
     /// lag and operations by state. If recovery fails, shows the error and the file-level information.
     ///
     /// With --from, lists the snapshots of an archive and the range that can be restored.
+    ///
+    /// Offloaded segments are checked only by name and size, which costs one request per 1,000 objects.
     #[command(after_help = "\
 Exit status: 0 success, 1 the daemon cannot start, or the archive is unreachable or lacks objects,
 2 missing or unreadable data directory.
@@ -175,6 +212,9 @@ Example:
   combctl --data /var/lib/comb/data keys --encryption-key-file /etc/comb/keys")]
     Keys,
     /// Rebuild missing or invalid index files and stubs (stop the daemon first).
+    ///
+    /// It also rebuilds the headers, dictionaries and tables of compressed files, and brings back an offloaded
+    /// segment whose index is lost. If no stub is left, give it `--archive-url`.
     #[command(after_help = "\
 Exit status: 0 success, 1 an offloaded index cannot be rebuilt,
 2 directory in use, recovery failed, corrupt segment or unreachable archive.
@@ -190,6 +230,13 @@ Example:
     ///
     /// In the backup of a running daemon or of a cluster member, unfinished work under a contract is marked
     /// indeterminate, because the source may still complete it. A member's backup is a single-node directory.
+    ///
+    /// The target may contain `lost+found`. An interrupted copy has no `SUPERBLOCK`, so the daemon rejects it. Exit
+    /// status 1 means that the copy lacks what the report names, such as messages in a corrupt segment; if that
+    /// segment's index is missing too, the copy fails and needs `salvage`. Compressed segments stay compressed. With
+    /// `--json`, `unreadable` has the lost ranges with their `blockedGroups`, `selfContained` says whether the copy
+    /// needs the archive, `archiveError` names an outage that left it unchecked and without a hold, and `inDoubt` has
+    /// for each contract `messagesInDoubt` (an upper bound), `indeterminateOperations` and `confirmedBySource`.
     #[command(after_help = "\
 Exit status: 0 success, 1 written without the messages that it names, 2 failure or unreachable archive.
 
@@ -212,6 +259,14 @@ Example:
     /// the commits in the Raft log. If a restore from an archive is interrupted, repeat it to resume the download.
     ///
     /// `inspect` shows the oldest restore point; the daemon's --log-recovery-window-seconds keeps more history.
+    ///
+    /// `--to-time` follows the daemon's wall clock, and stops before the first later commit. Operations that a source
+    /// directory confirmed in later commits keep their evidence; if the push is lost, they have no key or message
+    /// until it is resent. A push before a lost contract that starts at `new` is delivered as held work if the
+    /// contract is created again within a day, and otherwise skipped with a warning. If a snapshot of the archive is
+    /// damaged, the previous one is used.
+    ///
+    /// The target, the exit status and the JSON report are as for `backup`.
     #[command(after_help = "\
 Exit status: 0 success, 1 written without the messages that it names, 2 failure or unreachable archive.
 
@@ -255,6 +310,10 @@ Example:
     /// By default, prints the group commits in the retained cursor files, with their messages. With --file,
     /// reads only that file, even if the rest of the directory is corrupt. `inspect` shows the ids of queues,
     /// partitions and groups.
+    ///
+    /// The output includes payloads, or `encryptedPayload` without the key. With `--json`, a line has `seq`, `file`,
+    /// `position`, `kind` and `fields`. `--file` continues after corruption and exits with 1; for a partition table,
+    /// it prints all rows, including outdated ones, with seq 0.
     #[command(after_help = "\
 Exit status: 0 success, 1 corrupt ranges skipped, 2 unreadable file.
 
@@ -437,6 +496,7 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             let is_live = exports_live && archive.source.from.is_none();
             order.check(selection, file, is_live)?;
             let (printer, selection) = file.open(selection)?;
+            selection.warn_if_unchecked();
             if is_live {
                 return live::export(&args.connection, &selection, printer);
             }

@@ -8,7 +8,8 @@ use comb::config::Config;
 use comb::engine::Layout;
 use comb::engine::recovery::{Progress, Recovered, RecoveryError, recover};
 use comb::format::superblock::Superblock;
-use comb::types::{LogId, PartitionId, QueueId};
+use comb::io::lock_holder;
+use comb::types::{LogId, PartitionId, QueueId, Seq};
 use comb::unstable::tables::{
     Scope, TableFiles, is_on_disk, load_named, load_partitions, recover_salvaging, recover_scoped,
     release_partitions,
@@ -25,12 +26,10 @@ pub(crate) enum Loading {
     Paged,
     /// Like `Paged` without temporary tables, for a state that is saved in its own directory.
     InPlace,
-    /// The default: `Paged` if the tables are complete. Otherwise `All`, which needs only their current rows.
+    /// The default: `Paged` if the tables are complete. Otherwise `All`, with replacements for the rows that are lost.
     Checked,
     /// Like `Checked`, for reading the messages of this queue and partition and nothing else.
     Only(&'static str, &'static str),
-    /// Like `All`, with replacements for lost rows.
-    Salvage,
 }
 
 thread_local! {
@@ -46,7 +45,67 @@ impl Loading {
     }
 }
 
+/// A table that has lost current rows in both of its copies.
+pub(crate) struct LostRows {
+    pub(crate) table: TableFiles,
+    partitions: u64,
+    letters: u64,
+}
+
+impl LostRows {
+    fn of(view: &View, layout: &Layout, block: &Superblock, checkpoint: Seq) -> Vec<LostRows> {
+        let tables = TableFiles::listed(view, layout, block.log, checkpoint).into_iter();
+        let with_counts = |table: TableFiles| {
+            let (partitions, letters) = table.lost_rows();
+            (partitions + letters > 0).then_some(LostRows { table, partitions, letters })
+        };
+        tables.filter_map(with_counts).collect()
+    }
+
+    /// What is lost, and what that means for a copy.
+    pub(crate) fn cost(&self) -> String {
+        let LostRows { partitions, letters, .. } = self;
+        format!(
+            "{letters} dead letters, and the names and cursors of {partitions} partitions; those are now named salvaged-ID, and their messages are delivered again"
+        )
+    }
+}
+
+/// Whether a queue has a partition that replaces a lost row. Such a state has all partitions in memory.
+pub(crate) fn has_replacement(state: &State, queue: &str) -> bool {
+    let queue = state.queue_named(queue).map(|queue| queue.id);
+    state.partitions.values().any(|it| Some(it.queue) == queue && it.name == format!("salvaged-{}", it.id))
+}
+
+/// Recovers the state, and says which rows it had to replace.
 pub(crate) fn recover_state(
+    view: &View,
+    layout: &Layout,
+    block: &Superblock,
+    progress: Progress<'_>,
+) -> Result<(Recovered<State, ViewFile>, Vec<LostRows>), RecoveryError> {
+    let error = match recover_complete(view, layout, block, progress) {
+        Ok(recovered) => return Ok((recovered, Vec::new())),
+        Err(error) => error,
+    };
+    // A running daemon removes tables that it has merged, and the caller then tries again.
+    let is_gone = |lost: &LostRows| {
+        lost.table.paths.iter().all(|path| !path.exists())
+            && lock_holder(layout.root()).is_ok_and(|it| it.is_some())
+    };
+    let lost = |seq| LostRows::of(view, layout, block, seq);
+    if !matches!(CURRENT.get(), Loading::Checked | Loading::Only(..))
+        || [block.checkpoint, block.previous_checkpoint].into_iter().flat_map(lost).all(|it| is_gone(&it))
+    {
+        return Err(error);
+    }
+    let settings = broker_settings(&Config::defaults()).engine;
+    let recovered = recover_salvaging(view, layout, &settings, block.log, progress)?;
+    let lost = lost(recovered.report.checkpoint);
+    Ok((recovered, lost))
+}
+
+fn recover_complete(
     view: &View,
     layout: &Layout,
     block: &Superblock,
@@ -86,7 +145,6 @@ pub(crate) fn recover_state(
             all()
         }
         Loading::All => all(),
-        Loading::Salvage => recover_salvaging(view, layout, &settings, block.log, progress),
     }
 }
 

@@ -16,9 +16,6 @@ use crate::failure::Failure;
 use crate::headers;
 use crate::live::{Client, Route};
 
-/// Follows the name of the queue in the row of a timer, but not in that of a schedule.
-const SEPARATOR: u8 = 0xFF;
-
 /// The start of the key of a delayed push.
 const PUSH_PREFIX: &str = "push:";
 
@@ -74,7 +71,7 @@ pub(crate) fn selected<'a>(
 ) -> impl Iterator<Item = Result<(String, Delay), Failure>> {
     let Selection { queue, partition, offsets, since, before, seq, .. } = selection;
     let has_timers = seq.is_none() && (offsets.first, offsets.last) == (0, u64::MAX);
-    let prefix = [queue.as_bytes(), &[SEPARATOR]].concat();
+    let prefix = comb::unstable::timer_prefix(queue);
     let rows = state.rows(Space::Timers).scan(&prefix, None).filter(|row| {
         let set = WallTime(row.version());
         has_timers && since.is_none_or(|since| set >= since) && before.is_none_or(|before| set < before)

@@ -253,11 +253,7 @@ impl<'a> Pusher<'a> {
                     )));
                 }
             };
-            self.conflicts.note(
-                self.destination.client().map(|client| client.shard(shard)).as_ref(),
-                items,
-                &verdicts,
-            );
+            self.conflicts.note((&self.destination, shard), items, &verdicts);
             self.stored += count as u64;
             self.duplicates +=
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
@@ -393,6 +389,7 @@ impl<'a> Pusher<'a> {
         self.guard.finish();
         let conflicts = self.conflicts.report(self.unit);
         let (new, known) = (self.stored - self.duplicates, self.duplicates - conflicts);
+        self.conflicts.report_unchecked();
         match (output.is_json, conflicts) {
             (true, 0) => output.json(&json!({"stored": new, "duplicates": known}))?,
             (true, _) => output.json(&json!({"stored": new, "duplicates": known, "conflicts": conflicts}))?,
@@ -476,6 +473,7 @@ pub(crate) fn replay(
     if target.into.as_ref().is_none_or(|into| *into == selection.queue) {
         pusher.guard.check_provider_keys(&directory.state, &selection.queue)?;
     }
+    selection.warn_if_unchecked();
     if let Some(path) = progress_file {
         let Selection { queue, partition, .. } = &selection;
         let partition = partition.as_ref().map(|name| format!(", partition {name},")).unwrap_or_default();

@@ -70,27 +70,17 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     name_newest(&layout, &mut block);
     let (mended, known) = mend(&layout, &block)?;
-    let find = || match newest(&layout, &block, &known)?.map(|data| member::extend(data, Until::End)) {
-        Ok(Ok(directory)) => Ok(Ok(directory)),
+    let mut found = match newest(&layout, &block, &known)?.map(|data| member::extend(data, Until::End)) {
+        Ok(Ok(directory)) => Ok(directory),
         Ok(Err(error)) => {
             warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
-            newest(&layout, &block, &known)
+            newest(&layout, &block, &known)?
         }
-        Err(why) => Ok(Err(why)),
+        Err(why) => Err(why),
     };
-    let mut found = find()?;
     // Not before the Raft log is read: a member's first commits may be only there.
     if found.as_ref().is_ok_and(|directory| directory.last_seq == Seq(0)) {
         found = Err("nothing was ever written to this log".to_owned());
-    }
-    let mut loading = Loading::Checked;
-    if found.is_err()
-        && [block.checkpoint, block.previous_checkpoint]
-            .iter()
-            .any(|seq| !lost_rows(&layout, &block, *seq).is_empty())
-    {
-        loading = Loading::Salvage;
-        found = loading.during(find)?;
     }
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
@@ -99,10 +89,8 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
         );
     }
-    let tables =
-        found.as_ref().map(|it| lost_rows(&layout, &block, it.report.checkpoint)).unwrap_or_default();
     let mut in_doubt = match &mut found {
-        Ok(directory) if may_lack_commits(directory, &mended) || !tables.is_empty() => {
+        Ok(directory) if may_lack_commits(directory, &mended) || !directory.lost_rows.is_empty() => {
             LostWork::mark(directory, &known.made_up)?
         }
         _ => LostWork::default(),
@@ -110,7 +98,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     let (restored, why) = match found {
         Ok(mut directory) => match restore(&mut directory, target)? {
             Ok(damaged) => {
-                loading.during(|| directory.reload_state())?;
+                directory.reload_state()?;
                 (Some((directory, damaged)), None)
             }
             Err(why) => (None, Some(why)),
@@ -120,7 +108,7 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     let (mut restored, damaged) = restored.unzip();
     let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
     let mut rest = Rest::new(&layout, &block, known, spools);
-    crate::scan::redo(&rest.view, &layout, &block)?;
+    crate::frame_copies::redo(&rest.view, &layout, &block)?;
     for Mended { path, lost: (from, to), why, .. } in &mended {
         rest.lose(path, *from, *to, why);
     }
@@ -130,11 +118,8 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     for Damaged { path, from, to, .. } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
         rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
     }
-    for (table, (partitions, letters)) in &tables {
-        let why = format!(
-            "{letters} dead letters, and the names and cursors of {partitions} partitions; those are now named salvaged-ID, and their messages are delivered again"
-        );
-        rest.lose(&table.paths[0], 0, table.bytes, &why);
+    for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
+        rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
     }
     let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
@@ -166,14 +151,6 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     }
     rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
     rest.report(restored.as_ref(), &corrupt, target, output)
-}
-
-/// The tables of a checkpoint that have lost partitions or dead letters, each with those numbers.
-fn lost_rows(layout: &Layout, block: &Superblock, checkpoint: Seq) -> Vec<(TableFiles, (u64, u64))> {
-    let tables = TableFiles::listed(&OsFs::buffered(), layout, block.log, checkpoint).into_iter();
-    tables
-        .filter_map(|table| Some(table.lost_rows()).filter(|lost| *lost != (0, 0)).map(|lost| (table, lost)))
-        .collect()
 }
 
 /// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
@@ -246,7 +223,8 @@ fn make_up(layout: &Layout) -> Result<Superblock, Failure> {
     let disk = OsFs::buffered();
     let mut found: Option<FileHeader> = None;
     for kind in [FileKind::Cursor, FileKind::Segment, FileKind::Checkpoint] {
-        for number in layout.numbers(&disk, kind)?.0 {
+        // A copy may lack an empty directory.
+        for number in layout.numbers(&disk, kind).unwrap_or_default().0 {
             let file = Content::open(&disk, &layout.path(kind, number), OpenMode::Read)?;
             let header =
                 file.read_at(0, BLOCK_BYTES).ok().and_then(|block| FileHeader::decode_any(&block).ok());
@@ -597,7 +575,10 @@ impl<'a> Rest<'a> {
             self.lost.iter().any(|lost| lost.get("file").is_some_and(|name| *name == file))
         };
         let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
-        let mut loss = losses::count(self.layout, &self.view, self.block.log, segments)?;
+        let mut copy = restored.map(|_| Loading::Paged.during(|| Directory::open(target))).transpose()?;
+        let state = copy.as_mut().map(|copy| &mut copy.state);
+        let mut loss = losses::count(self.layout, &self.view, self.block.log, segments, state)?;
+        drop(copy);
         // A lost commit can have held delayed messages, or have named a segment that is missing too.
         let cursors = relative(self.layout, &self.layout.dir(FileKind::Cursor));
         let is_cursor_file = |lost: &Value| {

@@ -4,17 +4,13 @@
 
 use std::io;
 
-use comb::engine::Layout;
-use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
-use comb::format::superblock::Superblock;
-use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb::io::{BLOCK_BYTES, FsFile as _, ReadAt as _};
 use comb::log::appender::Resume;
 use comb::log::walk::{Found, Walk};
 use comb::types::{FileNumber, LogId};
-use comb::unstable::Redo;
 
-use crate::view::{View, ViewFile};
+use crate::view::ViewFile;
 
 /// Frames, one after the other, and what is between them.
 pub(crate) struct Scan {
@@ -101,22 +97,4 @@ pub(crate) fn headed(
         Ok(None)
     };
     Ok(std::iter::from_fn(move || next().transpose()))
-}
-
-/// Adds the message frames to a view that a crash left only in the cursor files, for commands that read it without recovery.
-pub(crate) fn redo(view: &View, layout: &Layout, block: &Superblock) -> io::Result<()> {
-    let mut redo = Redo::new(block);
-    for number in layout.numbers(view, FileKind::Cursor)?.0 {
-        let file = view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read);
-        let walk = file.ok().and_then(|file| Walk::open(file, block.log, FileKind::Cursor, number).ok());
-        let Some(mut scan) = walk.map(Scan::new) else { continue };
-        while let Some(found) = scan.next()? {
-            redo.note(&found);
-        }
-    }
-    match redo.write(view, layout) {
-        // The caller reports missing files.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        written => written,
-    }
 }

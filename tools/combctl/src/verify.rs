@@ -8,9 +8,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use comb::broker::state::State;
+use comb::config::Config;
 use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::engine::machine::Machine as _;
+use comb::engine::recovery::RecoveryError;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind};
 use comb::format::run::Runs;
@@ -19,8 +22,9 @@ use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 use comb::log::walk::{Found, Walk};
 use comb::telemetry::escape;
 use comb::types::{FileNumber, LogId, Offset, Seq};
-use comb::unstable::tables::TableFiles;
+use comb::unstable::tables::{TableFiles, replay_unchecked};
 use comb::unstable::{CopyCheck, RemoteSegments};
+use comb::wiring::broker_settings;
 use serde_json::{Value, json};
 
 use crate::directory::{Directory, MadeUp, checkpoint_info, identify};
@@ -88,7 +92,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     let view = directory.as_ref().map_or_else(|| View::new(Horizon::default()), |known| known.view.clone());
     let is_live = live.is_some();
     if directory.is_none() {
-        crate::scan::redo(&view, &layout, &superblock)?;
+        crate::frame_copies::redo(&view, &layout, &superblock)?;
     }
     let (mended, stand_ins) = match directory.is_none() && !is_live {
         true => mend(&layout, &superblock)?,
@@ -108,6 +112,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         unpaired: BTreeMap::new(),
         truncated: MadeUp::new(),
         stand_ins,
+        unchecked_state: None,
         lost: Loss::default(),
         unreadable: Unreadable::default(),
         has_stubs: false,
@@ -142,6 +147,8 @@ struct Check {
     truncated: MadeUp,
     /// If a start would be refused: the headers and indexes with which `salvage` reads the directory.
     stand_ins: Horizon,
+    /// If a start would be refused: the state without the checks of its messages, once it was needed.
+    unchecked_state: Option<Result<State, RecoveryError>>,
     lost: Loss,
     unreadable: Unreadable,
     has_stubs: bool,
@@ -448,15 +455,16 @@ impl Check {
                     );
                     self.index_alone(number);
                 }
-                None if indexes.contains(&number) => {
-                    self.index(number, walk.resume().position)?;
+                None => {
+                    if indexes.contains(&number) {
+                        self.index(number, walk.resume().position)?;
+                    }
                     for (path, position, what) in crate::index::lost_redundancy(&self.layout, number) {
                         let cost =
                             "no message; stop the daemon and run `combctl reindex` to rewrite the file";
                         self.find(&path, position, what, cost);
                     }
                 }
-                None => {}
             }
         }
         // A daemon removes the index before its segment.
@@ -533,10 +541,13 @@ impl Check {
     }
 
     /// The loss in a segment if a start would be refused.
-    fn count_lost(&self, segment: FileNumber) -> Result<Loss, Failure> {
+    fn count_lost(&mut self, segment: FileNumber) -> Result<Loss, Failure> {
         let mut horizon = self.stand_ins.clone();
         horizon.made_up.extend(self.truncated.clone());
-        losses::count(&self.layout, &View::new(horizon), self.log, [segment])
+        let (view, settings) = (View::new(horizon), broker_settings(&Config::defaults()).engine);
+        let replay = || replay_unchecked(&view.unchanged(), &self.layout, &settings);
+        let state = self.unchecked_state.get_or_insert_with(replay).as_mut().ok();
+        losses::count(&self.layout, &view, self.log, [segment], state)
     }
 
     /// Which messages of a damaged segment cannot be read any more.

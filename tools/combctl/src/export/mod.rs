@@ -117,6 +117,18 @@ impl After {
     }
 }
 
+impl Selection {
+    /// Warns if `--after` was typed without the time that identifies its partition.
+    pub(crate) fn warn_if_unchecked(&self) {
+        if let Some(After { partition, seen: None, .. }) = &self.after {
+            crate::output::warn(&format!(
+                "--after has no time, so this assumes that partition {partition:?} was not removed and created again; \
+                 otherwise messages are skipped. The value that an interrupted command prints is checked"
+            ));
+        }
+    }
+}
+
 impl fmt::Display for After {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.partition, self.offset)?;

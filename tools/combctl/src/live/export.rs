@@ -2,20 +2,19 @@
 
 use std::collections::VecDeque;
 
-use comb::http::wire_time;
 use comb::types::WallTime;
-use serde_json::Value;
 
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
-use super::print::number;
-use super::{Client, Connection, Route, Session, contracts, deployment, groups, input, schedules, timers};
+use super::{Client, Connection, deployment, input, inventory};
 use crate::export::{Head, Printer, Selection, parse_time};
 use crate::failure::Failure;
-use crate::left_behind::LeftBehind;
-use crate::output::{Output, warn};
+use crate::output::warn;
 use crate::repeats::Repeats;
+
+/// The length of `2026-01-31T08:00:00.000`.
+const MILLISECONDS_END: usize = 23;
 
 struct Exporter<'a> {
     client: &'a Client,
@@ -79,27 +78,13 @@ pub(crate) fn export(
         exporter.page(selected).map(|()| true)
     })?;
     exporter.printer.end()?;
-    match left_behind(client, &selection.queue) {
+    match inventory::left_behind(client, &selection.queue) {
         Ok(left) => left.report(&selection.queue),
         Err(failure) => {
             warn(&format!("only messages are copied, and what else the queue has is unknown: {failure}"))
         }
     }
     Ok(!exporter.has_skipped)
-}
-
-fn left_behind(client: &Client, queue: &str) -> Result<LeftBehind, Failure> {
-    let session = Session { client: client.clone(), output: Output { is_json: true } };
-    let details: Value = client.get(&Route::api(&["resources", "queues", queue]))?;
-    let mut left = LeftBehind {
-        groups: groups::matching(client, Some(queue), None)?.len() as u64,
-        contracts: contracts::matching(client, Some(queue), None)?.len() as u64,
-        dead_letters: number(&details["totals"]["deadLetter"]),
-        ..LeftBehind::default()
-    };
-    schedules::each(&session, Some(queue), |_| left.schedules += 1)?;
-    timers::each(&session, queue, "", |_| left.timers += 1)?;
-    Ok(left)
 }
 
 /// Whether the archive responds but lacks an object, or has a corrupt one. An outage has the same error code.
@@ -165,6 +150,7 @@ impl Exporter<'_> {
     ) -> Result<(), Failure> {
         let Selection { queue, before, .. } = self.selection;
         let (mut bytes, mut repeats) = (RESPONSE_BYTES, Repeats::default());
+        let is_single = partition.next + 1 == partition.end;
         while partition.next.max(first) < partition.end {
             let entry =
                 match known.take().map_or_else(|| self.read(&partition, bytes), |entry| Ok(Some(entry))) {
@@ -190,14 +176,14 @@ impl Exporter<'_> {
                 )));
             };
             for record in entry.records.iter().take_while(|record| record.offset < partition.end) {
-                let identity = record.message_id.clone().unwrap_or_else(|| record.offset.to_string());
-                let repeats_id = repeats.note((), &record.transaction_id, &identity);
-                let created = created(record)?;
-                if before.is_some_and(|before| created >= before) {
+                let identity = || record.message_id.clone().unwrap_or_else(|| record.offset.to_string());
+                let repeats_id = !is_single && repeats.note((), &record.transaction_id, &identity());
+                if before.is_some() && Some(created(record)?) >= *before {
                     return Ok(());
                 }
                 if record.offset >= first {
-                    let created_at = &wire_time(created);
+                    // A response has microseconds, and a line milliseconds.
+                    let created_at = &[record.ts.get(..MILLISECONDS_END).unwrap_or_default(), "Z"].concat();
                     let head = Head { created_at, repeats_id, ..record.head(queue, &partition.name) };
                     self.printer.put(&head.line(record.payload.get()))?;
                 }

@@ -22,6 +22,7 @@ pub(crate) mod fetch;
 mod find;
 mod groups;
 mod input;
+mod inventory;
 mod kv;
 mod locks;
 pub(crate) mod lost_interval;
@@ -56,6 +57,9 @@ use crate::output::Output;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show the daemon's problems, backlog and throughput.
+    ///
+    /// It waits 30 seconds, or `--wait`, for the check of the queues; with `--fail-on`, an unfinished check gives
+    /// status 1. With shards, it also reports `shards_differ` and `shard_map_outdated`.
     #[command(after_help = "Exit status: 0 ready, 1 not ready or a critical problem, 5 unreachable.")]
     Status(status::Status),
     /// List, show, configure and delete queues.
@@ -73,6 +77,15 @@ pub(crate) enum Command {
     /// Push messages to a queue.
     ///
     /// The whole input is validated before the first message is sent.
+    ///
+    /// A request that is too large is split; use `import` for very large files. With `--id-field`, a file is rejected
+    /// if one id has different contents in one partition. With `--delay` and an id, a repeat is skipped while the
+    /// message is pending or within the deduplication window, and does not change its time.
+    ///
+    /// In CSV, a `sep=` line names the delimiter. Windows-1252 is read with a warning. Blank rows, repeated headers
+    /// and empty columns without a name are skipped, and rows above the header with a warning. Line breaks in quoted
+    /// values are kept. A row of totals, a wrong number of fields, a broken quote or a key such as 1.23E+11 is an
+    /// error that names the line.
     #[command(after_help = "\
 Examples:
   combctl push orders '{\"total\": 19.99}' --partition eu --transaction-id order-4711
@@ -84,6 +97,9 @@ Examples:
     /// Take the next message under a lease.
     ///
     /// Until `combctl ack` or the end of the lease, no other worker of the group receives its partition.
+    ///
+    /// It rejects a group with a contract. Without `--group`, it creates `__QUEUE_MODE__` only in a queue that has no
+    /// group yet.
     #[command(after_help = "\
 Exit status: 0 a message, 1 none is ready.
 
@@ -103,6 +119,8 @@ Examples:
     /// Print stored messages without consuming them.
     ///
     /// Starts at the oldest retained messages and stops after 10, unless an option says otherwise.
+    ///
+    /// With --group, it covers at most `limits.list_rows` partitions, and warns if there are more.
     #[command(after_help = "\
 Examples:
   combctl peek orders --group billing
@@ -117,6 +135,8 @@ Examples:
     /// Print messages as they arrive, without consuming them.
     ///
     /// Follows new partitions too, and reconnects if the daemon restarts.
+    ///
+    /// It polls every 200 ms, or up to 2 seconds if listing the partitions is slow.
     #[command(after_help = "Example:\n  combctl tail orders --partition eu --last 5")]
     Tail(messages::Selection),
     /// Find messages by transaction id or payload, and show what each group did with them.
@@ -155,6 +175,19 @@ Examples:
     ///
     /// Reads the broker's PostgreSQL database with psql, and never writes to it. Run it again to resume after an
     /// interruption or to catch up. Keep clients away from the copied queues in Comb until the last run.
+    ///
+    /// Each run overwrites the options, but never turns encryption off, and leaves those that only Comb has. It
+    /// copies all retained messages with their ids, and each group's position and conflation policy; groups read
+    /// later partitions from their first message. What expires or is deleted in the source stays in Comb. An error
+    /// stops its queue and the others continue; until a queue is complete, its `dedupWindowSeconds` is at least 3600.
+    /// A dry run reads no messages, so it checks neither keys nor limits.
+    ///
+    /// The rows of `notCarriedOver` are `deadLetters`, `leases`, `retryCounts`, `messageMetadata` (`traceId` and
+    /// `producerSub`), `traces`, `keys`, `timers`, `streamQueries`, `ephemeralQueues`, `options` (values that Comb
+    /// rejects), `unknownPositions` (the group starts at the first message), `positionsAhead` (not moved back),
+    /// `emptyNames` (drain them in the source), `otherTenants` (copy each to its own daemon), `deletions` and
+    /// `conflation` (delete the group in Comb), and `expiredInComb` (delete the queue in Comb and run again). The
+    /// file of `--dead-letters` has mode 0600.
     #[command(after_help = "\
 Exit status: 0 everything copied, 1 the report lists what was not carried over, 2 or higher incomplete.
 

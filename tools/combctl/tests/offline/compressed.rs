@@ -115,6 +115,10 @@ async fn a_bad_sector_of_a_compressed_segment_is_reported_and_loses_only_its_own
         assert_eq!(left.lines().count(), MESSAGES - lost);
         assert!(loses || (left == exported && ctl(repaired, &["verify"]).status == 0), "{position}");
     }
+    let data = copy(&daemon.data());
+    write(data.path(), FIRST_SEGMENT, 0, b"corrupt!");
+    fs::remove_file(data.path().join(FIRST_SEGMENT).with_extension("idx")).unwrap();
+    assert_eq!(ctl(data.path(), &["verify"]).status, 1, "the header is checked without an index too");
 }
 
 #[tokio::test]

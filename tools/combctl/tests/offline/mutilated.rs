@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use testkit::{Daemon, SMALL_FILES};
 
-use crate::ctl::{copy, ctl, ctl_still};
+use crate::ctl::{Said, copy, ctl, ctl_still};
 
 /// What a daemon left that was killed (`tests/fixtures/data` of the daemon).
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/data/v1");
@@ -95,11 +95,20 @@ fn what_salvage_does_not_name_as_lost_is_saved_whatever_is_damaged() {
             let missing: Vec<&String> = wanted.difference(&saved).collect();
             let is_named = !said.json()["lost"].as_array().unwrap().is_empty();
             assert!(missing.is_empty() || is_named, "{case}: {missing:?} are missing: {said:?}");
-            let is_counted = said.json()["lostMessages"].as_u64() >= Some(missing.len() as u64);
-            assert!(
-                is_counted || said.json()["lostMessagesIsMinimum"] == true,
-                "{case}: {missing:?}: {said:?}"
-            );
+            // The copies of dead letters have no partition, and count too.
+            let ranges = said.json()["unreadable"].as_array().cloned().unwrap_or_default();
+            let length =
+                |row: &Value| row["lastOffset"].as_u64().unwrap() + 1 - row["firstOffset"].as_u64().unwrap();
+            let copies: u64 = ranges.iter().filter(|row| row["partition"].is_null()).map(length).sum();
+            let lost = missing.len() as u64 + copies;
+            for report in [&said, &verified].into_iter().filter(|it| it.status < 2).map(Said::json) {
+                let (count, is_minimum) =
+                    (report["lostMessages"].as_u64().unwrap(), &report["lostMessagesIsMinimum"]);
+                assert!(
+                    count == lost || (count < lost && *is_minimum == true),
+                    "{case}: {lost} are lost: {report}"
+                );
+            }
         }
     }
 }

@@ -65,7 +65,7 @@ pub(crate) fn run(data: &Path, arguments: &[&str]) -> String {
     said.out
 }
 
-fn messages(data: &Path, lane: &Lane) -> Vec<String> {
+pub(crate) fn messages(data: &Path, lane: &Lane) -> Vec<String> {
     let mut lines: Vec<_> = run(data, &["export", &lane.queue]).lines().map(str::to_owned).collect();
     lines.sort();
     lines
@@ -276,8 +276,6 @@ async fn a_lost_block_does_not_keep_pops_from_the_other_partitions() {
     for position in [100, 5000] {
         let data = copy(source.path());
         table(source.path()).iter().for_each(|name| write(data.path(), name, position, b"damage"));
-        let error = ctl(data.path(), &["export", &lane.queue]).error;
-        assert!(error.contains("cannot read every partition"), "{error}");
         let lane = lane_on(Daemon::start_on(data.path(), &[SMALL_FILES, PAGED].concat()), &lane);
         let (mut readable, mut delivered) = (0, 0);
         eventually(async || {

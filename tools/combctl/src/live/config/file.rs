@@ -183,6 +183,12 @@ impl Config {
 
     pub(super) fn export(session: &Session) -> Result<Config, Failure> {
         let mut config = Config::outline(session)?;
+        let controls: Value = session.client.get(&Route::api(&["group-controls"]))?;
+        if let paused @ 1.. = rows(&controls["groups"]).iter().filter(|row| row["paused"] == true).count() {
+            warn(&format!(
+                "the file does not record that groups are paused ({paused}); see `combctl groups list`"
+            ));
+        }
         for (queue, options) in &mut config.queues {
             let shown: Value = session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
             *options = own_options(&shown);

@@ -160,6 +160,20 @@ fn an_import_of_deleted_messages_names_the_way_to_store_them() {
 }
 
 #[test]
+fn an_import_into_a_directory_does_not_take_a_deleted_message_for_present() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "undone");
+    let cli = Cli::of(&lane);
+    cli.text("push Q 1 -p kept");
+    cli.text("push Q 2 -p deleted");
+    let lines = cli.text("export Q");
+    cli.text("queues delete-partition Q deleted --yes");
+    lane.api.daemon.kill();
+    let said =
+        cli.feed(&format!("import - --json --to-data {}", lane.api.daemon.data().display()), &lines, 1);
+    assert_eq!(said.json(), json!({"stored": 0, "duplicates": 1, "conflicts": 1}));
+}
+
+#[test]
 fn a_file_whose_ids_repeat_with_other_contents_is_not_pushed() {
     let cli = Cli::of(&Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "repeats"));
     let said = cli.feed("push Q --csv --id-field id", "id,total\n7,1\n8,1\n7,1\n8,2\n", 2);

@@ -1,0 +1,202 @@
+//! Every kind of state that a queue has, for the tools that copy only some of it.
+//!
+//! `backup`, `restore` and `salvage` copy all records. `export` and `replay` name each part that they do not copy. A
+//! test assigns every kind of record to a part or to the log as a whole, so a new kind cannot be left out unnoticed.
+
+use super::{Queue, State};
+use crate::auth::QueueScope;
+use crate::format::attribute::Owner;
+use crate::format::attribute::controls::GroupControls;
+use crate::format::attribute::former_name::FormerName;
+use crate::format::attribute::policy::{Audience, QueuePolicy};
+use crate::format::attribute::team::{AllOptions, FIELDS, TeamPolicy};
+use crate::format::row::Space;
+use crate::format::stream::{QUERIES, Query};
+use crate::format::timer::{row_key, schedule_key};
+use crate::types::{PartitionId, QueueOptions, enum_table};
+
+enum_table! {
+    /// A part of the state of a queue.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum QueuePart {
+        /// The retained messages.
+        Messages => "message",
+        /// Timers and delayed messages.
+        Timers => "timer",
+        /// Recurring schedules.
+        Schedules => "schedule",
+        /// The options and labels that differ from their defaults.
+        Options => "queue option",
+        /// The policies that match its name.
+        Policies => "team policy",
+        /// The groups that read it or have subscribed to it, with their cursors, leases and retries.
+        Groups => "consumer group",
+        /// The groups that are paused.
+        Pauses => "pause",
+        /// The groups that have a rate or concurrency limit.
+        Limits => "group limit",
+        /// The reserved names of renamed groups.
+        FormerNames => "former group name",
+        /// Dead letters.
+        DeadLetters => "dead letter",
+        /// The marks of messages that were replayed to one group only.
+        Audiences => "replay to one group",
+        /// Contracts, with their operations and evidence.
+        Contracts => "contract",
+        /// The stream queries that read it, with their state.
+        Streams => "stream",
+        /// Traces of its messages.
+        Traces => "trace",
+        /// The transaction ids of removed messages, which still make a push a duplicate.
+        RemovedIds => "removed message's id",
+    }
+
+    /// All parts.
+    pub const ALL;
+    /// What reports call one of its items.
+    pub fn noun(self) -> &'static str;
+}
+
+/// Whether a policy with these patterns applies to a queue.
+#[must_use]
+pub fn is_matched(patterns: &[&str], queue: &str) -> bool {
+    QueueScope::new(patterns).contains(queue)
+}
+
+/// The start of the keys of a queue's timers in [`Space::Timers`].
+#[must_use]
+pub fn timer_prefix(queue: &str) -> Vec<u8> {
+    row_key(queue, "")
+}
+
+impl QueuePart {
+    /// The number of its items in a queue, or `None` if counting them would need the segments.
+    #[must_use]
+    pub fn count(self, state: &State, name: &str) -> Option<u64> {
+        let queue = state.queue_named(name);
+        let controls = || {
+            let all = queue.into_iter().flat_map(|queue| state.attributes.of(Owner::Queue(queue.id)));
+            all.map(|(_, controls): (_, &GroupControls)| controls)
+        };
+        // A partition with a trace or a mark is always in memory.
+        let is_own = |id: PartitionId| state.resident(id).zip(queue).is_some_and(|(it, q)| it.queue == q.id);
+        let count = match self {
+            QueuePart::Messages | QueuePart::RemovedIds => return None,
+            QueuePart::Timers => state.rows(Space::Timers).scan(&timer_prefix(name), None).count(),
+            QueuePart::Schedules => state.rows(Space::Timers).scan(&schedule_key(name, ""), None).count(),
+            QueuePart::Options => queue.map_or(0, |queue| changed_options(state, queue)),
+            QueuePart::Policies => {
+                let policies = state.attributes.of::<TeamPolicy>(Owner::Log);
+                policies.filter(|(_, it)| it.patterns.iter().any(|it| is_matched(&[it], name))).count()
+            }
+            QueuePart::Groups => queue.map_or(0, |queue| state.consumers(queue).count()),
+            QueuePart::Pauses => controls().filter(|it| it.pause.is_some()).count(),
+            QueuePart::Limits => {
+                controls().filter(|it| it.limits.millirate.or(it.limits.concurrency).is_some()).count()
+            }
+            QueuePart::FormerNames => {
+                let is_group = |group: &str| queue.is_some_and(|queue| queue.groups.contains_key(group));
+                let names = state.attributes.of::<FormerName>(Owner::Log);
+                names.filter(|(_, it)| it.queue == name || (it.queue.is_empty() && is_group(&it.to))).count()
+            }
+            QueuePart::DeadLetters => {
+                let groups = queue.into_iter().flat_map(|queue| state.groups_with_letters(Some(queue.id)));
+                groups.map(|group| group.letters as usize).sum()
+            }
+            QueuePart::Audiences => {
+                let marks = state.attributes.range::<Audience>(..);
+                marks.filter(|(key, _)| key.owner.partition().is_some_and(is_own)).count()
+            }
+            QueuePart::Contracts => {
+                let groups = queue.into_iter().flat_map(|queue| queue.groups.values());
+                groups.filter(|group| state.ledger.contract(**group).is_some()).count()
+            }
+            QueuePart::Streams => {
+                let rows = state.rows(Space::Streams).scan(QUERIES, None);
+                rows.filter(|row| Query::decode(row.value()).is_ok_and(|query| query.source == name)).count()
+            }
+            QueuePart::Traces => {
+                state.traces.after(None).filter(|(_, it)| is_own(it.def().partition)).count()
+            }
+        };
+        Some(count as u64)
+    }
+}
+
+fn changed_options(state: &State, queue: &Queue) -> usize {
+    let own = AllOptions { base: queue.options.clone(), extensions: state.policy(queue.id) };
+    let defaults = [QueueOptions::configured(), QueueOptions::created_on_use()]
+        .map(|base| AllOptions { base, extensions: QueuePolicy::default() });
+    let changed = FIELDS.iter().filter(|field| defaults.iter().all(|it| (field.differs)(it, &own)));
+    changed.count() + usize::from(!queue.namespace.is_empty()) + usize::from(!queue.task.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::attribute::kind_names;
+    use crate::format::delta::Delta;
+
+    /// The attributes that describe the log or the daemon, or queues that are deleted or not stored.
+    const OF_NO_QUEUE: &str = "deletedEncrypted downtime ephemeralQueue erasure historySince label lookupPeriod \
+        manifestPart partitionTable peerAuthorities runs shardHistory shardMap spans steadyClock subscriptionIdle \
+        timeline timerClock";
+
+    fn attributes(part: QueuePart) -> &'static str {
+        match part {
+            QueuePart::Messages => "keyChange firstOffset",
+            QueuePart::Options => "queuePolicy dispatchOptions partitionIdle ownOptions keyRequired",
+            QueuePart::Policies => "teamPolicy",
+            QueuePart::Groups => "subscriber retries isolation excused failureHistory positionMetadata",
+            QueuePart::Pauses => "groupControls",
+            QueuePart::Limits => "rateUsed",
+            QueuePart::FormerNames => "formerName",
+            QueuePart::Audiences => "audience",
+            QueuePart::Contracts => {
+                "contractVersion contractOptions idOrigin lost_interval restoredTimers undelivered unroutedIds"
+            }
+            QueuePart::Streams => "streamGate",
+            QueuePart::RemovedIds => "predecessors tombstonesUntil idTimes formerCounts deletedAt",
+            QueuePart::Timers | QueuePart::Schedules | QueuePart::DeadLetters | QueuePart::Traces => "",
+        }
+    }
+
+    /// This and the next function stop compiling when a kind is added.
+    fn part_of_delta(delta: &Delta<'_>) -> Option<QueuePart> {
+        Some(match delta {
+            Delta::Queue(_) | Delta::QueueDeleted(_) => QueuePart::Options,
+            Delta::Partition(_) | Delta::PartitionStart { .. } | Delta::PartitionDeleted(_) => {
+                QueuePart::Messages
+            }
+            Delta::Group(_)
+            | Delta::GroupDeleted(_)
+            | Delta::Cursor(_)
+            | Delta::Subscribed { .. }
+            | Delta::Unsubscribed { .. } => QueuePart::Groups,
+            Delta::DeadLetter(_) | Delta::DeadLetterRemoved(_) => QueuePart::DeadLetters,
+            Delta::Trace(_) | Delta::TracesGone(_) => QueuePart::Traces,
+            Delta::Ledger(_) => QueuePart::Contracts,
+            Delta::NextIds { .. } | Delta::SegmentsDropped { .. } => return None,
+        })
+    }
+
+    fn parts_of_rows(space: Space) -> &'static [QueuePart] {
+        match space {
+            Space::KeyValue => &[],
+            Space::Timers => &[QueuePart::Timers, QueuePart::Schedules],
+            Space::Streams => &[QueuePart::Streams],
+        }
+    }
+
+    #[test]
+    fn every_kind_of_record_belongs_to_a_part_or_to_no_queue() {
+        let lists = QueuePart::ALL.map(attributes).into_iter().chain([OF_NO_QUEUE]);
+        let mut listed: Vec<_> = lists.flat_map(str::split_whitespace).collect();
+        let mut known: Vec<_> = kind_names().collect();
+        listed.sort_unstable();
+        known.sort_unstable();
+        assert_eq!(listed, known, "add a new kind to a part, which `export` and `replay` then report");
+        assert_eq!(part_of_delta(&Delta::TracesGone(crate::types::WallTime(0))), Some(QueuePart::Traces));
+        assert_eq!(Space::ALL.iter().flat_map(|space| parts_of_rows(*space)).count(), 3);
+    }
+}

@@ -1,0 +1,80 @@
+//! Counts the parts of a queue on a running daemon.
+
+use comb::unstable::{QueuePart, is_matched};
+use serde_json::{Value, json};
+
+use super::print::{number, rows, text};
+use super::record::{self, Pages as _};
+use super::{Client, Route, Session, contracts, groups, policies, queues, schedules};
+use crate::failure::Failure;
+use crate::left_behind::LeftBehind;
+use crate::output::Output;
+
+/// The lease time of a queue that was never configured.
+const IMPLICIT_LEASE_SECONDS: u64 = 60;
+
+/// What an export leaves behind. A part whose count the token may not read is named without one.
+pub(super) fn left_behind(client: &Client, queue: &str) -> Result<LeftBehind, Failure> {
+    let groups = groups::matching(client, Some(queue), None)?;
+    let count = |part| (part, count(client, queue, &groups, part).ok().flatten());
+    Ok(LeftBehind(QueuePart::ALL.map(count).into()))
+}
+
+fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Result<Option<u64>, Failure> {
+    let get = |route: Route| client.get::<Value>(&route);
+    let matching = |route, list: &str, is_counted: &dyn Fn(&Value) -> bool| {
+        get(route).map(|response| rows(&response[list]).iter().filter(|row| is_counted(row)).count())
+    };
+    let controls = || Route::api(&["group-controls"]).with("queue", queue);
+    let count = match part {
+        QueuePart::Messages => 0,
+        // No route counts these for one queue.
+        QueuePart::Audiences | QueuePart::Traces | QueuePart::RemovedIds => return Ok(None),
+        QueuePart::Timers => {
+            return Ok(get(Route::api(&["timers", queue]).with("mode", "count"))?["count"].as_u64());
+        }
+        QueuePart::DeadLetters => {
+            let listing = get(Route::api(&["dlq"]).with("queue", queue).with("limit", 1))?;
+            return Ok(Some(number(&listing["total"])));
+        }
+        QueuePart::Schedules => {
+            let (session, mut found) =
+                (Session { client: client.clone(), output: Output { is_json: true } }, 0);
+            schedules::each(&session, Some(queue), |_| found += 1)?;
+            found
+        }
+        QueuePart::Options => {
+            let shown: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+            let is_changed = |(key, value): &(&String, &Value)| {
+                shown["defaults"][key] != **value
+                    && (*key != "leaseTime" || **value != IMPLICIT_LEASE_SECONDS)
+            };
+            shown["options"].as_object().into_iter().flatten().filter(is_changed).count()
+        }
+        QueuePart::Policies => {
+            let applies =
+                |policy: &&Value| rows(&policy["queues"]).iter().any(|it| is_matched(&[text(it)], queue));
+            policies::all(client)?.iter().filter(applies).count()
+        }
+        QueuePart::Groups => groups.len(),
+        QueuePart::Pauses => matching(controls(), "groups", &|row| row["paused"] == true)?,
+        QueuePart::Limits => matching(controls(), "groups", &|row| {
+            row["limits"].as_object().is_some_and(|limits| limits.values().any(|limit| !limit.is_null()))
+        })?,
+        QueuePart::FormerNames => matching(Route::api(&["former-group-names"]), "names", &|row| {
+            let is_group = groups.iter().any(|group| group["name"] == row["renamedTo"]);
+            row["queue"] == queue || (row["queue"].is_null() && is_group)
+        })?,
+        QueuePart::Contracts => contracts::matching(client, Some(queue), None)?.len(),
+        QueuePart::Streams => {
+            let (session, mut found) =
+                (Session { client: client.clone(), output: Output { is_json: true } }, 0);
+            record::pages(&session, Route::api(&["streams"]), 1000).walk(|row| {
+                found += usize::from(row.fields["sourceQueue"] == queue);
+                Ok(true)
+            })?;
+            found
+        }
+    };
+    Ok(Some(count as u64))
+}
