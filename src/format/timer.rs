@@ -11,6 +11,9 @@ const SEPARATOR: u8 = 0xFF;
 /// The same for a schedule's name.
 const SCHEDULE_SEPARATOR: u8 = 0xFE;
 
+/// The start of every `delayed_key`.
+pub(crate) const DELAYED_PREFIX: &str = "push:";
+
 const CLIENT_ENCRYPTED: u8 = 1;
 const REPEATS_ID: u8 = 2;
 
@@ -62,13 +65,13 @@ pub(crate) fn is_schedule(row_key: &[u8]) -> bool {
 /// The key of a delayed push. Without a partition, it is the prefix of the keys of all partitions, and ends in a colon.
 pub(crate) fn delayed_key(transaction_id: &str, partition: Option<&str>) -> String {
     let escaped = |text: &str| text.replace('%', "%25").replace(':', "%3A");
-    format!("push:{}:{}", escaped(transaction_id), escaped(partition.unwrap_or_default()))
+    format!("{DELAYED_PREFIX}{}:{}", escaped(transaction_id), escaped(partition.unwrap_or_default()))
 }
 
 /// The transaction id and the partition in a `delayed_key`. The partition is empty if the key names none.
 pub(crate) fn split_delayed_key(key: &str) -> Option<(String, String)> {
     let unescaped = |text: &str| text.replace("%3A", ":").replace("%25", "%");
-    let (transaction_id, partition) = key.strip_prefix("push:")?.split_once(':')?;
+    let (transaction_id, partition) = key.strip_prefix(DELAYED_PREFIX)?.split_once(':')?;
     Some((unescaped(transaction_id), unescaped(partition)))
 }
 

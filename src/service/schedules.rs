@@ -15,6 +15,7 @@ use super::{Error, ErrorKind, Service};
 use crate::broker::timers::query::Pending;
 use crate::broker::timers::recurring::Recurring;
 use crate::broker::timers::recurring::calendar::Calendar;
+use crate::broker::timers::recurring::cron::split_zone;
 pub(crate) use crate::broker::timers::recurring::tasks::{Action, ListSchedules};
 use crate::broker::timers::recurring::tasks::{ControlSchedule, DeclareSchedule};
 use crate::format::headers::split_headers;
@@ -31,10 +32,14 @@ const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// A page of a listing ends after this many bytes of schedules.
 const PAGE_BYTES: u64 = 1 << 20;
 
+/// A listing lets other requests run after describing this many schedules.
+const DESCRIBED_AT_ONCE: usize = 8;
+
 envelope!(
     /// A recurring message. It needs either `cron` or `everySeconds`.
     strict ScheduleRequest {
         /// Minute, hour, day of month, month and day of week. With six fields, the first is the second.
+        /// Sunday is 0 or 7. A time zone can follow.
         "cron" cron: Option<Text<'a>> => {"maxLength": CRON_BYTES_MAX},
         /// The IANA time zone of `cron`. The default is UTC.
         "timezone" timezone: Option<Text<'a>>,
@@ -63,6 +68,8 @@ pub(crate) struct Schedule {
     cron: Option<String>,
     timezone: Option<String>,
     every_seconds: Option<u32>,
+    /// When it runs, in words. The wording can change.
+    description: Option<String>,
     /// Absent if its encryption key is missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<Box<RawValue>>,
@@ -80,6 +87,8 @@ pub(crate) struct Schedule {
     /// Why it stores no messages now.
     last_error: Option<String>,
     created_at: Timestamp,
+    /// What may surprise its author, such as an expression that other cron programs read differently.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// A message that a schedule has stored.
@@ -97,19 +106,21 @@ fn invalid(text: impl Into<String>) -> Error {
 
 impl Service {
     fn describe_schedule(&self, Pending { row, failure }: &Pending) -> Result<Schedule, Error> {
-        charge(4 * row.value().len() + 2048)?;
+        charge(4 * row.value().len() + 8192)?;
         let schedule = Recurring::of(row).ok_or_else(|| Error::internal("a stored schedule is invalid"))?;
         let (timer, recurrence, rule) = (schedule.timer, schedule.recurrence, schedule.recurrence.rule);
         let (calendar, content) = (Calendar::of(&rule), schedule.content(self.status.encryption.keys()));
         let (headers, payload) = content.as_deref().map(split_headers).unwrap_or_default();
         let later = calendar.iter().zip(schedule.next()).flat_map(|(calendar, next)| calendar.after(next));
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let now = self.wall_time()?;
         Ok(Schedule {
             queue: timer.queue.to_owned(),
             name: timer.key.to_owned(),
             cron: text(rule.cron),
             timezone: text(rule.timezone),
             every_seconds: Some(rule.every_seconds).filter(|seconds| *seconds > 0),
+            description: calendar.as_ref().ok().map(Calendar::describe),
             payload: serde_json::from_slice(payload).ok(),
             headers: serde_json::from_slice(headers).ok(),
             partition: text(timer.partition).filter(|name| name != DEFAULT_PARTITION),
@@ -126,6 +137,7 @@ impl Service {
                 .or_else(|| calendar.as_ref().err().cloned())
                 .or_else(|| content.as_ref().err().map(ToString::to_string)),
             created_at: Timestamp(timer.created),
+            warnings: calendar.as_ref().map(|calendar| calendar.warnings(&rule, now)).unwrap_or_default(),
         })
     }
 
@@ -147,7 +159,17 @@ impl Service {
             (Some(cron), ..) if cron.len() > CRON_BYTES_MAX => {
                 return Err(invalid(format!("cron exceeds {CRON_BYTES_MAX} bytes; use ranges and steps")));
             }
-            (Some(cron), zone, None) => (cron, clip(zone.unwrap_or("UTC"), 100), 0),
+            (Some(cron), zone, None) => {
+                // The zone is stored in its own field, where earlier versions expect it.
+                let (cron, inline) = split_zone(cron);
+                let zone = clip(zone.or(inline).unwrap_or("UTC"), 100);
+                if let Some(inline) = inline.filter(|inline| !inline.eq_ignore_ascii_case(zone)) {
+                    return Err(invalid(format!(
+                        "cron names the time zone {inline:?}, but timezone is {zone:?}; remove one of them"
+                    )));
+                }
+                (cron, zone, 0)
+            }
             (None, None, Some(Count(seconds @ 1..=EVERY_SECONDS_MAX))) => ("", "", seconds as u32),
             (None, None, Some(_)) => {
                 return Err(invalid(format!("everySeconds must be from 1 to {EVERY_SECONDS_MAX}")));
@@ -199,12 +221,18 @@ impl Service {
         let task = DeclareSchedule { is_dry_run, ..self.schedule_task(queue, name, sent)? };
         if Calendar::of(&task.rule()).map_err(invalid)?.after(self.wall_time()?).next().is_none() {
             return Err(invalid(format!(
-                "cron {:?} never fires; check its day of month and month",
+                "cron {:?} never fires; check its day of month and month, and whether a clock change skips its hour",
                 task.cron
             )));
         }
         let (status, stored) = self.run(task).await??;
-        Ok((status, self.describe_schedule(&stored)?))
+        let schedule = self.describe_schedule(&stored)?;
+        if !is_dry_run && status != "unchanged" {
+            for warning in &schedule.warnings {
+                tracing::warn!(queue, schedule = name, "a schedule may not run as intended: {warning}");
+            }
+        }
+        Ok((status, schedule))
     }
 
     pub(crate) async fn control_schedule(
@@ -232,12 +260,17 @@ impl Service {
         limit: usize,
     ) -> Result<(Vec<Schedule>, bool), Error> {
         let (found, mut bytes) = (self.run(page).await?, 0);
-        let listed = found.iter().take(limit).take_while(|stored| {
-            let before = bytes;
+        let mut listed = Vec::new();
+        for stored in found.iter().take(limit) {
+            listed.push(self.describe_schedule(stored)?);
             bytes += stored.row.memory_bytes();
-            before < PAGE_BYTES
-        });
-        let listed: Vec<_> = listed.map(|stored| self.describe_schedule(stored)).collect::<Result<_, _>>()?;
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+            if listed.len().is_multiple_of(DESCRIBED_AT_ONCE) {
+                tokio::task::yield_now().await;
+            }
+        }
         let is_truncated = listed.len() < found.len();
         Ok((listed, is_truncated))
     }

@@ -21,7 +21,7 @@ use super::backpressure::admit_pushes;
 use super::growth::admit_growth;
 use super::metering::count_transaction;
 use super::push::routing::Routes;
-use super::push::{PushPlan, plan_push, refuse_names, stage_push};
+use super::push::{PushPlan, delayed, plan_push, refuse_names, stage_push};
 use super::quotas::admit_quotas;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{
@@ -278,9 +278,15 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         |item| transaction.acks.get(item).map(|ack| ack.item.status),
         (&transaction.pushes, &push_verdicts),
     );
+    let output = rider.stage(cx, rider_plan);
+    // After the rider, which may itself withdraw or add a delayed push with one of these ids.
+    for (group, verdicts) in transaction.pushes.iter().zip(&push_verdicts) {
+        let overtaken = delayed::overtaken(cx, group, verdicts);
+        delayed::remove(cx, &group.queue, overtaken);
+    }
     let reply =
         TransactionReply::Committed { acks: ack_verdicts, pushes: routes.restore(push_verdicts), steps };
-    Ok(Ok((reply, Some(rider.stage(cx, rider_plan)))))
+    Ok(Ok((reply, Some(output))))
 }
 
 /// Keeps the rejection of a transaction from counting against the messages that it acknowledges.
@@ -359,6 +365,9 @@ fn check_capacity(
     let stores = pushes.iter().any(|plan| !plan.idle());
     let (mut run_bytes, mut delta_bytes) = (0, rider.record_bytes);
     let pushes = pushes.iter().zip(&transaction.pushes);
+    for (plan, group) in pushes.clone() {
+        delta_bytes += delayed::removal_bytes(&delayed::overtaken(cx, group, &plan.verdicts));
+    }
     let costs = acks.iter().map(|plan| plan.cost()).chain(pushes.map(|(plan, group)| plan.cost(group)));
     for (run, delta) in costs {
         run_bytes += run;

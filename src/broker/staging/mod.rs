@@ -48,6 +48,7 @@ use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::rows::Row;
 use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
 use crate::engine::tier::Tier;
@@ -107,6 +108,7 @@ pub(super) struct Shared {
     ids: IdSource,
     defaults: QueueDefaults,
     backlogs: Backlogs,
+    overtaken_timers: Vec<Row>,
     teams: Teams,
     repeated_ids: RepeatedIds,
     pub(super) inflated: InflatedRuns,
@@ -127,6 +129,7 @@ impl Shared {
             ids,
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
+            overtaken_timers: Vec::new(),
             teams: Teams::default(),
             repeated_ids: RepeatedIds::default(),
             inflated: InflatedRuns::default(),
@@ -154,6 +157,8 @@ pub(crate) struct Staging<'a, J> {
     pub(super) tier: &'a Tier,
     pub(super) defaults: &'a mut QueueDefaults,
     pub(super) backlogs: &'a mut Backlogs,
+    /// Delayed pushes that plain pushes have removed from the table, and that the firing order still lists.
+    pub(super) overtaken_timers: &'a mut Vec<Row>,
     pub(super) teams: &'a mut Teams,
     /// Index lookups to run in the background.
     pub(super) wanted: &'a mut Vec<Lookup>,
@@ -196,6 +201,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             ids,
             defaults,
             backlogs,
+            overtaken_timers,
             teams,
             repeated_ids,
             inflated,
@@ -213,6 +219,7 @@ impl<'a, J: Journal> Staging<'a, J> {
             tier,
             defaults,
             backlogs,
+            overtaken_timers,
             teams,
             wanted,
             finds,

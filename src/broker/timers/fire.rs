@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::recurring::take_turn;
+use super::recurring::{Turn, take_turn};
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
@@ -19,6 +19,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::{DELTA_BYTES, Journal};
 use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
+use crate::format::attribute::team::Quota;
 use crate::format::entry;
 use crate::format::row::Space;
 use crate::sorted::SortedSet;
@@ -54,36 +55,59 @@ impl Task for Fire {
     ) -> Result<(), Interrupt> {
         let now_us = cx.stamps.steady.timer_us();
         timers.suspended = None;
+        timers.forget_overtaken(cx);
         while self.units < STEP_UNITS
             && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
             && let Some(queue) = timers.agenda.queue(name)
         {
-            let lost_since = queue_lost_since(cx.view(), name);
-            let (name, mut batch) = (
-                Arc::clone(name),
-                Batch::gather(queue.next_batch(now_us), lost_since, auto_partitions(cx, name)),
-            );
+            let name = Arc::clone(name);
+            if queue.must_start_again(now_us) {
+                timers.agenda.start_again(&name);
+                self.units += 1;
+                continue;
+            }
+            let (lost_since, count) = (queue_lost_since(cx.view(), &name), auto_partitions(cx, &name));
+            let mut batch = Batch::gather(queue.next_batch(now_us, count), lost_since, count);
+            let is_schedule = queue.next_schedule().is_some();
             let appended = match queue.next_schedule() {
                 Some(row) => {
                     self.units += SCHEDULE_UNITS;
                     take_turn(cx, (keeper, retention, &mut batch), row, timers.opened_us)
                         .map(|turn| turn.map(Some))
                 }
+                None if batch.timers == 0 => {
+                    timers.agenda.pass_over(&name, now_us, None, None);
+                    self.units += 1;
+                    continue;
+                }
                 None => {
                     batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
                 }
             };
             match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
-                Ok(schedule) => {
-                    let count = if schedule.is_some() { 0 } else { batch.timers };
-                    schedule.into_iter().for_each(|row| timers.put_schedule(cx, row));
+                Ok(Some(Turn::Postponed(wait_us))) => {
+                    timers.agenda.postpone(&name, now_us.saturating_add(wait_us));
+                    timers.update_reservation(cx, &name);
+                }
+                Ok(turn) => {
+                    let count = if is_schedule { 0 } else { batch.timers };
+                    if let Some(Turn::Advanced(row)) = turn {
+                        timers.put_schedule(cx, row);
+                    }
                     timers.agenda.fired(&name, now_us, count, |row| cx.remove_row(Space::Timers, row.key()));
                     timers.update_reservation(cx, &name);
                 }
                 Err(_) if batch.timers > 1 => timers.agenda.shrink_batch(&name, batch.timers),
                 Err(error) => {
                     cx.meters.all.timers.failed_attempts.add(1);
-                    timers.agenda.failed(&name, now_us, error.into());
+                    if batch.has_own_cause {
+                        // A schedule's template can lack its key, and the timers of its partition need not wait for that.
+                        let partition =
+                            batch.partitions.first().filter(|_| !is_schedule).map(|it| &*it.partition);
+                        timers.agenda.pass_over(&name, now_us, partition, Some(error.into()));
+                    } else {
+                        timers.agenda.failed(&name, now_us, error.into());
+                    }
                     cx.backlogs.set_due_timers(&name, None);
                 }
             }
@@ -117,6 +141,8 @@ pub(super) struct Batch {
     /// The results of `append`.
     pub(super) duplicates: u64,
     is_backlog_full: bool,
+    /// It failed for a reason that need not apply to the other timers of its queue.
+    pub(super) has_own_cause: bool,
 }
 
 impl Batch {
@@ -170,6 +196,7 @@ impl Batch {
         // A message that cannot be decrypted would block its partition.
         let mut keys = self.partitions.iter().filter_map(|group| KeyId::of_entries(&group.entries));
         if let Some(missing) = keys.find(|key| !cx.encryption.keys().contains(*key)) {
+            self.has_own_cause = true;
             return Ok(Err(EncryptionError::MissingKey(missing).to_string()));
         }
         let record_bytes = self.record_bytes + self.restored.len() as u64 * DELTA_BYTES;
@@ -187,7 +214,11 @@ impl Batch {
                 self.is_backlog_full = true;
                 Ok(Err(format!("the queue is full; consume from it or raise maxBacklog.{}", full.unit)))
             }
-            Err(Interrupt::Failed(error)) => Ok(Err(error.to_string())),
+            Err(Interrupt::Failed(error)) => {
+                self.has_own_cause =
+                    matches!(&error, RequestError::QuotaExceeded(full) if full.quota == Quota::Partitions);
+                Ok(Err(error.to_string()))
+            }
             Err(Interrupt::Blocked(block)) => Err(block),
             Err(Interrupt::Parked) => unreachable!("an append does not park"),
         }

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A timer's message and the removal of its row are in one commit.
-//! - The agenda lists exactly the rows of the timers table, which only this folder changes.
+//! - The agenda lists exactly the rows of the timers table, which only this folder changes. The exception is a delayed
+//!   push that a plain push has removed: `forget_overtaken` catches up with that before any timer fires.
 //! - Rows are read in the step that fires them, so a cancelled or replaced timer never fires.
 
 mod agenda;
@@ -41,6 +42,8 @@ pub(crate) struct Timers {
     /// Limits warnings about duplicates to one per second.
     next_warning: LogTime,
     follower: ClockFollower,
+    /// When the problems of schedules may be published again.
+    next_report: LogTime,
     /// The timer clock at the start of this daemon or leader.
     opened_us: u64,
 }
@@ -70,14 +73,27 @@ impl Timers {
         checked.map_err(|full| TableFull { used: full.used + index_bytes, ..full })
     }
 
+    /// Takes the delayed pushes that plain pushes have removed off the agenda.
+    fn forget_overtaken(&mut self, cx: &mut Staging<'_, impl Journal>) {
+        for row in std::mem::take(cx.overtaken_timers) {
+            self.agenda.remove(&row);
+            cx.meters.all.timers.fired.add(1);
+            cx.meters.all.timers.duplicates.add(1);
+            timer_of(&row).inspect(|timer| self.update_reservation(cx, timer.queue));
+        }
+    }
+
     /// A row, and why it has not fired although it is due, or why it skips occurrences.
     fn pending(&self, cx: &Staging<'_, impl Journal>, row: &Row) -> Pending {
         let due = timer_of(row).filter(|timer| timer.due_us <= cx.stamps.steady.timer_us());
         let failure = due.and_then(|timer| self.agenda.queue(timer.queue)).and_then(QueueTimers::failure);
-        let skipping = Recurring::of(row).filter(|schedule| schedule.recurrence.skipped > 0);
+        let is_postponed =
+            due.and_then(|timer| self.agenda.queue(timer.queue)).is_some_and(|it| it.is_postponed(row));
+        let stalled = Recurring::of(row).filter(|schedule| is_postponed || schedule.recurrence.skipped > 0);
         // The cause is left out if finding it would need a read.
-        let cause = skipping.and_then(|schedule| schedule.unfinished(cx).ok()?);
-        let skips = cause.map(|cause| Failure { attempts: 0, error: format!("skipped: {cause}").into() });
+        let cause = stalled.and_then(|schedule| schedule.unfinished(cx).ok()?);
+        let state = if is_postponed { "waiting" } else { "skipped" };
+        let skips = cause.map(|cause| Failure { attempts: 0, error: format!("{state}: {cause}").into() });
         Pending { row: row.clone(), failure: failure.cloned().or(skips) }
     }
 
@@ -99,18 +115,25 @@ impl Feature for Timers {
             );
         }
         let (follower, opened_us) = (ClockFollower::default(), cx.stamps.steady.timer_us());
-        Timers { agenda, firing: Weak::new(), suspended: None, next_warning: cx.now, follower, opened_us }
+        let (firing, next_warning, next_report) = (Weak::new(), cx.now, cx.now);
+        let timers =
+            Timers { agenda, firing, suspended: None, next_warning, follower, next_report, opened_us };
+        timers.log_ambiguous();
+        timers
     }
 
     fn due(&self, cx: View<'_>) -> Option<LogTime> {
         if self.follower.is_running() {
             return Some(cx.now);
         }
-        let wait_us = self.next_ready_us()?.saturating_sub(cx.stamps.steady.timer_us());
-        Some(cx.now.plus_us(wait_us))
+        let now_us = cx.stamps.steady.timer_us();
+        let firing = self.next_ready_us().map(|ready_us| cx.now.plus_us(ready_us.saturating_sub(now_us)));
+        firing.into_iter().chain(self.agenda.needs_report().then_some(self.next_report)).min()
     }
 
     fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+        self.forget_overtaken(cx);
+        self.report_schedules(cx);
         self.follow_clock(cx)?;
         let meters = &cx.meters.all.timers;
         meters.pending.set(self.agenda.len() as u64);

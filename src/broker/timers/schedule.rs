@@ -20,7 +20,7 @@ use crate::broker::state::rows::{self, Row};
 use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
 use crate::format::row::Space;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::timer::{Timer, row_key};
+use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
 use crate::types::{MessageId, WallTime};
 
 /// A change to one timer. Only `by_id` operations may name a timer that is already in their list.
@@ -138,8 +138,8 @@ impl Rider for TimerRider<'_> {
                 }
             }
             footprint.record_bytes += rows::record_bytes(key.len(), value_bytes);
-            if op.by_id {
-                // The removal of the row that it names, or of the one that it adds by a later operation.
+            if op.key.starts_with(DELAYED_PREFIX) {
+                // The removal of the row that it names, or of the one that it adds by a later operation or a push.
                 footprint.record_bytes +=
                     rows::record_bytes(current.map_or(key.len(), |row| row.key().len()), 0);
             }

@@ -79,7 +79,6 @@ struct ScheduleDeclared {
     status: &'static str,
     #[serde(flatten)]
     schedule: Schedule,
-    warnings: Vec<&'static str>,
 }
 
 /// A page of schedules, by queue and name.
@@ -97,10 +96,10 @@ async fn declare(request: &mut Request) -> Reply {
     let is_dry_run = ScheduleQuery::read(&request.query()?)?.dry_run.unwrap_or(false);
     let received = request.json_body().await?;
     let sent = parse(&received.bytes, request.app.config.limits.json_depth, "schedule")?;
-    let (status, schedule) = request.app.declare_schedule((&queue, &name), &sent, is_dry_run).await?;
+    let (status, mut schedule) = request.app.declare_schedule((&queue, &name), &sent, is_dry_run).await?;
     let paused = "the schedule is paused, and stores no messages until it is resumed";
-    let warnings = schedule.paused.then_some(paused).into_iter().collect();
-    Ok(json_value(&ScheduleDeclared { status, schedule, warnings }))
+    schedule.warnings.extend(schedule.paused.then(|| paused.to_owned()));
+    Ok(json_value(&ScheduleDeclared { status, schedule }))
 }
 
 async fn control(request: &mut Request, action: Action) -> Reply {

@@ -1,5 +1,7 @@
 //! Delayed pushes and recurring schedules. The broker's unit tests cover clocks, catch-up and time zones.
 
+use testkit::problems;
+
 use super::*;
 
 fn delayed(lane: &Lane, id: &str, delay_ms: i64) -> Value {
@@ -134,7 +136,10 @@ async fn an_invalid_schedule_is_rejected_with_the_reason() {
         (json!({"cron": "61 * * * *"}), "is invalid"),
         (json!({"cron": "0 0 0 1 1 * 2040"}), "5 or 6 fields"),
         (json!({"cron": "0 0 30 2 *"}), "never fires"),
+        (json!({"cron": "* * 2 * 3 0L", "timezone": "Europe/Rome"}), "never fires"),
         (json!({"cron": "@daily", "timezone": "Europe/Atlantis"}), "is unknown"),
+        (json!({"cron": "@daily Europe/Atlantis"}), "is unknown"),
+        (json!({"cron": "0 4 * * * UTC", "timezone": "Europe/Rome"}), "remove one"),
         (json!({"everySeconds": 0}), "must be from 1"),
         (json!({"everySeconds": 86_400, "timezone": "Europe/Rome"}), "no time zone"),
         (json!({"everySeconds": 1, "catchUp": "some"}), "one, all or none"),
@@ -211,6 +216,116 @@ async fn skipped_occurrences_are_shown_counted_and_logged() {
     lane.api.daemon.expect_log("the previous run is unfinished");
     assert!(schedule(&lane, "s").await["lastError"].as_str().unwrap().contains("no consumer"));
     assert_eq!(lane.ids().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_schedule_that_keeps_skipping_is_a_problem_until_its_run_is_finished() {
+    let lane = own_daemon(&[]);
+    declare(&lane, "s", json!({"everySeconds": 1, "skipIfUnfinished": true})).await;
+    let problem = problems::expect(&lane.api, "schedule_blocked").await;
+    assert!(problem["queue"] == *lane.queue && problem["subject"] == "s", "{problem}");
+    assert!(problem["count"].as_u64() >= Some(3), "{problem}");
+    declare(&lane, "s", json!({"cron": "@yearly", "skipIfUnfinished": true})).await;
+    lane.complete(&lane.pop(1).await).await;
+    problems::expect_none(&lane.api, "schedule_blocked").await;
+}
+
+#[tokio::test]
+async fn a_schedule_is_described_in_words_and_takes_a_zone_after_its_expression() {
+    let lane = Lane::new("schedules");
+    for (body, description) in [
+        (json!({"cron": "0 4 * * * UTC"}), "At 04:00 (UTC)"),
+        (json!({"cron": "*/5 * * * *"}), "Every 5 minutes (UTC)"),
+        (json!({"cron": "0 15 10 ? * FRI#3"}), "At 10:15, on the 3rd Friday of the month (UTC)"),
+        (json!({"everySeconds": 7200}), "Every 2 hours, counted from midnight UTC"),
+    ] {
+        let planned = declare(&lane, "s?dryRun=true", body).await;
+        assert_eq!([&planned["description"], &planned["warnings"]], [&json!(description), &json!([])]);
+    }
+    let stored = declare(&lane, "s", json!({"cron": "0 4 1 1 * Asia/Tokyo"})).await;
+    assert_eq!([&stored["cron"], &stored["timezone"]], ["0 4 1 1 *", "Asia/Tokyo"]);
+    assert_eq!(
+        declare(&lane, "s", json!({"cron": "0 4 1 1 *", "timezone": "Asia/Tokyo"})).await["status"],
+        "unchanged"
+    );
+}
+
+#[tokio::test]
+async fn an_ambiguous_expression_is_kept_and_reported_until_it_is_rewritten() {
+    let lane = own_daemon(&[]);
+    let declared = declare(&lane, "s", json!({"cron": "0 0 */45 * *"})).await;
+    assert!(declared["warnings"][0].as_str().unwrap().contains("does not mean every 45 days"), "{declared}");
+    assert_eq!(declared["description"], "At 00:00, on day 1 (UTC)");
+    lane.api.daemon.expect_log("does not mean every 45 days");
+    lane.api.daemon.kill();
+    lane.api.daemon.restart();
+    assert_eq!(problems::expect(&lane.api, "schedule_ambiguous").await["subject"], "s");
+    lane.api.daemon.expect_log("schedule_ambiguous");
+    declare(&lane, "s", json!({"cron": "0 0 1 * *"})).await;
+    problems::expect_none(&lane.api, "schedule_ambiguous").await;
+}
+
+#[tokio::test]
+async fn a_plain_push_replaces_the_delayed_push_with_its_id() {
+    for (options, partition, left) in [
+        (json!({"dedupWindowSeconds": 2}), "p", json!(["b"])),
+        (json!({"dedupWindowSeconds": 2, "autoPartitions": 8}), "Default", json!(["b"])),
+        (json!({"dedupWindowSeconds": 0}), "p", json!(["a:1", "b", "c", "e"])),
+    ] {
+        let lane = Lane::new("delays").partition(partition);
+        lane.configure(options).await;
+        send(&lane, &["a:1", "b", "c", "d"].map(|id| delayed(&lane, id, HOUR))).await;
+        lane.push(&["a:1"]).await;
+        lane.partition("other").push(&["b"]).await;
+        let pushes = ["c", "d", "e"].map(|id| {
+            json!({"type": "push", "queue": lane.queue, "partition": partition, "transactionId": id, "payload": 1})
+        });
+        let body = json!({"operations": pushes, "timers": [withdraw(&lane, "d"), delayed(&lane, "e", HOUR)]});
+        let response = lane.api.post("/api/v1/transaction", &body).await.json();
+        assert_eq!(response["results"][3]["status"], "cancelled", "{response}");
+        assert_eq!(column(&read(&lane, "").await["rows"], "txn"), left);
+    }
+}
+
+#[tokio::test]
+async fn a_timer_that_waits_for_a_partition_quota_holds_back_only_its_partition() {
+    let lane = own_daemon(&[]).partition("old");
+    let set_quota = async |partitions: u64| {
+        let policy = json!({"queues": [lane.queue], "quotas": {"partitions": partitions}});
+        assert_eq!(lane.api.put("/api/v1/policies/team", &policy).await.status, 200);
+    };
+    set_quota(1).await;
+    lane.push(&["pushed"]).await;
+    let new = lane.partition("new");
+    declare(&new.partition("scheduled"), "s", json!({"everySeconds": 1})).await;
+    wait::until(async || schedule(&lane, "s").await["lastError"].to_string().contains("partitions")).await;
+    let ids = Vec::from_iter((0..100).map(|number| format!("new{number:03}")));
+    let waiting = ids.iter().map(|id| delayed(&new, id, 0));
+    send(&lane, &Vec::from_iter(waiting.chain([delayed(&lane, "timer", 0)]))).await;
+    wait_for_count(&lane, 100).await;
+    assert_eq!(lane.ids().await, ["pushed", "timer"]);
+    assert!(read(&lane, "").await["rows"][99]["lastError"].to_string().contains("partitions"));
+    set_quota(3).await;
+    send(&lane, &[delayed(&new, "last", 0)]).await;
+    wait_for_count(&lane, 0).await;
+    assert_eq!(new.pop(200).await.ids(), [ids, vec!["last".to_owned()]].concat());
+    wait::until(async || !schedule(&lane, "s").await["lastRun"].is_null()).await;
+}
+
+#[tokio::test]
+async fn a_timer_whose_key_is_missing_holds_back_only_its_partition() {
+    let keys = KeyFile::new(&[1]);
+    let lane = own_daemon(&[&keys.flag()]);
+    lane.configure(json!({"encryptionEnabled": true, "maxBacklog": {"messages": 1}})).await;
+    lane.push(&["fills the queue"]).await;
+    send(&lane, &[delayed(&lane, "old key", 0)]).await;
+    lane.api.daemon.kill();
+    keys.write(&[2]);
+    lane.api.daemon.restart();
+    lane.configure(json!({"maxBacklog": {"messages": 10}})).await;
+    send(&lane, &[delayed(&lane, "same partition", 0), delayed(&lane.partition("other"), "free", 0)]).await;
+    wait_for_count(&lane, 2).await;
+    assert_eq!(column(&read(&lane, "").await["rows"], "txn"), json!(["old key", "same partition"]));
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@
 
 pub(crate) mod check;
 pub(crate) mod combined;
+pub(super) mod delayed;
 mod id_times;
 mod probe;
 pub(crate) mod routing;
@@ -93,7 +94,7 @@ impl PushWork {
 #[derive(Debug, Default)]
 pub(in crate::broker) struct PushPlan {
     /// One per item; new messages are those that are no duplicates.
-    verdicts: Vec<PushVerdict>,
+    pub(super) verdicts: Vec<PushVerdict>,
     /// The partition, if it exists.
     partition: Option<PartitionId>,
     /// If it does not, the removed partitions from which it inherits transaction ids.
@@ -270,8 +271,14 @@ fn store(
     plan: PushPlan,
 ) -> Result<Vec<PushVerdict>, Interrupt> {
     let (bytes, delta_bytes) = plan.cost(group);
+    let overtaken = delayed::overtaken(cx, group, &plan.verdicts);
+    let delta_bytes = delta_bytes + delayed::removal_bytes(&overtaken);
     match if plan.idle() { Fit::Now } else { cx.journal.fits(bytes, delta_bytes) } {
-        Fit::Now => Ok(stage_push(cx, group, plan)),
+        Fit::Now => {
+            let verdicts = stage_push(cx, group, plan);
+            delayed::remove(cx, &group.queue, overtaken);
+            Ok(verdicts)
+        }
         Fit::Later => Err(Wait::Room.into()),
         Fit::Full { free_bytes, .. } => Err(cx.storage_full(free_bytes).into()),
         Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),

@@ -2,11 +2,8 @@
 
 use std::iter::successors;
 
-use croner::Cron;
-use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
-
+use super::cron::{Cron, Direction};
+use super::warnings::{ambiguities, clock_changes, misleading_zone, uneven_steps};
 use crate::format::recurrence::Rule;
 use crate::types::WallTime;
 
@@ -16,7 +13,7 @@ pub(super) const CATCH_UP_MAX: usize = 100;
 const SECOND_US: u64 = 1_000_000;
 
 pub(crate) enum Calendar {
-    Cron(Box<Cron>, TimeZone),
+    Cron(Box<Cron>),
     /// The multiples of this many microseconds since 1970, so that the times do not depend on when it was declared.
     Every(u64),
 }
@@ -28,42 +25,61 @@ impl Calendar {
         if every_seconds > 0 {
             return Ok(Calendar::Every(u64::from(every_seconds) * SECOND_US));
         }
-        let zone = TimeZone::get(timezone).ok().filter(|zone| !zone.is_unknown());
-        let zone = zone.ok_or_else(|| {
-            format!("timezone {timezone:?} is unknown; use a name such as Europe/Rome or UTC")
-        })?;
-        // With `NoWildcard`, a list of times such as `30 2,14 * * *` also runs once on a daylight-saving day.
-        let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard).sloppy_ranges(true);
-        let parsed = parser.seconds(Seconds::Optional).year(Year::Disallowed).build().parse(cron).map_err(|error| {
-            format!(
-                "cron {cron:?} is invalid ({}); give minute, hour, day of month, month and day of week, as in \"30 2 * * *\"",
-                error.to_string().trim_end_matches('.').escape_debug()
-            )
-        })?;
-        Ok(Calendar::Cron(Box::new(parsed), zone))
+        Ok(Calendar::Cron(Box::new(Cron::new(cron, timezone)?)))
+    }
+
+    /// When it occurs, in words.
+    pub(crate) fn describe(&self) -> String {
+        let seconds = match self {
+            Calendar::Cron(cron) => return cron.describe(),
+            Calendar::Every(us) => us / SECOND_US,
+        };
+        let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
+        let (length, unit) =
+            units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, "second"));
+        let interval = match seconds / length {
+            1 => unit.to_owned(),
+            count => format!("{count} {unit}s"),
+        };
+        let origin = match seconds {
+            _ if 900_u64.is_multiple_of(seconds) => "",
+            _ if 86_400_u64.is_multiple_of(seconds) => ", counted from midnight UTC",
+            _ => ", counted from Thursday, 1 January 1970, 00:00 UTC",
+        };
+        format!("Every {interval}{origin}")
+    }
+
+    /// What may surprise the author of this calendar's rule.
+    pub(crate) fn warnings(&self, rule: &Rule<'_>, now: WallTime) -> Vec<String> {
+        let Calendar::Cron(cron) = self else { return Vec::new() };
+        let mut warnings = ambiguities(rule.cron);
+        warnings.append(&mut uneven_steps(rule.cron));
+        warnings.extend(misleading_zone(rule.timezone));
+        warnings.append(&mut clock_changes(cron, (now.0 / SECOND_US).cast_signed()));
+        warnings
     }
 
     /// The first occurrence after a time, or the last one up to and including it.
-    fn search(&self, time: WallTime, is_forward: bool) -> Option<WallTime> {
-        let (cron, zone) = match self {
-            Calendar::Every(us) => {
-                return Some(WallTime((time.0 / us + u64::from(is_forward)).checked_mul(*us)?));
+    fn search(&self, time: WallTime, direction: Direction) -> Option<WallTime> {
+        let ahead = u64::from(direction == Direction::Forward);
+        match self {
+            Calendar::Every(us) => (time.0 / us + ahead).checked_mul(*us).map(WallTime),
+            Calendar::Cron(cron) => {
+                let found = cron.search((time.0 / SECOND_US + ahead).cast_signed(), direction)?;
+                u64::try_from(found).ok().map(|seconds| WallTime(seconds * SECOND_US))
             }
-            Calendar::Cron(cron, zone) => (cron, zone),
-        };
-        let from =
-            Timestamp::from_second((time.0 / SECOND_US).cast_signed()).ok()?.to_zoned_datetime(zone.clone());
-        let found = match is_forward {
-            true => cron.find_next_occurrence(&from, false),
-            false => cron.find_previous_occurrence(&from, true),
-        };
-        found.ok()?.timestamp().as_microsecond().try_into().ok().map(WallTime)
+        }
+    }
+
+    /// The last occurrence up to and including a time.
+    pub(crate) fn last_until(&self, time: WallTime) -> Option<WallTime> {
+        self.search(time, Direction::Backward)
     }
 
     /// The occurrences after a time.
     pub(crate) fn after(&self, time: WallTime) -> impl Iterator<Item = WallTime> {
         let mut last = time;
-        std::iter::from_fn(move || self.search(last, true).inspect(|next| last = *next))
+        std::iter::from_fn(move || self.search(last, Direction::Forward).inspect(|next| last = *next))
     }
 
     /// The earliest of the last `count` occurrences from the occurrence `first` to the time `until`.
@@ -73,10 +89,7 @@ impl Calendar {
         if missed.len() < CATCH_UP_MAX {
             return missed.into_iter().nth_back(count - 1).unwrap_or(first);
         }
-        let earlier = |time: &WallTime| self.search(WallTime(time.0.checked_sub(1)?), false);
-        successors(self.search(until, false), earlier)
-            .take(count)
-            .last()
-            .map_or(first, |time| time.max(first))
+        let earlier = |time: &WallTime| self.last_until(WallTime(time.0.checked_sub(1)?));
+        successors(self.last_until(until), earlier).take(count).last().map_or(first, |time| time.max(first))
     }
 }

@@ -5,12 +5,17 @@
 //!
 //! Timers follow elapsed time, but occurrences are wall times. A row's two due times show the difference between the
 //! clocks when it was written. If that difference has changed, the wall clock has stepped, and `next_time` computes the
-//! occurrence again.
+//! occurrence again. It also corrects an occurrence that an earlier version computed with other time zone rules.
 
 pub(crate) mod calendar;
+pub(crate) mod cron;
+#[cfg(test)]
+mod debian_tests;
+mod problems;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
+pub(super) mod warnings;
 
 use self::calendar::{CATCH_UP_MAX, Calendar};
 use super::fire::Batch;
@@ -42,6 +47,13 @@ const WAIT_US: u64 = 60_000_000;
 
 /// An occurrence counts as missed if it is later than this, or was due before the start of the daemon or leader.
 const LATE_US: u64 = 60_000_000;
+
+/// New rules for a time zone move an occurrence by less than this.
+const SHIFT_MAX_US: u64 = 3 * 3_600_000_000;
+
+/// The least and the greatest interval at which a missed occurrence checks whether the previous run has finished.
+const POLL_MIN_US: u64 = 10_000;
+const POLL_MAX_US: u64 = 5_000_000;
 
 /// Maximum growth of a row when it is written again, and the clock's anchor.
 const GROWTH_BYTES: u64 = 1024 + DELTA_BYTES;
@@ -114,11 +126,27 @@ impl<'a> Recurring<'a> {
         calendar.after(time).find(|next| ![self.recurrence.handled, self.recurrence.highest].contains(next))
     }
 
-    /// Its next occurrence by the wall clock as it is set now.
+    /// The occurrence that a stored time stands for. If the calendar lacks that time, the zone's rules have changed since
+    /// it was computed, and the nearest occurrence replaces it. Running both would repeat the job.
+    fn under_current_rules(&self, calendar: &Calendar, stored: WallTime) -> Option<WallTime> {
+        let before = calendar.last_until(stored);
+        if before == Some(stored) {
+            return before;
+        }
+        let after = self.first_after(calendar, stored);
+        let is_nearer = |before: WallTime| after.is_none_or(|after| stored.0 - before.0 < after.0 - stored.0);
+        before.filter(|before| *before > self.recurrence.handled && is_nearer(*before)).or(after)
+    }
+
+    /// Its next occurrence by the wall clock as it is set now, and by the time zone rules of this version.
     fn next_time(&self, calendar: &Calendar, now: Now) -> Option<WallTime> {
-        let (time, floor) = (self.next()?, self.floor(now));
-        if !now.has_stepped_since(time, self.timer.due_us) {
-            return Some(time);
+        let (stored, floor) = (self.next()?, self.floor(now));
+        let time = self.under_current_rules(calendar, stored)?;
+        if !now.has_stepped_since(stored, self.timer.due_us) {
+            // New rules can also add an earlier occurrence. One that is close to the last run may be that run, moved.
+            let since = now.wall.max(WallTime(self.recurrence.handled.0.saturating_add(SHIFT_MAX_US)));
+            let earlier = if since < time { self.first_after(calendar, since) } else { None };
+            return Some(earlier.map_or(time, |earlier| earlier.min(time)));
         }
         if time > now.wall {
             return self.first_after(calendar, now.wall.max(floor));
@@ -162,6 +190,18 @@ impl<'a> Recurring<'a> {
             .then(|| "the previous run is unfinished, and the queue has no consumer".to_owned()))
     }
 
+    /// How long a due occurrence waits for an unfinished run before it checks again, or `None` if it is skipped.
+    ///
+    /// With `catchUp: "all"`, missed occurrences run one after another. Those that become due meanwhile wait too, unless
+    /// a run takes longer than the period, because the schedule would then never catch up.
+    fn wait_us(&self, (time, next): (WallTime, Option<WallTime>), now: Now, uptime_us: u64) -> Option<u64> {
+        let run = self.recurrence.last_run.filter(|_| self.recurrence.rule.catch_up == CatchUp::All)?;
+        let running_us = now.wall.0.saturating_sub(run.at.0);
+        let was_down = now.wall.0 - time.0 > uptime_us;
+        let is_catching_up = time < run.at && next.is_none_or(|next| running_us < next.0 - time.0);
+        (was_down || is_catching_up).then(|| (running_us / 4).clamp(POLL_MIN_US, POLL_MAX_US))
+    }
+
     /// Stages one message, and returns the row that records it, or why the queue does not take it. The message replaces
     /// the template, which therefore follows the queue's encryption and its newest key. It is in doubt if a restore has
     /// lost an interval that began after `may_have_run`.
@@ -183,6 +223,7 @@ impl<'a> Recurring<'a> {
             cx.encryption.encryptor().append(queue, &fresh, &mut entry)
         });
         if let Err(error) = encoded {
+            batch.has_own_cause = true;
             return Ok(Err(error.to_string()));
         }
         let timer = Timer { entry: &entry, ..self.timer };
@@ -215,34 +256,47 @@ fn occurrence_id(name: &str, time: WallTime) -> String {
     format!("{name}@{time}")
 }
 
-/// Stores or skips the next occurrence of a due schedule. Returns its new row, or why the queue takes no message.
+/// What a due schedule has done in its turn.
+pub(super) enum Turn {
+    /// It has stored or skipped an occurrence, or found that none is due. This is its new row.
+    Advanced(Row),
+    /// It keeps its occurrence, and tries again after so many microseconds.
+    Postponed(u64),
+}
+
+/// Handles the next occurrence of a due schedule. The error says why the queue takes no message.
 pub(super) fn take_turn(
     cx: &mut Staging<'_, impl Journal>,
     uses: (&mut EvidenceKeeper, &mut Retention, &mut Batch),
     row: &Row,
     opened_us: u64,
-) -> Result<Result<Row, String>, Interrupt> {
+) -> Result<Result<Turn, String>, Interrupt> {
     let (mut schedule, now) = (Recurring::of(row).expect("the caller has checked the key"), Now::read(cx));
     let rule = schedule.recurrence.rule;
     cx.room(row.record_bytes() + GROWTH_BYTES)?;
     let calendar = Calendar::of(&rule).ok();
     let first = calendar.as_ref().and_then(|calendar| schedule.next_time(calendar, now));
     let (Some(calendar), Some(first)) = (calendar, first.filter(|time| *time <= now.wall)) else {
-        return Ok(Ok(schedule.row_for(cx, first, now)));
+        return Ok(Ok(Turn::Advanced(schedule.row_for(cx, first, now))));
     };
     let time = calendar.missed(first, now.wall, if rule.catch_up == CatchUp::All { CATCH_UP_MAX } else { 1 });
-    let is_missed = now.wall.0 - time.0 > LATE_US.min(now.timer_us.saturating_sub(opened_us));
+    let uptime_us = now.timer_us.saturating_sub(opened_us);
+    let is_missed = now.wall.0 - time.0 > LATE_US.min(uptime_us);
     let next = schedule.first_after(&calendar, time);
     // A skipped occurrence is not marked, so it runs if the clock was wrong and comes to its time again.
     let reason = if is_missed && rule.catch_up == CatchUp::None {
         "it was missed, and catchUp is none".to_owned()
     } else if let Some(reason) = schedule.unfinished(cx)? {
+        if let Some(wait_us) = schedule.wait_us((time, next), now, uptime_us) {
+            return Ok(Ok(Turn::Postponed(wait_us)));
+        }
         reason
     } else {
         schedule.mark_handled(time);
         // A missed occurrence may have run in an interval that a restore has lost.
         let since = WallTime(if is_missed { 0 } else { time.0 });
-        return Ok(schedule.store(cx, uses, (&occurrence_id(schedule.timer.key, time), since), next, now)?);
+        let id = occurrence_id(schedule.timer.key, time);
+        return Ok(schedule.store(cx, uses, (&id, since), next, now)?.map(Turn::Advanced));
     };
     if schedule.recurrence.skipped == 0 {
         let Timer { queue, key, .. } = schedule.timer;
@@ -250,10 +304,10 @@ pub(super) fn take_turn(
     }
     schedule.recurrence.skipped += 1;
     cx.meters.all.timers.skipped.add(1);
-    Ok(Ok(schedule.row_for(cx, next, now)))
+    Ok(Ok(Turn::Advanced(schedule.row_for(cx, next, now))))
 }
 
-/// The pass over all schedules that follows a step of the wall clock.
+/// The pass over all schedules that follows a start, and a step of the wall clock.
 #[derive(Default)]
 pub(super) struct ClockFollower {
     /// The clocks at the start of the last pass.
@@ -277,7 +331,7 @@ impl Timers {
         cx.put_row(Space::Timers, row);
     }
 
-    /// Sets some schedules again if the wall clock has stepped.
+    /// Sets some schedules again if the wall clock has stepped, or their time zone has new rules.
     pub(super) fn follow_clock(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
         if self.agenda.schedules() == 0 {
             self.follower = ClockFollower::default();
@@ -292,14 +346,18 @@ impl Timers {
             let row = self.agenda.schedules_after(after).next().cloned();
             if let Some(row) = &row
                 && let Some(schedule) = Recurring::of(row)
-                && schedule.next().is_some_and(|time| now.has_stepped_since(time, schedule.timer.due_us))
+                && let Some(stored) = schedule.next()
             {
-                cx.room(row.record_bytes() + GROWTH_BYTES)?;
                 let time =
                     Calendar::of(&schedule.recurrence.rule).ok().and_then(|it| schedule.next_time(&it, now));
-                let row = schedule.row_for(cx, time, now);
-                self.put_schedule(cx, row);
-                self.update_reservation(cx, schedule.timer.queue);
+                if time.is_some_and(|time| time != stored)
+                    || now.has_stepped_since(stored, schedule.timer.due_us)
+                {
+                    cx.room(row.record_bytes() + GROWTH_BYTES)?;
+                    let row = schedule.row_for(cx, time, now);
+                    self.put_schedule(cx, row);
+                    self.update_reservation(cx, schedule.timer.queue);
+                }
             }
             self.follower.after = row.map(|row| row.key().to_vec());
         }
@@ -327,6 +385,9 @@ impl Timers {
                 return Ok(());
             };
             self.remove_schedule(cx, queue, &row)?;
+            if cx.state.rows(Space::Timers).scan(&prefix, None).next().is_none() {
+                tracing::warn!(queue, "the schedules of a queue were deleted with it");
+            }
         }
         Err(Wait::Yield.into())
     }

@@ -4,11 +4,16 @@
 use std::collections::BTreeMap;
 
 use super::tasks::{Action, ControlSchedule, DeclareSchedule};
-use super::{Recurring, occurrence_id};
+use super::{Now, Recurring, occurrence_id};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::pop::Pop;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::Task;
+use crate::broker::state::journal::Journal;
 use crate::broker::state::journal::memory::Staged;
-use crate::broker::tests::bench::{Bench, pop, span};
+use crate::broker::tests::bench::{Bench, pinned, pop, span};
+use crate::broker::timers::Timers;
 use crate::format::id_hash;
 use crate::format::recurrence::CatchUp;
 use crate::format::row::Space;
@@ -175,6 +180,85 @@ fn an_occurrence_is_skipped_until_the_previous_one_is_acknowledged() {
     assert!(run.offset == before && run.transaction_id.ends_with("-manual"));
 }
 
+fn finish_runs(bench: &mut Bench) -> usize {
+    bench.spans(Pop { auto_ack: true, ..pop("q") }).len()
+}
+
+fn declare_serial(bench: &mut Bench) {
+    declare(bench, "s", "* * * * *", |task| (task.catch_up, task.skips_unfinished) = (CatchUp::All, true));
+}
+
+#[test]
+fn missed_occurrences_wait_for_each_other_and_hold_nothing_back() {
+    let mut bench = bench();
+    declare_serial(&mut bench);
+    declare(&mut bench, "other", "* * * * *", |_| ());
+    pass(&mut bench, MINUTE);
+    // The worker goes down with its first run, and returns later than the daemon.
+    let mut bench = crash(bench, 5 * MINUTE + SECOND);
+    pass(&mut bench, 0);
+    pass(&mut bench, MINUTE);
+    assert_ran(&bench, MINUTE, [1]);
+    assert_eq!(stored(&bench)["other"].len(), 3);
+    for _ in 0..12 {
+        bench.spans(Pop { auto_ack: true, ..pinned("q", "s") });
+        pass(&mut bench, 10 * SECOND);
+    }
+    assert_ran(&bench, MINUTE, 1..=9);
+}
+
+#[test]
+fn a_job_that_outlasts_its_period_returns_to_skipping_after_it_has_caught_up() {
+    let mut bench = bench();
+    declare_serial(&mut bench);
+    let mut bench = crash(bench, 2 * MINUTE + SECOND);
+    pass(&mut bench, 0);
+    for _ in 0..3 {
+        run_for(&mut bench, 15, 10 * SECOND);
+        assert_eq!(finish_runs(&mut bench), 1);
+    }
+    run_for(&mut bench, 6, 10 * SECOND);
+    assert_ran(&bench, MINUTE, [1, 2, 8, 10]);
+}
+
+/// Gives the schedule another zone and keeps its stored times, as an upgrade with new rules for its zone does.
+struct ChangeRules(&'static str);
+
+impl Task for ChangeRules {
+    type Output = ();
+    type Uses<'a> = &'a mut Timers;
+
+    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, timers: &mut Timers) -> Result<(), Interrupt> {
+        let old = cx.state.rows(Space::Timers).scan(&[], None).next().unwrap().clone();
+        let (mut schedule, now) = (Recurring::of(&old).unwrap(), Now::read(cx));
+        schedule.recurrence.rule.timezone = self.0;
+        let row = schedule.row_for(cx, schedule.next(), now);
+        timers.put_schedule(cx, row);
+        Ok(())
+    }
+}
+
+#[test]
+fn new_rules_for_a_zone_move_an_occurrence_and_do_not_repeat_it() {
+    // `START` is at 08:00 UTC. The first zone is an hour behind UTC, and the second an hour ahead.
+    for (cron, zone, upgraded_at, hours) in [
+        ("0 9 * * *", "Etc/GMT+1", 0, vec![2, 26]),
+        ("0 9 * * *", "Etc/GMT+1", 3, vec![1, 26]),
+        ("0 9 * * *", "Etc/GMT+1", 20, vec![1, 26]),
+        ("0 9 * * *", "Etc/GMT-1", 20, vec![1, 24]),
+        ("0 9 * * *", "Etc/GMT-1", 49, vec![1, 24]),
+        ("0 9,10 * * *", "Etc/GMT-1", 20, vec![1, 2, 24, 25]),
+    ] {
+        let mut bench = bench();
+        declare(&mut bench, "s", cron, |_| ());
+        run_for(&mut bench, upgraded_at, 30 * MINUTE);
+        bench.run_task(ChangeRules(zone));
+        let mut bench = crash(bench, 0);
+        run_for(&mut bench, 60 - upgraded_at, 30 * MINUTE);
+        assert_ran(&bench, HOUR, hours);
+    }
+}
+
 #[test]
 fn a_clock_that_jumps_and_is_corrected_causes_no_flood_and_no_silence() {
     const YEAR: i64 = 365 * 24 * 60;
@@ -252,9 +336,9 @@ fn deleting_the_queue_removes_its_schedules() {
 }
 
 /// The offsets from UTC in 2027, in half hours, each after the day of the year and the half hour in UTC at which it begins.
-type Offsets = [(i64, i64, i64); 3];
+pub(super) type Offsets = [(i64, i64, i64); 3];
 
-const ZONES: [(&str, Offsets); 5] = [
+pub(super) const ZONES: [(&str, Offsets); 5] = [
     ("Europe/Rome", [(0, 0, 2), (86, 2, 4), (303, 2, 2)]),
     ("America/New_York", [(0, 0, -10), (72, 14, -8), (310, 12, -10)]),
     ("America/Santiago", [(0, 0, -6), (93, 6, -8), (247, 8, -6)]),

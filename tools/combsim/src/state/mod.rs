@@ -5,6 +5,7 @@
 
 mod clients;
 mod identity;
+mod jobs;
 mod redelivery;
 pub(crate) mod server;
 
@@ -101,6 +102,7 @@ pub fn run(seed: u64) -> Result<Summary, Failure> {
     }
     sim.finish()?;
     sim.redeliver_through_timers()?;
+    sim.run_jobs()?;
     Ok(Summary { digest: sim.machine.disk.digest(), ..sim.summary })
 }
 

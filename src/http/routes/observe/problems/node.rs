@@ -11,6 +11,9 @@ use crate::problems::{Code, Problem};
 use crate::service::Phase;
 use crate::service::shards::{Stray, Verdict};
 
+/// A schedule that has skipped fewer runs in a row is reported only if its unfinished run is old.
+const REPORTED_SKIPS: u64 = 3;
+
 const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
     storage,
     shard,
@@ -18,6 +21,7 @@ const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
     tables,
     quotas,
     timers,
+    schedules,
     corruption,
     partition_tables,
     archive,
@@ -135,6 +139,17 @@ fn timers(app: &App, list: &mut Vec<Problem>) {
         let cause = format!("a timer has been due for {} and has not fired", duration(seconds));
         list.push(Code::TimersLate.because(cause).seconds(seconds));
     }
+}
+
+fn schedules(app: &App, list: &mut Vec<Problem>) {
+    if app.check_ready().is_err() {
+        return;
+    }
+    let is_lasting = |problem: &Problem| {
+        problem.count >= Some(REPORTED_SKIPS) || problem.seconds >= Some(app.thresholds.late_seconds)
+    };
+    let problems = app.meters().timers.problems.load();
+    list.extend(problems.iter().filter(|it| it.code != Code::ScheduleBlocked || is_lasting(it)).cloned());
 }
 
 fn corruption(app: &App, list: &mut Vec<Problem>) {

@@ -27,12 +27,14 @@ pub(super) const LIST: &[Column] = &[
     ("PAUSED", "/paused", yes_or_no),
     (">SKIPPED", "/skipped", plain),
     ("LAST ERROR", "/lastError", short),
+    ("DESCRIPTION", "/description", plain),
 ];
 
 const SUMMARY: &[Column] = &[
     ("queue", "/queue", plain),
     ("name", "/name", plain),
     ("when", "", when),
+    ("description", "/description", plain),
     ("partition", "/partition", plain),
     ("headers", "/headers", plain),
     ("catch up", "/catchUp", plain),
@@ -62,6 +64,16 @@ fn next_runs(schedule: &Value) -> String {
     if lines.is_empty() { lines } else { format!("Next runs (UTC):\n{lines}") }
 }
 
+/// When it runs, in words. An older daemon does not say.
+fn in_words(schedule: &Value) -> String {
+    let description = &schedule["description"];
+    if description.is_null() { String::new() } else { format!("{}.", plain(description)) }
+}
+
+fn warn_about(schedule: &Value) {
+    rows(&schedule["warnings"]).iter().map(text).for_each(warn);
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List schedules with their last and next run.
@@ -75,7 +87,7 @@ pub(crate) enum Command {
     },
     /// Show a schedule with its payload.
     Show(Schedule),
-    /// Create or replace a schedule, and print its next three times.
+    /// Create or replace a schedule, and print when it runs.
     ///
     /// The payload defaults to {}. Replacing a schedule resets the options that are left out, and needs confirmation.
     #[command(
@@ -120,7 +132,7 @@ pub(crate) struct Set {
     schedule: Schedule,
     #[command(flatten)]
     payload: Document,
-    /// Minute, hour, day of month, month and day of week, in quotes.
+    /// Minute, hour, day of month, month and day of week, in quotes. Sunday is 0 or 7. A time zone can follow.
     #[arg(long, group = "times", value_name = "EXPRESSION", value_parser = name)]
     cron: Option<String>,
     /// Time zone of --cron, such as Europe/Rome [default: UTC]
@@ -186,6 +198,7 @@ impl Command {
             }
             Command::Show(schedule) => {
                 let shown = schedule.get(client)?;
+                warn_about(&shown.fields);
                 let payload = shown.fields["payload"].as_str().unwrap_or("The payload cannot be decrypted.");
                 let parts =
                     [print::summary(SUMMARY, &shown.fields), next_runs(&shown.fields), payload.into()];
@@ -250,18 +263,21 @@ impl Set {
         let changes = edits::differences(&json!(old), &definition::of_stored(&checked).into());
         let plan = Plan {
             action: format!("{} {schedule}", if old.is_some() { "replace" } else { "create" }),
-            details: print::sections(&[edits::table(&changes), next_runs(&checked)]),
-            affected: json!({"changes": changes, "nextRuns": checked["nextRuns"]}),
+            details: print::sections(&[edits::table(&changes), in_words(&checked), next_runs(&checked)]),
+            affected: json!({"changes": changes, "description": checked["description"], "nextRuns": checked["nextRuns"]}),
         };
+        warn_about(&checked);
         self.confirm.only_if(old.is_some() && !changes.is_empty()).run(session, plan, || {
             let set: Record = client.change_as(Method::PUT, &schedule.route(), body)?;
-            rows(&set.fields["warnings"]).iter().map(text).for_each(warn);
             let result = match (old, changes.is_empty()) {
                 (None, _) => format!("Created {schedule}."),
                 (_, true) => format!("The {schedule} is unchanged."),
                 (_, false) => format!("Updated {schedule}."),
             };
-            set.print(session.output, &print::sections(&[result, next_runs(&set.fields)]))
+            set.print(
+                session.output,
+                &print::sections(&[result, in_words(&set.fields), next_runs(&set.fields)]),
+            )
         })
     }
 }

@@ -1,0 +1,80 @@
+//! Publishes the schedules that need attention, for the problem list.
+
+use super::warnings::ambiguities;
+use super::{Now, Recurring};
+use crate::broker::staging::Staging;
+use crate::broker::state::journal::Journal;
+use crate::broker::state::rows::Row;
+use crate::broker::timers::Timers;
+use crate::format::recurrence::CatchUp;
+use crate::problems::{Code, Problem};
+
+const INTERVAL_SECONDS: u64 = 1;
+
+/// Maximum schedules of each kind that one report examines.
+const STALLED_MAX: usize = 1024;
+const AMBIGUOUS_MAX: usize = 100;
+
+fn title(schedule: &Recurring<'_>) -> String {
+    format!("schedule {:?} of queue {:?}", schedule.timer.key, schedule.timer.queue)
+}
+
+fn ambiguous(row: &Row) -> Option<Problem> {
+    let schedule = Recurring::of(row)?;
+    let cron = schedule.recurrence.rule.cron;
+    let text = ambiguities(cron).into_iter().next()?;
+    let (cause, remedy) = text.split_once("; ")?;
+    let problem =
+        Code::ScheduleAmbiguous.because(format!("{} has cron {cron:?}, and {cause}", title(&schedule)));
+    Some(problem.remedy(remedy).queue(schedule.timer.queue).subject(schedule.timer.key))
+}
+
+/// The problem's count is the number of skipped occurrences, and its seconds are the age of the unfinished run.
+fn blocked(cx: &Staging<'_, impl Journal>, row: &Row) -> Option<Problem> {
+    let schedule = Recurring::of(row)?;
+    let (title, recurrence) = (title(&schedule), schedule.recurrence);
+    let skips = match recurrence.skipped {
+        0 => "waits with its missed runs".to_owned(),
+        1 => "has skipped a run".to_owned(),
+        count => format!("has skipped {count} runs"),
+    };
+    let age_us = |at: u64| Now::read(cx).wall.0.saturating_sub(at);
+    let problem = if schedule.next().is_none() {
+        let cause = format!("{title} has no further run under this version's time zone rules");
+        let problem = Code::ScheduleBlocked.because(cause).remedy("set another cron or timezone");
+        problem.seconds(age_us(schedule.timer.created.0) / 1_000_000)
+    } else if recurrence.rule.skips_unfinished {
+        // A report does not wait for a read, so without one it relies on the last occurrence.
+        let cause =
+            schedule.unfinished(cx).unwrap_or_else(|_| Some("the previous run was unfinished".to_owned()))?;
+        let problem = Code::ScheduleBlocked.because(format!("{title} {skips}, because {cause}"));
+        problem.seconds(age_us(recurrence.last_run?.at.0) / 1_000_000)
+    } else if recurrence.rule.catch_up == CatchUp::None {
+        let problem = Code::ScheduleBlocked
+            .because(format!("{title} {skips}, because they were late and catchUp is none"));
+        problem.remedy("check whether its queue is at maxBacklog or at a quota")
+    } else {
+        return None;
+    };
+    Some(problem.count(recurrence.skipped).queue(schedule.timer.queue).subject(schedule.timer.key))
+}
+
+impl Timers {
+    /// Logs stored schedules with an ambiguous expression, which no worker may ever declare again.
+    pub(in crate::broker::timers) fn log_ambiguous(&self) {
+        for problem in self.agenda.ambiguous().take(AMBIGUOUS_MAX).filter_map(ambiguous) {
+            tracing::warn!(code = problem.code.name(), "{}", problem.message());
+        }
+    }
+
+    pub(in crate::broker::timers) fn report_schedules(&mut self, cx: &Staging<'_, impl Journal>) {
+        if !self.agenda.needs_report() || cx.now < self.next_report {
+            return;
+        }
+        let stalled = self.agenda.stalled().take(STALLED_MAX).filter_map(|row| blocked(cx, row));
+        let problems = stalled.chain(self.agenda.ambiguous().take(AMBIGUOUS_MAX).filter_map(ambiguous));
+        cx.meters.all.timers.problems.store(Vec::from_iter(problems).into());
+        self.agenda.mark_reported();
+        self.next_report = cx.now.plus_seconds(INTERVAL_SECONDS);
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds valid expressions that may not mean what their author thinks. They cannot be rejected, because stored schedules
+//! and released workers use them.
+
+use super::cron::{Cron, DAY, Direction, date_of, fields};
+
+/// For each field: its name, its unit, the length of its cycle, and the unit of that cycle.
+const FIELDS: [(&str, &str, u32, &str); 6] = [
+    ("second", "seconds", 60, "minute"),
+    ("minute", "minutes", 60, "hour"),
+    ("hour", "hours", 24, "day"),
+    ("day of month", "days", 31, "month"),
+    ("month", "months", 12, "year"),
+    ("day of week", "days", 7, "week"),
+];
+
+/// The entries of a field that have a step, each as the text before the slash and the step.
+fn steps(field: &str) -> impl Iterator<Item = (&str, u32)> {
+    field.split(',').filter_map(|entry| {
+        let (range, step) = entry.split_once('/')?;
+        Some((range, step.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()?))
+    })
+}
+
+fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effect: &str) -> String {
+    format!(
+        "the step {step} in the {name} field does not mean every {step} {unit}: it starts again in each {cycle}, so {effect}; \
+         list the values that you mean, or use everySeconds for a constant interval"
+    )
+}
+
+/// The parts of an expression that are probably mistakes. Each text has the form `cause; remedy`, and each remedy
+/// includes a spelling that keeps the present meaning.
+pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
+    let Some(all @ [_, _, _, day, _, weekday]) = fields(expression) else { return Vec::new() };
+    let mut found = Vec::new();
+    for (text, field @ (_, _, length, _)) in all.into_iter().zip(FIELDS) {
+        if let Some((_, step)) = steps(text).find(|(_, step)| *step > length) {
+            found.push(step_warning(step, field, "only its first value matches"));
+        }
+    }
+    let numbers = || {
+        let days =
+            weekday.trim_start_matches('+').split(',').filter_map(|entry| entry.split(['#', '/']).next());
+        days.flat_map(|days| days.split('-'))
+            .filter_map(|day| day.trim_end_matches(['L', 'l']).parse::<u8>().ok())
+    };
+    let has_seconds = expression.split_whitespace().count() == FIELDS.len();
+    let is_quartz = day == "?" || (has_seconds && weekday.contains(['#', 'L', 'l']));
+    if is_quartz
+        && numbers().all(|number| number > 0)
+        && let Some(number) = numbers().next()
+    {
+        let name = |number: u8| {
+            let names = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+            names.get(usize::from(number % 7)).copied().unwrap_or_default()
+        };
+        found.push(format!(
+            "the day of week {number} is {} here, as in cron, but {} in Quartz; write the day as a name, such as FRI or FRI#3",
+            name(number),
+            name(number - 1)
+        ));
+    }
+    let is_any = |field: &str| matches!(field.split(',').next(), Some("*" | "?"));
+    let is_either = !is_any(day) && !is_any(weekday) && !weekday.starts_with('+');
+    if is_either && (day.starts_with('*') || weekday.starts_with('*')) {
+        found.push(
+            "it runs when either day field matches, but Debian's cron requires both if one begins with *; put + before \
+             the day of week to require both, or replace the * with a range such as 1-31 to keep either"
+                .to_owned(),
+        );
+    }
+    found
+}
+
+/// Steps whose last interval is shorter than the others. Other cron programs do the same, so it may be intended.
+pub(super) fn uneven_steps(expression: &str) -> Vec<String> {
+    let uneven = fields(expression).into_iter().flatten().zip(FIELDS).filter_map(
+        |(text, field @ (_, _, length, _))| {
+            let is_uneven = |step: u32| step < length && !length.is_multiple_of(step);
+            let (_, step) = steps(text).find(|(range, step)| !range.contains('-') && is_uneven(*step))?;
+            Some(step_warning(step, field, "the intervals differ"))
+        },
+    );
+    uneven.collect()
+}
+
+/// Zone names that are easily taken for others.
+pub(super) fn misleading_zone(name: &str) -> Option<String> {
+    let upper = name.to_ascii_uppercase();
+    let cause = match upper
+        .strip_prefix("ETC/GMT")
+        .filter(|hours| hours.len() > 1 && !hours.ends_with("+0") && !hours.ends_with("-0"))
+    {
+        Some(hours) if hours.starts_with('+') => "is behind UTC, despite its sign",
+        Some(_) => "is ahead of UTC, despite its sign",
+        None if matches!(upper.as_str(), "EST" | "MST") => "has no daylight-saving time",
+        None => return None,
+    };
+    Some(format!(
+        "the time zone {name} {cause}; the name of a city, such as America/New_York, follows its local time"
+    ))
+}
+
+/// The clock changes of the year after `now` at which runs are merged, or a day's runs are lost or doubled.
+pub(super) fn clock_changes(cron: &Cron, now: i64) -> Vec<String> {
+    let changes = std::iter::successors(cron.change_after(now), |time| cron.change_after(*time));
+    let affected = changes.take_while(|time| *time < now + 366 * DAY).filter_map(|time| {
+        let (from, to) = (time + cron.offset(time - 1)?, time + cron.offset(time)?);
+        let first = cron.find_local(from.min(to)..from.max(to), Direction::Forward)?;
+        let effect = match (cron.is_fixed, from < to) {
+            (true, true) => {
+                cron.find_local(first + 1..to + 1, Direction::Forward)?;
+                "skip some of its times, and one run at the end of the skipped period stands for all of them"
+            }
+            (false, true) if cron.has_one_hour() => {
+                "skip its hour, and those runs are left out because it has a wildcard"
+            }
+            (false, false) if cron.has_one_hour() => {
+                "repeat its hour, and it runs in both passes because it has a wildcard"
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "on {} the clocks {effect}; to avoid that, choose another time or the zone UTC",
+            date_of(first)?
+        ))
+    });
+    affected.collect()
+}
