@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use comb::config::{ConfigError, Startup};
 use comb::daemon::run_node;
 use comb::telemetry;
-use comb::wiring::{broker_options, fit_node_connections};
+use comb::wiring::{broker_options, effective_toml, fit_node_connections};
 
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         if !print {
             return run_node(settings, options);
         }
-        let printed = std::io::stdout().write_all(settings.to_toml().as_bytes());
+        let printed = std::io::stdout().write_all(effective_toml(settings, &options).as_bytes());
         return if printed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let _log = telemetry::init(&settings.config);

@@ -150,6 +150,27 @@ pub(crate) fn follow_memory_limit(mut settings: Settings) -> Settings {
     settings
 }
 
+/// What `combd --print-config` prints: the settings after a start has fitted them to this machine, as a TOML file.
+#[must_use]
+pub fn effective_toml(settings: Settings, options: &BrokerOptions) -> String {
+    let mut settings = follow_memory_limit(fit_node_connections(settings));
+    let RowLimits { kv, timers, streams } = options.row_limits;
+    settings.set_number("kv.memory_bytes", kv);
+    settings.set_number("timers.memory_bytes", timers);
+    settings.set_number("streams.memory_bytes", streams);
+    settings.set_number("io.spin_us", settings.spin_us().into());
+    let Some(limit) = options.memory_limit else { return settings.to_toml() };
+    // The value 0 means that the limit is derived at each start, so it stays.
+    if settings.memory_limit().is_some() {
+        settings.set_number("memory.limit", limit.bytes);
+    }
+    format!(
+        "# Defaults are fitted to this machine and to a memory limit of {}. A value that you copy to a file no longer adapts.\n{}",
+        mib(limit.bytes),
+        settings.to_toml()
+    )
+}
+
 /// With little memory the defaults shrink, so that the three tables together take at most half of it.
 fn row_limits(settings: &Settings, memory_bytes: u64) -> RowLimits {
     let limit = |table, default, share| match settings.table_memory_bytes(table) {

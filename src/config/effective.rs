@@ -174,6 +174,11 @@ impl Settings {
         to_toml(self.pairs())
     }
 
+    /// Replaces a number that `Config` does not hold.
+    pub(crate) fn set_number(&mut self, key: &'static str, number: u64) {
+        self.values.set_number(key, number);
+    }
+
     /// The settings as `key=value` pairs on one line, for the log.
     #[must_use]
     pub fn one_line(&self) -> String {

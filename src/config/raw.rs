@@ -72,6 +72,10 @@ impl Values {
         self.1.contains(&key)
     }
 
+    pub(super) fn set_number(&mut self, key: &'static str, number: u64) {
+        self.0.insert(key, Value::Number(number));
+    }
+
     /// Lowers a number to `most` if it has its default.
     pub(super) fn lower_default(&mut self, key: &'static str, most: u64) {
         let number = self.number(key);

@@ -111,6 +111,27 @@ fn a_misplaced_or_misspelled_key_gets_a_short_suggestion() {
 }
 
 #[test]
+fn the_printed_configuration_has_the_values_that_the_daemon_uses() {
+    let home = tempfile::tempdir().unwrap();
+    let print = |flag: &str| {
+        let output = testkit::run(&["--print-config", flag], home.path());
+        assert!(output.status.success(), "{flag}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for mib in [32_u64, 256, 1024] {
+        let printed = print(&format!("--memory-limit={mib}MiB"));
+        let value = |table: &str, key: &str| printed.parse::<toml::Table>().unwrap()[table][key].as_integer();
+        let part = |divisor: u64| i64::try_from((mib << 20) / divisor).ok();
+        assert_eq!(value("limits", "inflight_bytes"), part(if mib == 32 { 1 } else { 2 }), "{printed}");
+        assert_eq!(value("log", "tail_cache_bytes"), part(8));
+        assert_eq!([value("kv", "memory_bytes"), value("ephemeral", "max_bytes")], [part(4); 2]);
+        assert_eq!([value("timers", "memory_bytes"), value("streams", "memory_bytes")], [part(8); 2]);
+        fs::write(home.path().join("comb.toml"), &printed).unwrap();
+        assert_eq!(print("--config=comb.toml"), printed);
+    }
+}
+
+#[test]
 fn the_configuration_in_the_kubernetes_guide_is_valid() {
     let home = tempfile::tempdir().unwrap();
     testkit::cluster::Authority::default().issue("127.0.0.1", home.path());
