@@ -2,6 +2,8 @@
 //!
 //! Stored data and the worker libraries depend on these functions, so their results never change.
 
+pub(crate) mod typed;
+
 use serde::{Deserialize, Serialize};
 
 use crate::sorted::SortedSet;

@@ -33,6 +33,7 @@ pub mod tables {
 /// The map of a sharded deployment.
 pub mod shards {
     pub use crate::replication::agreement::compare_settings;
+    pub use crate::shards::typed::{check_new_prefix, parse_numbers};
     pub use crate::shards::{Rule, SHARDS_MAX, Shard, ShardMap, is_keyless, routing_key, shard_of_id, tag};
 }
 

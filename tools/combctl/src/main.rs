@@ -61,6 +61,7 @@ mod rows;
 mod salvage;
 mod scan;
 mod sorter;
+mod spellings;
 mod spool;
 mod table;
 mod timeline;
@@ -415,7 +416,7 @@ Examples:
 }
 
 fn main() -> ExitCode {
-    let matches = help::by_topic(Args::command()).get_matches();
+    let matches = help::by_topic(spellings::accept(Args::command())).get_matches();
     let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
     // `COMB_URL` must not redirect an export that has a directory to read.

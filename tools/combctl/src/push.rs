@@ -47,7 +47,7 @@ const TIMERS_PER_REQUEST: usize = 256;
 /// Where messages go, and how fast.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
-    /// URL of the target daemon [default: --url, or 127.0.0.1:6632]
+    /// URL of the target daemon [default: --url, COMB_URL, or 127.0.0.1:6632]
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// Write to this offline data directory instead of a daemon; created if missing.
@@ -117,7 +117,7 @@ impl<'a> Pusher<'a> {
     ) -> Result<Pusher<'a>, Failure> {
         let (destination, name) = match &target.to_data {
             None => {
-                let client = Client::routing(connection.import_url(target.to.as_deref()), connection)?;
+                let client = Client::routing(&connection.import_url(target.to.as_deref()), connection)?;
                 let name = client.url.clone();
                 (Destination::Running(Box::new(client)), name)
             }

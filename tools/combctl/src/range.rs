@@ -26,10 +26,11 @@ impl FromStr for Range {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Range, String> {
+        let text = text.trim();
         let wrong = || format!("{text:?} is not a range: use 7, 7-9, 7- or -9");
-        let number = |text: &str, open: u64| match text {
+        let number = |text: &str, open: u64| match text.trim() {
             "" => Ok(open),
-            digits => digits.parse().map_err(|_| wrong()),
+            digits => crate::spellings::digits(digits).parse().map_err(|_| wrong()),
         };
         let (first, last) = match text.split_once('-') {
             None => (text, text),

@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     #[arg(long, required_unless_present = "claim", value_delimiter = ',', value_parser = ["admin", "read-write", "read-only", "write-only"])]
     role: Vec<String>,
     /// Restrict the token to queues that match; * matches any text. Can be repeated.
-    #[arg(long, value_name = "PATTERN", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     queue: Vec<String>,
     /// Allow deciding the outcome of operations and changing contracts.
     #[arg(long)]
@@ -67,6 +67,16 @@ pub(crate) struct Arguments {
 /// Seconds, or unlimited.
 #[derive(Clone, Debug)]
 struct Lifetime(Option<u64>);
+
+/// A queue's name can contain commas and spaces, so a pattern is never split or trimmed.
+fn pattern(text: &str) -> Result<String, &'static str> {
+    if text.contains(',') || text.trim() != text {
+        crate::output::warn(&format!(
+            "--queue {text:?} is one pattern, including its commas and spaces; for several patterns, repeat --queue"
+        ));
+    }
+    if text.is_empty() { Err("the value must not be empty") } else { Ok(text.to_owned()) }
+}
 
 fn lifetime(text: &str) -> Result<Lifetime, &'static str> {
     match parse::duration_in(text, Duration::from_secs(1)) {

@@ -2,10 +2,11 @@
 //!
 //! It uses hyper directly because URL libraries resolve `.` and `..`, which are valid names, into another route.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use super::connection::{Connection, base_url};
+use super::connection::{Connection, base_urls};
 use super::deployment::{self, Patience, Scope};
 use super::print::text;
 use crate::failure::Failure;
@@ -30,6 +31,12 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 
 /// Retries of a request that the daemon rejected because it is overloaded.
 const RETRIES: u32 = 5;
+
+/// How long each of several URLs may take to report its health.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of the daemon's warnings that one run prints.
+const WARNINGS_MAX: usize = 20;
 
 /// A percent-encoded path and query.
 #[derive(Clone, Debug)]
@@ -87,6 +94,16 @@ fn decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
+/// Prints a warning of the daemon, unless an earlier response had it too.
+fn print_warning(header: &HeaderValue) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let text = String::from_utf8_lossy(header.as_bytes());
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if printed.len() < WARNINGS_MAX && printed.insert(text.to_string()) {
+        warn(&format!("the daemon warns: {text}"));
+    }
+}
+
 pub(super) type Pool = legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Connections for URLs with the scheme of this one.
@@ -116,9 +133,29 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A client for the daemon at this URL, even if it is a shard.
+    /// A client for the daemon at this URL, even if it is a shard. Of several URLs, it takes the first that is ready, or else
+    /// the first that responds.
     pub(crate) fn new(url: &str, connection: &Connection) -> Result<Client, Failure> {
-        let url = base_url(url)?;
+        let urls = base_urls(url)?;
+        let mut responding = None;
+        for url in urls.iter().filter(|_| urls.len() > 1) {
+            let client = Client::at(url.clone(), connection)?;
+            let probe = Client { timeout: client.timeout.min(PROBE_TIMEOUT), ..client.anonymous() };
+            match probe.exchange(
+                &probe.pool,
+                url,
+                None,
+                (&Method::GET, &Route::root("/health"), Bytes::new()),
+            ) {
+                Ok(response) if response.status().is_success() => return Ok(client),
+                Ok(_) => responding = responding.or(Some(client)),
+                Err(_) => {}
+            }
+        }
+        responding.map_or_else(|| Client::at(urls[0].clone(), connection), Ok)
+    }
+
+    fn at(url: String, connection: &Connection) -> Result<Client, Failure> {
         Ok(Client {
             pool: pool(&url, connection)?,
             url,
@@ -169,6 +206,7 @@ impl Client {
         let exchange = async {
             let (head, body) =
                 pool.request(request).await.map_err(|error| Client::unreachable(url, &error))?.into_parts();
+            head.headers.get_all("comb-warning").iter().for_each(print_warning);
             Ok(Response::from_parts(
                 head,
                 body.collect().await.map_err(|error| Client::unreachable(url, &error))?.to_bytes(),

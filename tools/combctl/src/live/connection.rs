@@ -28,7 +28,7 @@ const DEFAULT_URL: &str = "http://127.0.0.1:6632";
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Connection to a daemon")]
 pub(crate) struct Connection {
-    /// URL of the daemon [env: COMB_URL] [default: 127.0.0.1:6632]
+    /// URL of the daemon, or those of one cluster separated by commas [env: COMB_URL] [default: 127.0.0.1:6632]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
     /// Address only this shard of a sharded deployment.
@@ -90,6 +90,16 @@ pub(super) fn base_url(text: &str) -> Result<String, Failure> {
     })
 }
 
+/// Validates a list of URLs, which commas or spaces separate. The result is not empty.
+pub(super) fn base_urls(text: &str) -> Result<Vec<String>, Failure> {
+    let urls: Vec<_> = text.split([',', ' ', '\t', '\n']).filter(|url| !url.is_empty()).collect();
+    // A password can contain a separator, and no part of it may appear in an error.
+    if urls.is_empty() || text.contains(['@', '?', '#']) {
+        return base_url(text).map(|url| vec![url]);
+    }
+    urls.into_iter().map(base_url).collect()
+}
+
 impl Connection {
     /// For a daemon that this process has started without authentication.
     pub(crate) fn local() -> Connection {
@@ -105,14 +115,13 @@ impl Connection {
         self.url.clone().or_else(|| variable("COMB_URL")).unwrap_or_else(|| DEFAULT_URL.into())
     }
 
-    /// The daemon of `import` and `replay`. `COMB_URL` does not apply: it would redirect existing scripts.
-    pub(crate) fn import_url<'a>(&'a self, to: Option<&'a str>) -> &'a str {
-        to.or(self.url.as_deref()).unwrap_or_else(|| {
-            if variable("COMB_URL").is_some_and(|url| url != DEFAULT_URL) {
-                warn(&format!("sending to {DEFAULT_URL}; to use COMB_URL, add --to \"$COMB_URL\""));
-            }
-            DEFAULT_URL
-        })
+    /// The daemon of `import` and `replay`.
+    pub(crate) fn import_url(&self, to: Option<&str>) -> String {
+        // Earlier releases used the default here, so an existing script must be told.
+        if to.is_none() && self.url.is_none() && variable("COMB_URL").is_some_and(|url| url != DEFAULT_URL) {
+            warn("sending to the daemon in COMB_URL; use --to for another one");
+        }
+        to.map_or_else(|| self.live_url(), str::to_owned)
     }
 
     pub(super) fn timeout(&self) -> Duration {

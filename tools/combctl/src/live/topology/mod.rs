@@ -6,13 +6,14 @@ mod status;
 mod survey;
 
 use clap::{Args, Subcommand};
-use comb::unstable::shards::{Rule, Shard, ShardMap};
+use comb::unstable::shards::{Rule, Shard, ShardMap, check_new_prefix, parse_numbers};
 use serde_json::json;
 
 use self::survey::{Found, Purpose, Survey};
 use super::{Confirm, Connection, Plan};
 use crate::cluster::trial::ShardTrial;
 use crate::failure::Failure;
+use crate::live::connection::base_urls;
 use crate::output::{Output, warn};
 
 #[derive(Debug, Subcommand)]
@@ -104,9 +105,9 @@ pub(crate) struct NewRule {
     /// Keep the names on this shard, with every feature.
     #[arg(long, group = "placement", value_name = "SHARD")]
     pin: Option<u8>,
-    /// Spread the partitions over these shards [default: all]
-    #[arg(long, group = "placement", value_name = "SHARDS", num_args = 0.., value_delimiter = ',')]
-    spread: Option<Vec<u8>>,
+    /// Spread the partitions over these shards, such as 1,2 or 0-3 [default: all]
+    #[arg(long, group = "placement", value_name = "SHARDS", num_args = 0..)]
+    spread: Option<Vec<String>>,
     /// Spread messages that name no partition too, by their transaction ids. They then have no order.
     #[arg(long, conflicts_with = "pin")]
     auto_partitions: bool,
@@ -122,7 +123,9 @@ impl Command {
             Command::Rejoin(command) => return command.run(connection, output),
             Command::Status => return status::run(seed()?, connection, output),
             Command::Rule(command) => return command.run(Survey::from(seed()?, connection)?, output),
-            Command::Init { urls } if urls.is_empty() => init(&[connection.live_url()], connection)?,
+            Command::Init { urls } if urls.is_empty() => {
+                init(&base_urls(&connection.live_url())?, connection)?
+            }
             Command::Init { urls } => init(urls, connection)?,
             Command::Add { urls } => add(Survey::from(seed()?, connection)?, urls, connection)?,
             Command::Sync => Survey::from(seed()?, connection)?.commit(|_| ())?,
@@ -299,7 +302,15 @@ impl NewRule {
             return Err(Failure::Plain("a rule has a prefix and not a pattern; remove the `*`".into()));
         }
         let stored = survey.map.rules.iter().find(|rule| rule.prefix == prefix);
-        let mut shards = match (self.pin, self.spread.as_deref().unwrap_or_default(), stored) {
+        if stored.is_none() {
+            check_new_prefix(&prefix).map_err(Failure::Plain)?;
+        }
+        let listed = match self.spread.as_deref().unwrap_or_default() {
+            [] => Vec::new(),
+            words => parse_numbers(&words.join(" "))
+                .map_err(|error| Failure::Plain(format!("--spread: {error}")))?,
+        };
+        let mut shards = match (self.pin, listed.as_slice(), stored) {
             (Some(shard), ..) => vec![shard],
             // Shards may have been added since the command first ran.
             (None, [], Some(stored)) if stored.is_spread() => stored.shards.clone(),

@@ -15,6 +15,7 @@ pub(crate) mod problems;
 mod schedules;
 mod security;
 mod sharded;
+mod spellings;
 mod state;
 mod transfer;
 
@@ -99,5 +100,6 @@ pub(crate) fn finish(command: &mut Command, status: i32) -> Said {
     let [out, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert_eq!(output.status.code(), Some(status), "{command:?}: {out}{error}");
     assert!(!format!("{out}{error}").contains(['\x1b', '\r', '\u{9b}', '\u{202e}']), "{out:?} {error:?}");
+    assert!(!error.contains("the daemon warns"), "{command:?} sends a name that is ignored: {error}");
     Said { status, out, error }
 }

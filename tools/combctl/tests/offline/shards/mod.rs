@@ -218,3 +218,23 @@ fn a_trial_continues_with_its_data_and_can_grow() {
         assert!(trial.wait().unwrap().success() && status.status.success(), "{status:?}");
     }
 }
+
+#[tokio::test]
+async fn a_rule_takes_ordinary_lists_and_rejects_a_prefix_that_was_not_meant() {
+    let [zero, _one] = deployment();
+    let rule = |arguments: &[&str], status| {
+        let mut command = command(here(), &on(&zero, "rule --yes"));
+        crate::live::finish(command.args(arguments), status).error
+    };
+    for (prefix, list) in [("a", &["all"][..]), ("b", &["0, 1"]), ("c", &["0,", "1"]), ("d", &["0-1"])] {
+        rule(&[&[prefix, "--spread"], list].concat(), 0);
+    }
+    assert!(rule(&["e", "--spread", "both"], 2).contains("use all, or numbers"));
+    for prefix in ["billing ", " billing", "mail,sms", "mail sms"] {
+        assert!(rule(&[prefix, "--pin", "1"], 2).contains("one rule for each prefix"), "{prefix}");
+    }
+    let rules = map(&zero).await["rules"].take();
+    let shards: Vec<_> =
+        rules.as_array().unwrap().iter().skip(1).map(|rule| rule["shards"].clone()).collect();
+    assert_eq!(shards, vec![json!([0, 1]); 4]);
+}
