@@ -15,8 +15,8 @@ export HOST_CFLAGS
 
 prepare() {
     local entry missing=()
-    for entry in cc:build-essential curl:curl dpkg-shlibdeps:dpkg-dev ip:iproute2 jq:jq lintian:lintian \
-        mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl \
+    for entry in cc:build-essential curl:curl dpkg-shlibdeps:dpkg-dev ip:iproute2 java:default-jre-headless jq:jq \
+        lintian:lintian mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl \
         script:bsdutils strace:strace strip:binutils systemd-analyze:systemd valgrind:valgrind xz:xz-utils; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
@@ -188,6 +188,9 @@ step_workers-install() { tools/sdk/install-test.sh; }
 
 step openapi web build "conformance to the OpenAPI document"
 step_openapi() { tools/conformance/run.sh; }
+
+step generated-client web build "a client generated from the OpenAPI document pushes, pops and acks"
+step_generated-client() { tools/conformance/generated_client.sh; }
 
 step s3 main build "the archive on an S3 server"
 step_s3() { tools/archive/s3.sh; }

@@ -7,11 +7,18 @@ use bytes::Bytes;
 use super::codec::binary::Room;
 use super::codec::binary::push::Push;
 use super::codec::binary::transaction::Transaction;
-use super::routing::ApiError;
+use super::codec::query::Query;
+use super::routes::ROUTER;
+use super::routing::{ApiError, warnings};
 use super::wire::head::Scan;
+use crate::broker::timers::recurring::calendar::Calendar;
+use crate::broker::timers::recurring::cron::split_zone;
 use crate::config::{Config, Limits};
+use crate::format::recurrence::Rule;
 use crate::service::batch::Part;
 use crate::service::evidence::canonical;
+use crate::service::time::{deadline, instant, time_or_age};
+use crate::types::WallTime;
 
 /// The maximum bytes charged to `limits.inflight_bytes` since the last call.
 pub fn take_peak_charge() -> u64 {
@@ -71,6 +78,38 @@ fn messages(body: &Bytes, room: Room<'_>) -> Result<Vec<BinaryMessage>, ApiError
     Ok(messages)
 }
 
+/// The calendar of a cron expression.
+pub struct CronCalendar(Calendar);
+
+impl CronCalendar {
+    /// Reads an expression with an optional zone, and returns it with its description and warnings.
+    pub fn read(text: &str, now: WallTime) -> Option<(CronCalendar, Vec<String>)> {
+        let (cron, zone) = split_zone(text.trim());
+        let rule = Rule { cron, timezone: zone.unwrap_or("UTC"), ..Rule::default() };
+        let calendar = Calendar::of(&rule).ok()?;
+        let texts = [vec![calendar.describe()], calendar.warnings(&rule, now)].concat();
+        Some((CronCalendar(calendar), texts))
+    }
+
+    pub fn first_after(&self, time: WallTime) -> Option<WallTime> {
+        self.0.after(time).next()
+    }
+
+    pub fn last_until(&self, time: WallTime) -> Option<WallTime> {
+        self.0.last_until(time)
+    }
+}
+
+/// A request's text as an absolute time, as a time or an age, and as a deadline.
+pub fn read_times(text: &str, now: WallTime) -> [Option<WallTime>; 3] {
+    [instant(text), time_or_age("time", text, now).ok(), deadline("time", text, now).ok()]
+}
+
+/// A time as responses show it, in milliseconds.
+pub fn time_text(time: WallTime) -> String {
+    super::wire_time(time)
+}
+
 /// The canonical form of valid JSON, or `None` if it has a duplicate key.
 pub fn canonical_json(document: &str) -> Option<String> {
     let mut text = Vec::new();
@@ -81,4 +120,10 @@ pub fn canonical_json(document: &str) -> Option<String> {
 /// The value at a JSON pointer, or `None` if it is missing or ambiguous.
 pub fn find_pointer<'a>(document: &'a str, pointer: &str) -> Option<&'a str> {
     canonical::find(document, std::iter::once(pointer)).pop()?.ok()?
+}
+
+/// The warnings about the query string of the route with this index, modulo their number. `None` if the query is malformed.
+pub fn query_warnings(route: usize, query: &str) -> Option<Vec<String>> {
+    let route = ROUTER.routes().get(route % ROUTER.routes().len())?;
+    Some(warnings::about_query(&ROUTER, route, &Query::parse(Some(query)).ok()?))
 }

@@ -18,17 +18,22 @@ type Posts = SortedMap<Code, SortedMap<Affected, (Problem, u64)>>;
 pub(crate) struct Board(Mutex<Posts>);
 
 impl Board {
-    fn post(&self, problem: Problem, seconds: u64) {
+    /// Returns whether the problem is listed now and was not before.
+    fn post(&self, problem: Problem, seconds: u64) -> bool {
         let mut posts = self.0.lock();
         let alike = posts.entry(problem.code).or_default();
-        if alike.len() < ROWS_PER_CODE || alike.contains_key(&problem.affected) {
-            alike.insert(problem.affected.clone(), (problem, seconds));
-        }
+        (alike.len() < ROWS_PER_CODE || alike.contains_key(&problem.affected))
+            && alike.insert(problem.affected.clone(), (problem, seconds)).is_none()
     }
 
     /// Lists an event for five minutes after its last occurrence.
     pub(crate) fn note(&self, problem: Problem) {
         self.post(problem, EVENT_SECONDS);
+    }
+
+    /// Like `note`, and returns whether this has added a row.
+    pub(crate) fn note_first(&self, problem: Problem) -> bool {
+        self.post(problem, EVENT_SECONDS)
     }
 
     /// Lists a loss for an hour after its last occurrence. `cause` describes the total since it was first listed.

@@ -110,6 +110,12 @@ codes! {
     TimersLate "timers_late" Critical "timers-are-late"
         "timers are due but have not fired"
         "read their last error with `combctl timers list` or `combctl schedules list`; usually the queue is at maxBacklog, or the disk or memory is full";
+    ScheduleBlocked "schedule_blocked" Warning "a-schedule-does-not-run-as-intended"
+        "a schedule stores no messages"
+        "start a worker that finishes the previous run, or delete the consumer group if it is abandoned";
+    ScheduleAmbiguous "schedule_ambiguous" Warning "a-schedule-does-not-run-as-intended"
+        "a schedule's cron expression may not mean what was intended"
+        "compare its description in `combctl schedules list` with what you want, and rewrite the expression";
     /// A finding of the scrub is checked again at the start and about every ten minutes. A member whose Raft log
     /// has lost its end reports it too, and votes only for a member that has all its commits.
     Corrupt "corrupt" Critical "corruption"
@@ -257,6 +263,9 @@ codes! {
     NoRetention "no_retention" Warning "full-disk"
         "a queue has no retention and keeps much consumed data"
         "set completedRetentionSeconds and retentionEnabled=true";
+    NameIgnored "name_ignored" Warning "a-client-sends-a-name-that-is-ignored"
+        "a request in the last five minutes had a field or query parameter that is ignored, and is probably a mistake"
+        "correct the client; the Comb-Warning header of the response names the right spelling";
     GroupPaused "group_paused" Info "a-provider-is-down"
         "a consumer group is paused"
         "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";

@@ -1,7 +1,7 @@
 //! JSON in and out: reading envelopes without losing a byte of what they carry, writing answers by hand.
 //!
 //! Invariants:
-//! - Duplicate keys of an envelope are an error; unknown keys are ignored where it is not strict.
+//! - Duplicate keys of an envelope are an error; unknown keys are ignored where it is not strict, and recorded in `ignored`.
 //! - Whatever grows with a body is charged to its request before it is allocated.
 //! - An error names the item and the field it is about.
 //! - Nothing here recurses with the input: nesting is bounded by `check_depth` before anything is parsed.
@@ -178,7 +178,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
 
 /// Defines an envelope: a struct of optional fields that refuses duplicate keys, ignores unknown ones and names the
 /// field in its errors. A null is an error unless the field's own type is an `Option`. One that is `strict` refuses
-/// unknown keys, too, unless they are null.
+/// unknown keys, too, unless they are null. Any other records them for a warning, except one that is `partial`, whose
+/// object is also read by something else.
 ///
 /// A list whose first keyword is `maxItems` is parsed only up to the first element beyond that limit, and the handler must
 /// reject it then.
@@ -188,12 +189,15 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
 /// `=> {"minimum": 1}` adds keywords.
 macro_rules! envelope {
     ($(#[doc = $doc:literal])* strict $name:ident $fields:tt) => {
-        $crate::service::json::envelope!(@ true $(#[doc = $doc])* $name $fields);
+        $crate::service::json::envelope!(@ true false $(#[doc = $doc])* $name $fields);
+    };
+    ($(#[doc = $doc:literal])* partial $name:ident $fields:tt) => {
+        $crate::service::json::envelope!(@ false false $(#[doc = $doc])* $name $fields);
     };
     ($(#[doc = $doc:literal])* $name:ident $fields:tt) => {
-        $crate::service::json::envelope!(@ false $(#[doc = $doc])* $name $fields);
+        $crate::service::json::envelope!(@ false true $(#[doc = $doc])* $name $fields);
     };
-    (@ $strict:literal $(#[doc = $doc:literal])* $name:ident {$(
+    (@ $strict:literal $warns:literal $(#[doc = $doc:literal])* $name:ident {$(
         $(#[doc = $field_doc:literal])*
         $key:literal $field:ident: $kind:ty $(as $documented:ty)? $([$required:ident])? $(=> $keywords:tt)?
     ),* $(,)?}) => {
@@ -229,6 +233,7 @@ macro_rules! envelope {
                     }
                     fn visit_map<A: serde::de::MapAccess<'de>>(self, mut map: A) -> Result<$name<'a>, A::Error> {
                         let mut envelope = $name::default();
+                        let mut unknown_keys = $crate::service::ignored::UnknownKeys::default();
                         while let Some(key) = map.next_key::<$crate::service::json::Text<'de>>()? {
                             match key.as_str() {
                                 $($key => {
@@ -249,8 +254,14 @@ macro_rules! envelope {
                                             $crate::service::error::clip(unknown, 100)
                                         )));
                                     }
+                                    if $warns && value.is_some() {
+                                        unknown_keys.add(key);
+                                    }
                                 }
                             }
+                        }
+                        if $warns && !unknown_keys.is_empty() {
+                            unknown_keys.note(stringify!($name), &[$(($key, envelope.$field.is_some())),*]);
                         }
                         Ok(envelope)
                     }

@@ -24,6 +24,7 @@ pub(crate) mod error;
 pub(crate) mod evidence;
 pub(crate) mod groups;
 pub(crate) mod headers;
+pub(crate) mod ignored;
 pub(crate) mod inflight;
 pub(crate) mod json;
 pub(crate) mod kv;

@@ -11,6 +11,7 @@ mod console;
 mod controls;
 mod ephemeral;
 mod headers;
+mod ignored_names;
 mod kv;
 mod locks;
 mod messages;

@@ -26,6 +26,10 @@ macro_rules! parameters {
             }
         }
 
+        impl $(<$life>)? $crate::http::codec::parameters::Parameters for $name $(<$life>)? {
+            const NAMES: &'static [&'static str] = &[$($key),*];
+        }
+
         #[cfg(test)]
         impl $(<$life>)? schemars::JsonSchema for $name $(<$life>)? {
             fn schema_name() -> std::borrow::Cow<'static, str> {
@@ -44,6 +48,11 @@ macro_rules! parameters {
 }
 pub(crate) use parameters;
 
+/// A struct that `parameters!` has defined.
+pub(crate) trait Parameters {
+    const NAMES: &'static [&'static str];
+}
+
 /// The type of a query parameter.
 pub(crate) trait Parameter<'a>: Sized {
     fn read(query: &'a Query<'_>, key: &str) -> Result<Self, Error>;
@@ -55,7 +64,8 @@ inline_schema!(Verbatim<'_>, {"type": "string"});
 
 /// An absolute time, or an age such as `2h`.
 pub(crate) struct Time(pub(crate) Option<WallTime>);
-inline_schema!(Time, {"type": "string", "anyOf": [{"format": "date-time"}, {"pattern": "^[1-9][0-9]{0,2}[smhd]$"}]});
+// Generated clients cannot put a union in a query, so the schema has only the first form.
+inline_schema!(Time, {"type": "string", "format": "date-time"});
 
 /// A number of seconds, or a duration with units.
 pub(crate) struct Seconds(pub(crate) Option<i64>);

@@ -1,6 +1,8 @@
 //! Query strings and path segments: decoded once, strictly.
 
 use std::borrow::Cow;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use percent_encoding::percent_decode;
@@ -11,7 +13,11 @@ use crate::service::error::clip;
 
 /// The parameters of a query, in order.
 #[derive(Debug, Default)]
-pub(crate) struct Query<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
+pub(crate) struct Query<'a> {
+    pairs: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    /// One bit for each of the first 64 pairs that `get` has returned. It is atomic only so that futures can hold a query.
+    read: AtomicU64,
+}
 
 impl<'a> Query<'a> {
     /// Splits and decodes. `+` is a space.
@@ -30,18 +36,32 @@ impl<'a> Query<'a> {
                 (key, value) => pairs.push((decode_form(key)?, decode_form(value)?)),
             }
         }
-        Ok(Query(pairs))
+        Ok(Query { pairs, read: AtomicU64::new(0) })
     }
 
     /// Every parameter with its value, in order.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(name, value)| (&**name, &**value))
+        self.pairs.iter().map(|(name, value)| (&**name, &**value))
     }
 
     /// The last value of a key.
     #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().rev().find(|(name, _)| name == key).map(|(_, value)| &**value)
+        let index = self.pairs.iter().rposition(|(name, _)| name == key)?;
+        self.read.store(self.read.load(Relaxed) | bit(index), Relaxed);
+        self.pairs.get(index).map(|(_, value)| &**value)
+    }
+
+    /// Whether `get` has not returned every parameter.
+    #[inline]
+    pub(crate) fn has_unread(&self) -> bool {
+        (self.read.load(Relaxed).trailing_ones() as usize) < self.pairs.len()
+    }
+
+    /// The names of the parameters that `get` has not returned.
+    pub(crate) fn unread(&self) -> impl Iterator<Item = &str> {
+        let read = self.read.load(Relaxed);
+        self.pairs().enumerate().filter(move |(index, _)| read & bit(*index) == 0).map(|(_, (name, _))| name)
     }
 
     /// As `get`; an empty value counts as absent.
@@ -80,6 +100,11 @@ impl<'a> Query<'a> {
     pub(crate) fn flag(&self, key: &str) -> Result<bool, String> {
         self.get(key).map_or(Ok(false), |text| parse_flag(key, text))
     }
+}
+
+#[inline]
+fn bit(index: usize) -> u64 {
+    if index < 64 { 1 << index } else { 0 }
 }
 
 fn parse_flag(key: &str, text: &str) -> Result<bool, String> {

@@ -15,6 +15,7 @@ mod signature;
 mod strict;
 #[cfg(not(test))]
 mod undocumented;
+pub(crate) mod warnings;
 
 pub(crate) use self::request::Request;
 pub(crate) use self::route::{Placement, Route};

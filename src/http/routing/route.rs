@@ -49,6 +49,10 @@ pub(crate) struct Route {
     pub(super) signature: super::signature::Signature,
     pub(crate) example_query: &'static str,
     pub(crate) example_body: &'static str,
+    /// The names of its query parameters.
+    pub(super) parameters: Vec<&'static str>,
+    pub(super) ignored_parameters: &'static [&'static str],
+    pub(super) checks_own_query: bool,
     pub(super) strictness: Strictness,
     pub(crate) when_closed: Closed,
     pub(crate) placement: Placement,
@@ -80,6 +84,9 @@ impl Endpoint {
             signature: Default::default(),
             example_query: "",
             example_body: "",
+            parameters: Vec::new(),
+            ignored_parameters: &[],
+            checks_own_query: false,
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },
             when_closed: match limit {
                 Limit::Normal | Limit::Drain => Closed::Answered,
@@ -116,6 +123,16 @@ impl Route {
     /// A working JSON body with every field that the route accepts.
     pub(crate) fn example_body(self, example_body: &'static str) -> Route {
         Route { example_body, ..self }
+    }
+
+    /// Query parameters that clients send, and that have no effect on this route. They cause no warning.
+    pub(crate) fn ignores(self, ignored_parameters: &'static [&'static str]) -> Route {
+        Route { ignored_parameters, ..self }
+    }
+
+    /// The handler calls `warnings::check_query` after it has read the query, so that the router need not parse it too.
+    pub(crate) fn checks_own_query(self) -> Route {
+        Route { checks_own_query: true, ..self }
     }
 
     /// Overrides the default, under which every method except GET accepts only the names in its examples.

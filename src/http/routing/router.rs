@@ -7,7 +7,7 @@ use std::pin::pin;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, shard, strict};
+use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, shard, strict, warnings};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::wire::conn::Conn;
@@ -48,7 +48,6 @@ impl Router {
         Router { routes, paths }
     }
 
-    #[cfg(test)]
     pub(crate) fn routes(&self) -> &[Route] {
         &self.routes
     }
@@ -128,6 +127,12 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
 
 /// Writes the result to `reply`, because each future that returned it would copy it.
 async fn call(request: &mut Request, route: &'static Route, reply: &mut Option<Reply>) {
+    if !route.checks_own_query
+        && request.parts.uri.query().is_some()
+        && let Ok(query) = request.query()
+    {
+        warnings::check_query(request, &query);
+    }
     if route.strictness != Strictness::Lenient
         && let Err(error) = Box::pin(strict::check(request, route)).await
     {

@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::Route;
+use crate::http::codec::parameters::Parameters;
 
 pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
@@ -21,7 +22,6 @@ pub(super) struct Signature {
     /// If the body has only the fields of its example, the required ones.
     pub(super) required_fields: Option<&'static [&'static str]>,
     pub(super) required_parameters: Vec<&'static str>,
-    pub(super) ignored_parameters: &'static [&'static str],
     pub(super) responses: Vec<Outcome>,
     /// The media type of a 200 response that is not JSON.
     pub(super) media_type: Option<&'static str>,
@@ -60,7 +60,8 @@ impl Route {
     }
 
     /// Adds the query parameters of a `parameters!` struct.
-    pub(crate) fn query<T: JsonSchema>(mut self) -> Route {
+    pub(crate) fn query<T: JsonSchema + Parameters>(mut self) -> Route {
+        self.parameters.extend(T::NAMES);
         self.signature.queries.push(T::json_schema);
         self
     }
@@ -88,12 +89,6 @@ impl Route {
     /// This route needs a query parameter that is optional on others.
     pub(crate) fn requires(mut self, parameter: &'static str) -> Route {
         self.signature.required_parameters.push(parameter);
-        self
-    }
-
-    /// Query parameters that clients send, and that have no effect on this route.
-    pub(crate) fn ignores(mut self, parameters: &'static [&'static str]) -> Route {
-        self.signature.ignored_parameters = parameters;
         self
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Ignoring `dryRun=true` or a misspelled filter would delete more than the caller intended. A route accepts the names in
 //! its OpenAPI example, so a new route is strict by default and the check cannot disagree with the documentation.
-//! Routes that destroy nothing ignore unknown parameters, as the protocol requires, unless one asks for a dry run.
+//! Routes that destroy nothing ignore unknown parameters, as the protocol requires, unless one asks for a dry run;
+//! `warnings` reports those that look like mistakes.
 
 use super::{ApiError, Request, Route};
 use crate::http::codec::query::Query;

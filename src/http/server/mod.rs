@@ -355,6 +355,9 @@ impl Exchange {
             conn.end();
         }
         if let Some(account) = request.account.take() {
+            if let Some(ignored) = account.ignored() {
+                super::routing::warnings::report(request, ignored, response);
+            }
             response.body_mut().settle(account);
         }
         conn.answered();

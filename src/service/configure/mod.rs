@@ -43,7 +43,7 @@ use crate::types::QueueOptions;
 
 envelope!(
     /// Creates a queue or changes its options.
-    ConfigureRequest {
+    partial ConfigureRequest {
         /// The queue's name.
         "queue" queue: Text<'a> [required] => {"minLength": 1},
         /// A label by which pops can select queues.

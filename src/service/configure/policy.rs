@@ -32,7 +32,7 @@ const AUTO_PARTITIONS_MAX: u32 = 65_536;
 
 envelope!(
     /// The options that are objects, at the top level of a body or in its `options`.
-    Nested {
+    partial Nested {
         "options" options: Option<Box<Nested<'a>>>,
         "retryBackoff" backoff: &'a RawValue,
         "maxBacklog" backlog: &'a RawValue,

@@ -7,12 +7,13 @@
 //! The response to a change is therefore charged in advance, or with [`grow`].
 
 use std::pin::pin;
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 
 use super::Charge;
 use crate::service::Error;
+use crate::service::ignored::IgnoredNames;
 
 /// Maximum bytes that an account takes from the pool ahead of need, so that most charges touch no shared counter.
 const CREDIT_MAX: u64 = 256 << 10;
@@ -32,6 +33,8 @@ pub(crate) struct Account {
     /// The size of the largest JSON text that has been parsed.
     parsed: AtomicUsize,
     rejection: OnceLock<Error>,
+    /// Shared with a detached account.
+    ignored: OnceLock<Arc<IgnoredNames>>,
     /// The request changes nothing, so it can still be rejected while its response is made.
     is_read_only: bool,
 }
@@ -44,6 +47,7 @@ impl Account {
             grown: AtomicUsize::new(0),
             parsed: AtomicUsize::new(0),
             rejection: OnceLock::new(),
+            ignored: OnceLock::new(),
             is_read_only,
         }
     }
@@ -58,6 +62,12 @@ impl Account {
     /// Takes the rejection of a charge, which replaces whatever error the handler made of it.
     pub(crate) fn take_rejection(&mut self) -> Option<Error> {
         self.rejection.take()
+    }
+
+    /// The names that the request's parsers have ignored, if there may be any.
+    #[inline]
+    pub(crate) fn ignored(&self) -> Option<&IgnoredNames> {
+        self.ignored.get().map(|ignored| &**ignored)
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -125,6 +135,11 @@ pub(crate) fn parsed_bytes() -> Option<usize> {
     CURRENT.try_with(|account| account.parsed.load(Relaxed)).ok().filter(|bytes| *bytes > 0)
 }
 
+/// Calls `record` with the ignored names of the current request.
+pub(in crate::service) fn with_ignored(record: impl FnOnce(&IgnoredNames)) {
+    let _ = CURRENT.try_with(|account| record(account.ignored.get_or_init(Arc::default)));
+}
+
 /// What the current request holds of the pool.
 pub(super) fn held_bytes() -> u64 {
     CURRENT.try_with(Account::bytes).unwrap_or(0)
@@ -159,7 +174,8 @@ pub(crate) fn temporarily<T>(work: impl FnOnce() -> T) -> Result<T, Error> {
 pub(crate) fn detach() -> Option<Account> {
     let detach = |account: &Account| {
         account.spent.store(0, Relaxed);
-        Account::new(account.held.take(), account.is_read_only)
+        let ignored = Arc::clone(account.ignored.get_or_init(Arc::default)).into();
+        Account { ignored, ..Account::new(account.held.take(), account.is_read_only) }
     };
     CURRENT.try_with(detach).ok()
 }

@@ -61,8 +61,11 @@ pub(crate) fn forbid_null(schema: &mut Map<String, Value>) {
 /// The schema of an object with these fields. A strict one allows no others.
 pub(crate) fn object(doc: &str, is_strict: bool, fields: Vec<Property>) -> Schema {
     let required: Vec<_> = fields.iter().filter(|field| field.is_required).map(|field| field.name).collect();
+    // A field that is declared only to be rejected is left out, because generators have no type for `null` alone.
+    let fields =
+        fields.into_iter().filter(|field| field.schema.get("type").is_none_or(|kind| kind != "null"));
     let properties: Map<_, _> =
-        fields.into_iter().map(|field| (field.name.to_owned(), field.schema.to_value())).collect();
+        fields.map(|field| (field.name.to_owned(), field.schema.to_value())).collect();
     let mut schema = json_schema!({"type": "object", "description": doc.trim(), "properties": properties, "required": required});
     if is_strict {
         schema.insert("additionalProperties".to_owned(), false.into());

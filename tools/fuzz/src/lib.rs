@@ -9,12 +9,15 @@ pub mod binary_forms;
 pub mod canonical_json;
 pub mod checkpoint;
 pub mod compressed;
+pub mod cron;
 mod disk;
 pub mod frames;
 pub mod index;
 pub mod request_head;
 pub mod stub;
 pub mod table;
+pub mod times;
+pub mod typed_names;
 
 use std::path::Path;
 
@@ -58,5 +61,18 @@ mod tests {
         )*};
     }
 
-    targets!(binary_forms, canonical_json, checkpoint, compressed, frames, index, request_head, stub, table);
+    targets!(
+        binary_forms,
+        canonical_json,
+        checkpoint,
+        compressed,
+        cron,
+        frames,
+        index,
+        request_head,
+        stub,
+        table,
+        times,
+        typed_names
+    );
 }

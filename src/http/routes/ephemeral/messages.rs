@@ -8,7 +8,7 @@ use super::{checked_queue, invalid, parse_body, required};
 use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
-use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::Answer;
 use crate::problems::Code;
 use crate::service::Error;
@@ -54,6 +54,7 @@ pub(super) fn routes() -> Vec<Route> {
                  the messages that were freed meanwhile.",
             )
             .query::<EphemeralPopQuery>()
+            .checks_own_query()
             .returns::<EphemeralPopResponse>()
             .example_query(POP_EXAMPLE),
         Route::post("/api/v1/ephemeral/ack", ack)
@@ -183,7 +184,9 @@ struct EphemeralMessage<'a> {
 
 async fn pop(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
-    let query = EphemeralPopQuery::read(&query).map_err(invalid)?;
+    let read = EphemeralPopQuery::read(&query);
+    warnings::check_query(request, &query);
+    let query = read.map_err(invalid)?;
     let queue = checked_queue(app, query.queue, query.partition, query.group)?;
     let (ephemeral, limits) = (app.ephemeral.get(app)?, &app.config.limits);
     let timeout = non_negative("timeout", query.timeout.0).map_err(invalid)?;

@@ -98,7 +98,7 @@ envelope!(
         "eventType" event: Option<Text<'a>>,
         /// One or more names by which the trace can be found.
         "traceNames" names: &'a RawValue
-            => {"type": ["array", "string", "null"], "items": {"type": "string", "minLength": 1}},
+            => {"anyOf": [{"type": "array", "items": {"type": "string", "minLength": 1}}, {"type": "string"}, {"type": "null"}]},
         /// Any JSON value.
         "data" data: &'a RawValue [required],
     }

@@ -13,6 +13,7 @@ use crate::service::ack::{AckItem, AckSource, AckStatus, AckVerdict, UNKNOWN_STA
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
+use crate::service::ignored::note_beside_list;
 use crate::service::inflight::account::grow;
 #[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
@@ -215,7 +216,14 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
     // In a batch, a top-level delay applies to every nack that has none.
     let shared_delay = single.retry_after_ms.flatten();
     let mut list = match body.acknowledgments.flatten() {
-        Some(Items(list)) if !list.is_empty() || single.transaction_id.is_none() => list,
+        Some(Items(list)) if !list.is_empty() || single.transaction_id.is_none() => {
+            note_beside_list([
+                ("status", given(&single.status).is_some()),
+                ("leaseId", given(&single.lease_id).is_some()),
+                ("partitionId", given(&single.partition_id).is_some()),
+            ]);
+            list
+        }
         _ => vec![single],
     };
     if shared_delay.is_some() {

@@ -11,7 +11,7 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::Answer;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
@@ -31,6 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
             .query::<WorkerQuery>()
             .optional_body::<AckAndPopRequest>()
             .returns::<AckAndPopResponse>()
+            .checks_own_query()
             .example_query(QUERY_EXAMPLE)
             .example_body(BODY_EXAMPLE)
             .strictness(Strictness::Lenient)
@@ -95,6 +96,7 @@ fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
         return Err(ApiError::bad_request("autoAck and frames are not supported here; use GET /api/v1/pop"));
     }
     let WorkerQuery { retry_per_message, hints, probe, poll_id } = WorkerQuery::read(&query)?;
+    warnings::check_query(request, &query);
     let Ok(probe @ ..=100) = u8::try_from(probe.unwrap_or(0)) else {
         return Err(ApiError::bad_request("probe must be from 0 to 100"));
     };

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::queue::LeaseExtension;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::service::ignored::{self, Place};
 use crate::service::inflight::account::temporarily;
 #[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
@@ -73,7 +74,16 @@ async fn extend(request: &mut Request) -> Reply {
 /// The contract wants 60 for a body that is absent, unreadable or silent about it, and 1 at least: an extension never
 /// shortens, so less than that asks for nothing. Whatever else is there is checked.
 fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
-    let members = || parse_borrowed::<Members<'_>>(body, DEPTH_MAX, "extend").ok()?.get("seconds");
+    let members = || {
+        let members = parse_borrowed::<Members<'_>>(body, DEPTH_MAX, "extend").ok()?;
+        let seconds = members.get("seconds");
+        for (name, _) in
+            members.0.iter().filter(|(name, value)| name.as_str() != "seconds" && value.get() != "null")
+        {
+            ignored::note(Place::Object("ExtendRequest"), &[("seconds", seconds.is_some())], name.as_str());
+        }
+        seconds
+    };
     let value = match temporarily(members)?.map(tree) {
         Some(Err(error)) if error.code() != "bad_body" => return Err(error.into()),
         value => value.and_then(Result::ok),

@@ -16,11 +16,11 @@ use crate::encryption::Keyring;
 use crate::http::App;
 use crate::http::codec::binary;
 use crate::http::codec::page::reserve_entry;
-use crate::http::codec::parameters::{Milliseconds, Seconds, Verbatim, parameters};
+use crate::http::codec::parameters::{Milliseconds, Parameters as _, Seconds, Verbatim, parameters};
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
 use crate::http::model::rendered::PopResponse;
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, warnings};
 use crate::http::wire::body::Answer;
 use crate::service::evidence::admission::Operations;
 use crate::service::headers::put_headers;
@@ -54,6 +54,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
+            .checks_own_query()
             .example_query(DISCOVER_EXAMPLE),
         Route::get("/api/v1/pop/queue/{queue}", pop)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
@@ -77,6 +78,8 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
+            .ignores(DiscoveryQuery::NAMES)
+            .checks_own_query()
             .example_query(POP_EXAMPLE),
         Route::get("/api/v1/pop/queue/{queue}/partition/{partition}", pop)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Claim)
@@ -87,6 +90,8 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PopResponse>()
             .returns_media(binary::POP_CONTENT_TYPE)
             .responds_empty("No message is available.")
+            .ignores(DiscoveryQuery::NAMES)
+            .checks_own_query()
             .example_query(POP_EXAMPLE),
     ]
 }
@@ -263,7 +268,9 @@ pub(super) fn target(request: &Request, query: &Query<'_>) -> Result<PopTarget, 
 async fn pop(request: &mut Request) -> Reply {
     let mut asked = {
         let query = request.query()?;
-        Asked::read(&request.app, target(request, &query)?, &query)?
+        let asked = Asked::read(&request.app, target(request, &query)?, &query);
+        warnings::check_query(request, &query);
+        asked?
     };
     asked.pop.peer = request.audit.peer;
     if asked.pop.wait_us > 0 {

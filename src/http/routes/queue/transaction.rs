@@ -23,6 +23,7 @@ use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
 #[cfg(test)]
 use crate::service::headers::Headers;
+use crate::service::ignored::note_beside_list;
 use crate::service::inflight::account::{grow, reserve};
 #[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
@@ -158,7 +159,14 @@ impl<'a> TransactionOperation<'a> {
                         "operations[{index}]: a push has items or a payload of its own, not both"
                     )));
                 }
-                Some(Items(items)) => items,
+                Some(Items(items)) => {
+                    note_beside_list([
+                        ("partition", given(&self.partition).is_some()),
+                        ("transactionId", given(&self.transaction_id).is_some()),
+                        ("headers", self.headers.is_some_and(|headers| headers.get() != "null")),
+                    ]);
+                    items
+                }
                 None => vec![Message {
                     queue: self.queue,
                     partition: self.partition,

@@ -63,6 +63,7 @@ pub(super) fn routes() -> Vec<Route> {
                  `queen_cluster_` counters with a change of leadership. Summaries of other brokers are \
                  histograms here.",
             )
+            .query::<prometheus::MetricsQuery>()
             .returns_media("text/plain"),
         Route::get("/status", status)
             .rules(Level::ReadOnly, Scope::NoQueueData, Audit::Exempt, Limit::Normal)

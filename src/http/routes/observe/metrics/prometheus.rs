@@ -14,6 +14,7 @@ use super::page::{Page, by};
 use super::{background, groups, streams, tables};
 use crate::auth::Rejection;
 use crate::http::App;
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::routes::observe::health::{accepts_pushes, phase};
@@ -43,6 +44,17 @@ const BY_QUEUE: &[(&str, &str, &[Event])] = &[
     ),
 ];
 
+parameters!(MetricsQuery<'a> {
+    /// Adds the families that have a series for each queue.
+    "by" by: Option<&'a str> => {"enum": ["queue"]},
+    /// With `by`: only this queue.
+    "queue" queue: Option<String>,
+    /// With `by`: only the queues of this namespace.
+    "namespace" namespace: Option<String>,
+    /// With `by`: only the queues of this task.
+    "task" task: Option<String>,
+});
+
 /// Which queues are shown with all their numbers.
 struct Chosen {
     by_queue: bool,
@@ -53,13 +65,13 @@ struct Chosen {
 
 impl Chosen {
     fn parse(query: &Query<'_>) -> Result<Chosen, ApiError> {
-        let text = |key: &str| query.text(key).map(str::to_owned);
-        let by_queue = match query.text("by") {
+        let MetricsQuery { by, queue, namespace, task } = MetricsQuery::read(query)?;
+        let by_queue = match by {
             None => false,
             Some("queue") => true,
             Some(_) => return Err(ApiError::bad_request("by must be queue, or left out")),
         };
-        Ok(Chosen { by_queue, queue: text("queue"), namespace: text("namespace"), task: text("task") })
+        Ok(Chosen { by_queue, queue, namespace, task })
     }
 
     fn has(&self, row: &QueueRow) -> bool {

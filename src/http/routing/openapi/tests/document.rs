@@ -1,6 +1,6 @@
 //! Derives the document from the routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
@@ -265,11 +265,27 @@ impl Schemas {
         });
         let mut schemas = self.requests.take_definitions(true);
         schemas.append(&mut self.responses.take_definitions(true));
+        name_constants(&mut schemas);
         json!({
             "schemas": schemas,
             "responses": errors.collect::<BTreeMap<_, _>>(),
             "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
         })
+    }
+}
+
+/// In Go, the constants of all enums share one namespace. An enum that repeats a value of an earlier one gets names with a prefix.
+fn name_constants(schemas: &mut Map<String, Value>) {
+    let mut taken = BTreeSet::new();
+    for (name, schema) in schemas {
+        let values = schema["enum"].as_array().into_iter().flatten();
+        let values: Vec<_> = values.filter_map(Value::as_str).map(str::to_uppercase).collect();
+        if values.iter().any(|value| taken.contains(value)) {
+            let names = values.iter().map(|value| format!("{}_{value}", name.to_uppercase()));
+            schema["x-enum-varnames"] = names.collect();
+        } else {
+            taken.extend(values);
+        }
     }
 }
 

@@ -73,3 +73,24 @@ fn schema_names_are_unique() {
         );
     }
 }
+
+/// These forms are valid JSON Schema, but OpenAPI Generator aborts on them or writes code that does not compile.
+#[test]
+fn the_document_has_only_forms_that_generators_understand() {
+    fn check(value: &serde_json::Value, at: &str) {
+        let (kind, has_variants) = (&value["type"], value["anyOf"].is_array());
+        let is_variant = at.rsplit('/').nth(1) == Some("anyOf");
+        assert!(kind != "null" || is_variant, "{at} can only be null");
+        let kinds: Vec<_> = kind.as_array().into_iter().flatten().filter(|kind| *kind != "null").collect();
+        let has_container = kinds.iter().any(|kind| *kind == "array" || *kind == "object");
+        assert!(kinds.len() < 2 || !has_container, "{at} needs anyOf instead of a list of types");
+        assert!(!has_variants || !at.contains("/parameters/"), "{at} is a union in a URL");
+        for (name, member) in value.as_object().into_iter().flatten() {
+            check(member, &format!("{at}/{name}"));
+        }
+        for (index, element) in value.as_array().into_iter().flatten().enumerate() {
+            check(element, &format!("{at}/{index}"));
+        }
+    }
+    check(&document(ROUTER.routes()), "");
+}

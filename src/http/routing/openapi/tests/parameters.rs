@@ -31,7 +31,7 @@ pub(super) fn of(route: &Route, generator: &mut SchemaGenerator) -> Vec<Value> {
         )))
     });
     let in_query = route.signature.queries.iter().flat_map(|query| in_query(route, &query(generator)));
-    let ignored = route.signature.ignored_parameters.iter().map(|name| {
+    let ignored = route.ignored_parameters.iter().map(|name| {
         to_value(&Parameter {
             name,
             location: "query",

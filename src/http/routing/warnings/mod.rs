@@ -1,0 +1,174 @@
+//! Warns about names that a route ignored, although the client probably expected them to have an effect (ADR 106).
+//!
+//! Parsers record every unknown name in `service::ignored`. When the response is ready, those that are recognized get a
+//! `Comb-Warning` header, a line in the log and a row in the problem list. Other names stay silent, as the protocol requires.
+
+mod spelling;
+#[cfg(test)]
+mod tests;
+
+use hyper::Response;
+use hyper::header::{HeaderName, HeaderValue};
+
+use self::spelling::{closest, equivalent, is_in, is_same, is_usual};
+use super::router::Router;
+use super::{Level, Request, Route};
+use crate::http::codec::query::Query;
+use crate::http::wire::body::Answer;
+use crate::problems::Code;
+use crate::service::ignored::{self, BESIDE_LIST, IgnoredName, IgnoredNames, Place};
+use crate::service::json::Members;
+
+const WARNING: HeaderName = HeaderName::from_static("comb-warning");
+
+/// Maximum warnings per response. Proxies commonly allow 4 KiB for all headers.
+const WARNINGS_MAX: usize = 8;
+
+/// The objects that describe a message to push.
+const MESSAGES: &[&str] = &["Message", "PushRequest", "TransactionOperation", "CycleMessage"];
+
+/// The objects that acknowledge a message.
+const ACKS: &[&str] = &["Acknowledgement", "AckRequest", "EphemeralAckItem", "CycleAck"];
+
+/// What clients send without expecting an effect: an ack is often the delivered message with a status, and the published
+/// clients give a reason in an ephemeral ack.
+const HARMLESS: [(&[&str], &str); 2] = [
+    (
+        ACKS,
+        "queue partition data payload headers offset attempts traceid createdat producersub deliveryattempt operation",
+    ),
+    (&["EphemeralAckItem"], "error"),
+];
+
+/// Options of a message in other queues, and what to use instead.
+const MESSAGE_OPTIONS: [(&str, &str); 4] = [
+    (
+        "delay delayms delayseconds delayedprocessing at runat deliverat scheduledat notbefore eta countdown startafter",
+        "the message is not delayed; to delay it, send it to POST /api/v1/timers with op \"push\" and \"delayMs\" or \"at\"",
+    ),
+    ("priority", "messages have no priority; use a separate queue for urgent ones"),
+    (
+        "ttl ttlseconds timetolive expiration expires expiresat",
+        "messages expire by the queue options \"maxWaitTimeSeconds\" and \"retentionSeconds\"",
+    ),
+    (
+        "attempts maxattempts retries maxretries retrylimit",
+        "retries are limited by the queue option \"retryLimit\"",
+    ),
+];
+
+/// Records the parameters that have not been read from `query`, and that the route does not declare.
+#[inline]
+pub(crate) fn check_query(request: &Request, query: &Query<'_>) {
+    if query.has_unread() {
+        request.route.inspect(|route| note_parameters(route, query));
+    }
+}
+
+fn note_parameters(route: &Route, query: &Query<'_>) {
+    let is_declared =
+        |name: &&str| route.parameters.contains(name) || route.ignored_parameters.contains(name);
+    let mut unknown = query.unread().filter(|name| !is_declared(name)).peekable();
+    if unknown.peek().is_some() {
+        let is_sent = |known: &str| query.pairs().any(|(name, _)| name == known);
+        let known: Vec<_> = route.parameters.iter().map(|known| (*known, is_sent(known))).collect();
+        unknown.for_each(|name| ignored::note(Place::Query, &known, name));
+    }
+}
+
+/// Reports the ignored names of a request.
+#[cold]
+pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut Response<Answer>) {
+    let Some(route) = request.route else { return };
+    // The client of a failed request already knows that something is wrong, and anybody can call a public route.
+    let is_listed = response.status().is_success() && route.level != Level::Public;
+    let names = ignored.take();
+    let warnings = names.iter().filter_map(|it| Some((&it.name, explain(request.router, route, it)?)));
+    for (name, warning) in warnings.take(WARNINGS_MAX) {
+        if let Ok(value) = HeaderValue::try_from(&warning) {
+            response.headers_mut().append(WARNING, value);
+        }
+        if is_listed {
+            let Route { method, path, .. } = route;
+            let problem = Code::NameIgnored.because(format!("in {method} {path}, {warning}")).split_remedy();
+            let problem = problem.subject(&format!("{method} {path} {}", name.escape_default()));
+            let message = problem.message();
+            // The board holds a bounded number of rows for five minutes each, which also limits the log.
+            if request.app.meters().problems.note_first(problem) {
+                tracing::warn!(code = Code::NameIgnored.name(), peer = ?request.audit.peer, "{message}");
+            }
+        }
+    }
+}
+
+/// The warning about a name in printable ASCII, if it deserves one.
+fn explain(router: &Router, route: &Route, ignored: &IgnoredName) -> Option<String> {
+    let kind = if ignored.place == Place::Query { "query parameter" } else { "field" };
+    let remedy = remedy(router, route, ignored)?;
+    Some(format!("the {kind} \"{}\" is ignored; {remedy}", ignored.name.escape_default()))
+}
+
+fn remedy(
+    router: &Router,
+    route: &Route,
+    IgnoredName { name, place, known }: &IgnoredName,
+) -> Option<String> {
+    let is_one_of = |objects: &[&str]| matches!(place, Place::Object(object) if objects.contains(object));
+    if *place == BESIDE_LIST {
+        return Some("next to a list, it must be set on each element".to_owned());
+    }
+    if HARMLESS.iter().any(|(objects, names)| is_one_of(objects) && is_in(names, name)) {
+        return None;
+    }
+    // An operation of a transaction is an ack if it has a `partitionId`.
+    let is_message = is_one_of(MESSAGES) && !known.contains(&("partitionId", true));
+    if let Some((_, advice)) = MESSAGE_OPTIONS.iter().find(|(names, _)| is_message && is_in(names, name)) {
+        return Some((*advice).to_owned());
+    }
+    let names: Vec<_> = known.iter().map(|(known, _)| *known).collect();
+    let meant = equivalent(name, &names);
+    // A client that sends both spellings gets what it wants, and a delivered message has an `id` beside its `transactionId`.
+    let is_spare = |meant| known.contains(&(meant, true)) && (is_same(meant, name) || is_one_of(ACKS));
+    if meant.is_some_and(is_spare) {
+        return None;
+    }
+    if let Some(meant) = meant.or_else(|| closest(name, &names)) {
+        return Some(format!("use \"{meant}\""));
+    }
+    other_place(route, name, *place).or_else(|| {
+        let is_known = |route: &Route| route.parameters.iter().any(|known| is_same(known, name));
+        (is_usual(name) || router.routes().iter().any(is_known)).then(|| match names.as_slice() {
+            [] => "this request takes none".to_owned(),
+            names => format!("the names that apply here are {}", names.join(", ")),
+        })
+    })
+}
+
+/// Where else the route takes this name, as far as its parameters and its example show.
+fn other_place(route: &Route, name: &str, place: Place) -> Option<String> {
+    let find = |members: &Members<'_>| {
+        let names: Vec<_> = members.0.iter().map(|(key, _)| key.as_str()).collect();
+        equivalent(name, &names).map(str::to_owned)
+    };
+    let body: Members<'_> = serde_json::from_str(route.example_body).unwrap_or_default();
+    let at_top = find(&body).map(|known| format!("put \"{known}\" at the top level of the JSON body"));
+    let in_query = equivalent(name, &route.parameters).filter(|_| place != Place::Query);
+    let in_list = || {
+        body.0.iter().find_map(|(list, value)| {
+            let elements: Vec<Members<'_>> = serde_json::from_str(value.get()).ok()?;
+            let known = elements.iter().find_map(find)?;
+            Some(format!("put \"{known}\" in the elements of \"{}\" in the JSON body", list.as_str()))
+        })
+    };
+    at_top.or_else(|| in_query.map(|known| format!("put \"{known}\" in the query string"))).or_else(in_list)
+}
+
+/// The warnings about a query string on a route, for the fuzzer.
+#[cfg(any(test, feature = "sim"))]
+pub(crate) fn about_query(router: &Router, route: &Route, query: &Query<'_>) -> Vec<String> {
+    let known: Vec<_> = route.parameters.iter().map(|known| (*known, false)).collect();
+    let ignored = IgnoredNames::default();
+    let unknown = query.unread().filter(|name| !route.parameters.contains(name));
+    unknown.for_each(|name| ignored.add(Place::Query, &known, name));
+    ignored.take().iter().filter_map(|ignored| explain(router, route, ignored)).collect()
+}

@@ -1,0 +1,203 @@
+//! A name that is nearly right gets a warning in the response, the log and the problem list.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use testkit::Daemon;
+use testkit::api::Api;
+use testkit::openapi::OpenApi;
+
+/// A daemon of its own, because the warnings are listed as problems.
+struct Probe {
+    api: Api,
+    http: reqwest::Client,
+}
+
+impl Probe {
+    fn new() -> Probe {
+        let http = reqwest::Client::builder().tls_built_in_root_certs(false).no_proxy().build().unwrap();
+        Probe {
+            api: Api::of(Arc::new(Daemon::start(&["--limits-poll-ms-max=1", "--limits-poll-ms-default=1"]))),
+            http,
+        }
+    }
+
+    /// The warnings of a response, and its body.
+    async fn send(&self, method: &str, target: &str, body: &Value) -> (Vec<String>, String) {
+        let url = format!("{}{target}", self.api.daemon.url());
+        let mut request = self.http.request(method.to_uppercase().parse().unwrap(), url);
+        if !body.is_null() {
+            request = request.json(body);
+        }
+        let response = request.send().await.unwrap();
+        let warnings = response.headers().get_all("comb-warning").iter();
+        let warnings = warnings.map(|warning| warning.to_str().unwrap().to_owned()).collect();
+        (warnings, response.text().await.unwrap())
+    }
+
+    async fn warnings(&self, method: &str, target: &str, body: &Value) -> Vec<String> {
+        self.send(method, target, body).await.0
+    }
+}
+
+fn push_with(name: &str, value: impl Into<Value>) -> Value {
+    json!({"items": [{"queue": "q", "payload": 1, name: value.into()}]})
+}
+
+#[tokio::test]
+async fn a_misspelled_name_is_reported_in_every_view_and_logged_once() {
+    let probe = Probe::new();
+    for _ in 0..3 {
+        let warnings = probe.warnings("post", "/api/v1/push", &push_with("transaction_id", "x")).await;
+        assert_eq!(warnings, [r#"the field "transaction_id" is ignored; use "transactionId""#]);
+    }
+    let problem = testkit::problems::expect(&probe.api, "name_ignored").await;
+    assert_eq!(problem["subject"], "POST /api/v1/push transaction_id");
+    assert_eq!(problem["remedy"], r#"use "transactionId""#);
+    probe.api.daemon.terminate(std::time::Duration::from_secs(60));
+    assert_eq!(probe.api.daemon.log_tail().matches("name_ignored").count(), 1);
+}
+
+#[tokio::test]
+async fn usual_and_misplaced_names_get_the_right_remedy() {
+    let probe = Probe::new();
+    let ack = json!({"transactionId": "t", "partitionId": "1"});
+    let timer =
+        json!({"op": "push", "queue": "q", "txn": "t", "data": 1, "delayMs": 60_000, "partitionKey": "p"});
+    let nack =
+        json!({"type": "ack", "transactionId": "t", "partitionId": "1", "status": "retry", "delay": 5});
+    let push = push_with("partition", "p");
+    for (method, target, body, remedy) in [
+        ("post", "push", push_with("delay", 5), "/api/v1/timers"),
+        ("post", "push", push_with("delayMs", 5), "/api/v1/timers"),
+        ("post", "push", push_with("at", "2030-01-01"), "/api/v1/timers"),
+        ("post", "push", push_with("id", "x"), r#"use "transactionId""#),
+        ("post", "push", push_with("partiton", "x"), r#"use "partition""#),
+        ("post", "push", push_with("h\u{e9}aders", json!({})), r#""h\u{e9}aders" is ignored; use "headers""#),
+        ("post", "push", json!({"items": push["items"], "partition": "p"}), r#"in the elements of "items""#),
+        ("post", "push?transactionId=x", push.clone(), r#"in the elements of "items""#),
+        ("get", "pop/queue/q?group=billing", Value::Null, r#"use "consumerGroup""#),
+        ("get", "pop/queue/q?conflation=true&group=billing", Value::Null, r#"use "consumerGroup""#),
+        ("post", "ack-and-pop/queue/q?group=billing", json!({}), r#"use "consumerGroup""#),
+        ("get", "ephemeral/pop?queue=q&consumerGroup=billing", Value::Null, r#"use "group""#),
+        ("post", "ack?consumerGroup=billing", ack.clone(), "top level of the JSON body"),
+        ("post", "ack", json!({"acknowledgments": [{"consumerGroup": "g"}]}), "top level of the JSON body"),
+        ("post", "ack", json!({"acknowledgments": [ack], "status": "failed"}), "on each element"),
+        ("post", "transaction", json!({"operations": [nack]}), r#"use "retryAfterMs""#),
+        (
+            "post",
+            "transaction",
+            json!({"operations": [{"type": "push", "items": [], "partition": "p"}]}),
+            "on each element",
+        ),
+        ("post", "timers", json!([timer]), r#"use "partition""#),
+        ("post", "lease/1/extend", json!({"leaseSeconds": 600}), r#"use "seconds""#),
+    ] {
+        let warnings = probe.warnings(method, &format!("/api/v1/{target}"), &body).await;
+        assert!(
+            matches!(&warnings[..], [warning] if warning.contains(remedy)),
+            "{target} {body}: {warnings:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn harmless_names_get_no_warning() {
+    let probe = Probe::new();
+    let both = json!({"items": [{"queue": "q", "payload": {"delay": 1}, "transactionId": "x", "transaction_id": "x"}]});
+    for body in [push_with("zebra", 1), push_with("delay", Value::Null), both] {
+        assert_eq!(probe.warnings("post", "/api/v1/push", &body).await, [""; 0], "{body}");
+    }
+    // The published clients send `namespace` and `task` with any pop.
+    let (warnings, popped) =
+        probe.send("get", "/api/v1/pop/queue/q?namespace=a&task=b&_=1", &Value::Null).await;
+    assert_eq!(warnings, [""; 0]);
+    let delivered = serde_json::from_str::<Value>(&popped).unwrap()["messages"][0].take();
+    for (target, body) in [
+        ("ack", delivered),
+        ("ephemeral/ack", json!({"queue": "q", "acks": [{"id": "1", "status": "failed", "error": "why"}]})),
+        ("configure", json!({"queue": "q", "leaseTime": 5, "options": {"retryLimit": 1, "namespace": "a"}})),
+    ] {
+        assert_eq!(probe.warnings("post", &format!("/api/v1/{target}"), &body).await, [""; 0], "{body}");
+    }
+    testkit::problems::expect_none(&probe.api, "name_ignored").await;
+}
+
+#[tokio::test]
+async fn the_warnings_of_a_large_request_are_bounded() {
+    let item = |number: usize| json!({"queue": "q", "payload": 1, format!("partition{number}"): "p"});
+    let body = json!({"items": (0..1000).map(item).collect::<Value>()});
+    assert_eq!(Probe::new().warnings("post", "/api/v1/push", &body).await.len(), 8);
+}
+
+/// The pointer of each object in an example whose fields the schema lists, with the name of one field.
+fn objects(schema: &Value, example: &Value, pointer: &str, found: &mut Vec<(String, String)>) {
+    if let Some(name) = schema["$ref"].as_str() {
+        return objects(OpenApi::get().document.pointer(&name[1..]).unwrap(), example, pointer, found);
+    }
+    for variant in schema["anyOf"].as_array().into_iter().flatten() {
+        objects(variant, example, pointer, found);
+    }
+    if let Some(first) = example.get(0) {
+        objects(&schema["items"], first, &format!("{pointer}/0"), found);
+    }
+    if let (Some(fields), Some(members)) = (schema["properties"].as_object(), example.as_object()) {
+        let sent = members.iter().find(|(_, value)| !value.is_null());
+        found.extend(sent.map(|(name, _)| (pointer.to_owned(), name.clone())));
+        for (name, value) in members {
+            objects(fields.get(name).unwrap_or(&Value::Null), value, &format!("{pointer}/{name}"), found);
+        }
+    }
+}
+
+/// Each route either rejects a misspelled name or warns about it, in its query and in each object of its example.
+#[tokio::test]
+async fn no_route_ignores_a_misspelled_name_silently() {
+    let (probe, mut silent, mut checked) = (Probe::new(), Vec::new(), 0);
+    for (path, methods) in OpenApi::get().document["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            let (mut target, mut query, mut wrong) = (path.clone(), String::new(), "QUEUE".to_owned());
+            for parameter in operation["parameters"].as_array().unwrap() {
+                let (name, example) = (parameter["name"].as_str().unwrap(), &parameter["example"]);
+                let text = example.as_str().map_or_else(|| example.to_string(), str::to_owned);
+                if parameter["in"] == "path" {
+                    let text = if example.is_null() { "0193aaaa-0000-4000-8000-000000000001" } else { &text };
+                    target = target.replace(&format!("{{{name}}}"), text);
+                } else if !example.is_null() {
+                    query += &format!("{name}={text}&");
+                    wrong = name.to_uppercase();
+                }
+            }
+            let content = &operation["requestBody"]["content"]["application/json"];
+            let example = &content["example"];
+            let mut fields = Vec::new();
+            objects(&content["schema"], example, "", &mut fields);
+            // These examples would make the daemon part of a deployment.
+            if operation["tags"][0] != "shards" && operation["tags"][0] != "cluster" {
+                assert_eq!(
+                    probe.warnings(method, &format!("{target}?{query}"), example).await,
+                    [""; 0],
+                    "{path}"
+                );
+            }
+
+            let mut requests = vec![(format!("{target}?{wrong}=1"), example.clone(), wrong)];
+            for (pointer, name) in fields {
+                let (mut body, wrong) = (example.clone(), name.to_uppercase());
+                let object = body.pointer_mut(&pointer).unwrap().as_object_mut().unwrap();
+                let value = object.remove(&name).unwrap();
+                object.insert(wrong.clone(), value);
+                requests.push((format!("{target}?{query}"), body, wrong));
+            }
+            for (target, body, wrong) in requests {
+                let (warnings, text) = probe.send(method, &target, &body).await;
+                let is_rejected = text.contains("\"error\"") && text.contains(&wrong);
+                if !is_rejected && !warnings.concat().contains(&wrong) {
+                    silent.push(format!("{method} {target} {wrong}: {text:.100}"));
+                }
+                checked += 1;
+            }
+        }
+    }
+    assert!(silent.is_empty() && checked > 200, "{checked} were checked: {silent:#?}");
+}
