@@ -40,6 +40,8 @@ envelope!(
     strict ScheduleRequest {
         /// Minute, hour, day of month, month and day of week. With six fields, the first is the second.
         /// Sunday is 0 or 7. A time zone can follow.
+        /// Names such as `mon-fri`, and `L`, `W`, `#` and `@daily` are accepted. If both day fields are set, either
+        /// one matches.
         "cron" cron: Option<Text<'a>> => {"maxLength": CRON_BYTES_MAX},
         /// The IANA time zone of `cron`. The default is UTC.
         "timezone" timezone: Option<Text<'a>>,
@@ -52,8 +54,15 @@ envelope!(
         /// The default is `Default`.
         "partition" partition: Option<Text<'a>>,
         /// Which missed occurrences are stored: the last `one` (the default), `all` of the last 100, or `none`.
+        /// If the wall clock jumps forward, the skipped occurrences count as one, even with `all`; after a
+        /// correction they run at their time, except the one that ran early. The schedule waits out a backward jump
+        /// of up to a minute. After a longer one it continues from the new time, and its latest occurrence does not
+        /// repeat. After a restore, the time since the restored point counts as missed, and under a contract those
+        /// messages are in doubt.
         "catchUp" catch_up: Option<Text<'a>> => {"enum": ["one", "all", "none", null]},
         /// Skip an occurrence while a consumer group has not finished the previous one.
+        /// It also skips while the queue has no group. A message that is being retried is unfinished; a dead letter
+        /// or a parked message is finished.
         "skipIfUnfinished" skips_unfinished: Option<bool>,
     }
 );

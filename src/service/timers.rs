@@ -74,20 +74,29 @@ envelope!(
     TimerOperation {
         /// `schedule` and `reschedule` both create or replace the timer. `push` delays the message `txn` unless it is
         /// already pending or stored, and `withdraw` cancels it; these two have no `timerKey`.
+        /// Under a contract, a `push` whose id exists with other data gets 409 `payload_differs`, and one that
+        /// exceeds `maxBacklog.bytes` gets 429. `withdraw` searches all partitions, and fails with `ambiguous` if
+        /// several have the id; it can share a request with a new `push` of that id.
         "op" op: Text<'a> [required] => {"enum": ["schedule", "reschedule", "cancel", "push", "withdraw"]},
         /// The destination queue, which is created when the timer fires.
         "queue" queue: Text<'a> [required] => {"minLength": 1},
         /// Identifies the timer within the queue.
+        /// The key of a `push` is `push:ID:PARTITION`, with `%` and `:` percent-encoded.
         "timerKey" key: Text<'a> => {"minLength": 1, "maxLength": 512},
         /// The destination partition. The default is `Default`.
         "partition" partition: Option<Text<'a>>,
         /// The minimum delay. Zero or less fires immediately.
+        /// It is at most 90 days for `schedule`, 100 years in a transaction, and ten years for `push`. Setting the
+        /// wall clock does not change `deliverAt`.
         "delayMs" delay_ms: Option<f64>,
         /// For `push`, the time to use instead of `delayMs`.
         "at" at: Option<Text<'a>>,
         /// For `push`, the payload as plain JSON.
         "data" data: &'a RawValue,
         /// The transaction id of the message. A cancel only echoes it.
+        /// A transaction that acks a message can schedule a timer with that message's id, queue and partition, to
+        /// process it again later. That timer is exempt from deduplication, also after it is replaced with the same
+        /// id.
         "txn" txn: Option<Text<'a>>,
         /// One JSON document in base64.
         "payload" payload: Option<Text<'a>>,

@@ -24,6 +24,13 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.set"), Limit::Normal)
             .id("setSchedule")
             .summary("Create or change a recurring schedule")
+            .details(
+                "It creates the queue, and does not resume a paused schedule. A name has up to 200 \
+                 bytes and no slash. An expression that is invalid or never fires gets 400 \
+                 `bad_schedule`. Schedules count towards `timers.memory_bytes` and the quota \
+                 `timerBytes`. In an encrypted queue, each run or declaration moves the payload and \
+                 headers to the newest key.",
+            )
             .query::<ScheduleQuery>()
             .body::<ScheduleRequest>()
             .returns::<ScheduleDeclared>()
@@ -53,6 +60,10 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.run"), Limit::Normal)
             .id("runSchedule")
             .summary("Store a schedule's message now")
+            .details(
+                "It works while the schedule is paused, and the id ends in `-manual`. It gets 409 \
+                 `schedule_blocked` if the queue does not take the message.",
+            )
             .returns::<Schedule>(),
     ]
 }

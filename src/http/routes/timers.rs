@@ -26,6 +26,18 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("changeTimers")
             .summary("Schedule and cancel timers atomically")
+            .details(
+                "It takes up to 256 operations. A token that can schedule in a queue can also replace \
+                 and cancel its timers here. The timers of a queue fire in the order of their due \
+                 times, and queues take turns in batches of 256. A blocked timer is retried about once \
+                 a second; one for a spread queue waits until that is configured, and one larger than \
+                 `maxBacklog.bytes` until the backlog is empty. On a full disk, scheduling gets 507 and \
+                 cancels work. In an encrypted queue the payload is encrypted when it is scheduled; an \
+                 earlier timer stays in plaintext until it fires. The errors are 400 \
+                 `timers_bad_request`, 403 `timer_horizon_exceeded` and `timers_quota_exceeded`, and \
+                 413 `payload_too_large` above 1 MiB per payload or a quarter of \
+                 `log.cursor_file_bytes` per request.",
+            )
             .body::<TimerRequest>()
             .returns::<TimerResults>()
             .example_body(EXAMPLE)
@@ -41,6 +53,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("getTimer")
             .summary("Read a pending timer")
+            .details("A restart resets `attempts` and `lastError`.")
             .returns::<TimerPeek>(),
         Route::delete("/api/v1/timers/{queue}/{*timerKey}", cancel)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)

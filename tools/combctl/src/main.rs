@@ -171,7 +171,7 @@ Example:
     ///
     /// Offloaded segments are checked only by name and size, which costs one request per 1,000 objects.
     #[command(after_help = "\
-Exit status: 0 success, 1 the daemon cannot start, or the archive is unreachable or lacks objects,
+Exit status: 0 success, 1 the daemon cannot start, partitions are lost, or the archive is unreachable or lacks objects,
 2 missing or unreadable data directory.
 
 Examples:
@@ -191,6 +191,11 @@ Examples:
     /// Verifies checksums, frame chains, frame pairs and indexes; segments are read twice. Reports the position
     /// of each corruption, the unreadable messages, and whether the daemon can start. A torn final write, which
     /// startup discards, is reported but does not count as corruption.
+    ///
+    /// A position is that of the frame or block, not of the changed bit, and padding is unchecked. `lostMessages`
+    /// is exact for a segment that has its index or that a checkpoint covers; otherwise each unreadable commit
+    /// counts as one, and `lostMessagesIsMinimum` is set. If no state can be read, it includes expired messages.
+    /// For a cluster member, it also compares the Raft log with the data.
     ///
     /// With --from, reads every object of an archive and names those that are missing or corrupt. It then
     /// downloads the latest state and checks it like a data directory.
@@ -292,6 +297,13 @@ Examples:
     ///
     /// Restores the last consistent state to a new directory and lists every lost byte range. Readable messages
     /// after that state are written to <target>.ndjson for `import`; their acknowledgements are lost.
+    ///
+    /// It needs a stopped daemon. It rebuilds a lost superblock or file header, uses the newest usable checkpoint,
+    /// and reads a damaged commit of up to 16 KiB from its copy in a cursor file. Damage that a checkpoint covers
+    /// costs only those messages; later damage ends the restore there. If the index is lost too, the lost ids can
+    /// be pushed again. The NDJSON file goes inside the target if its parent is not writable, and has
+    /// `encryptedPayload` for encrypted messages. More than 20 affected partitions are listed in <target>.lost.txt.
+    /// It needs the encryption key only to store later messages under a contract (`messagesImported`).
     #[command(after_help = "\
 Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered or unreachable archive.
 
@@ -328,6 +340,14 @@ Examples:
     ///
     /// By default, output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
     /// error. With --url instead of --data, the messages are read from that daemon.
+    ///
+    /// A line has `queue`, `partition`, `offset`, `transactionId`, `messageId`, `createdAt`, `producerSub`, any
+    /// `headers`, and `payload`, which is unchanged except for line breaks. A message that reuses a transaction id
+    /// has `"repeatsId":true`, except with `--order log`; finding these takes 10 to 40 bytes of memory per message.
+    /// With `--url` it is no snapshot, and the daemon decrypts. It stops with status 2 at a message that it cannot
+    /// decrypt. In partition order, offloaded messages are first copied to TMPDIR. Resume with the same selection,
+    /// and with times instead of ages; that omits later messages of finished partitions, and fails if the last
+    /// partition was removed. Standard error names the queue's other state, which is not copied.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
 With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
@@ -353,6 +373,13 @@ Examples:
     ///
     /// Messages are deduplicated by transaction id, so an interrupted import can be repeated within the queue's
     /// dedupWindowSeconds. After that, resume with --skip. Requests that are too large for the target are split.
+    ///
+    /// It uses `queue`, `partition`, `transactionId`, `headers` and `payload`, and rejects fields that `export`
+    /// does not write. Messages that share a transaction id are all stored if they differ in `messageId` or
+    /// `offset`. If the target holds another payload under an id, or has only the id left, the line is named and
+    /// the exit status is 1; in the first case, import it with `"repeatsId":true` to store it. Requests of up to 4
+    /// MiB are sent one at a time, and retried for at least 30 seconds. A message that is too large stops the
+    /// command.
     #[command(after_help = "\
 Exit status: 0 success, 1 messages skipped because their transaction id has another payload,
 2 incomplete (standard error has the number of stored messages).
@@ -374,6 +401,10 @@ Examples:
     /// Export and import in one step.
     ///
     /// It also copies the queue's pending timers and delayed messages, unless you select by offset or seq.
+    /// For timers, `--since` and `--before` apply to the time at which they were set. It keeps a timer that the
+    /// target has under the same key, and exits with 1 if that has another transaction id; with `--to-data` it
+    /// copies no timers, and exits with 1. Within the deduplication window, a replay into the source queue stores
+    /// nothing.
     ///
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
     /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.

@@ -51,6 +51,9 @@ pub(crate) struct Target {
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// Write to this offline data directory instead of a daemon; created if missing.
+    ///
+    /// It must not be in use or belong to a cluster member. It gets segments of 16 MiB and default options. A queue
+    /// that receives decrypted messages is configured as encrypted, which needs the key.
     #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["to", "stored"], value_parser = crate::arguments::path())]
     to_data: Option<PathBuf>,
     /// Target queue; defaults to each message's original queue.

@@ -27,6 +27,12 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::Admin, Scope::Denied, Audit::As("log.compact"), Limit::Drain)
             .id("startCompaction")
             .summary("Free the space of deleted messages now, or erase them")
+            .details(
+                "It returns an `id` at once. In the response of the GET, a compaction has ended when \
+                 `finished` reaches that id; if `requested` is lower, a restart has forgotten it. An \
+                 erasure has ended when the `round` of all `erasure.members` reaches the id, and is \
+                 complete if `erasure.skippedSegments` is 0.",
+            )
             .query::<CompactionQuery>()
             .returns::<CompactionStarted>()
             .example_query("erase=false"),

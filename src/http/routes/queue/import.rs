@@ -21,6 +21,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("importMessage")
             .summary("Store a message that reuses an id")
+            .details("The message is a duplicate only if both its transaction id and its message id match.")
             .body::<ImportRequest>()
             .responds::<Vec<PushResult>>(StatusCode::CREATED, "The message is durable.")
             .example_body(IMPORT_EXAMPLE)

@@ -66,6 +66,13 @@ pub(crate) enum Command {
     #[command(subcommand, alias = "queue")]
     Queues(queues::Command),
     /// Free the space of deleted messages now, or erase them from every file.
+    ///
+    /// It rewrites each local segment of which 5% can be freed, and keeps up to two old files for reuse. With
+    /// `--erase`, the leader rewrites each segment that has a deleted message, including the active and the
+    /// offloaded ones. Each member then replaces its partition tables, cursor files, checkpoints and Raft log,
+    /// which removes deleted keys, timers, traces and stream state. On a full disk, pushes can get 507 meanwhile.
+    /// If producers still have much of the last segment and less than two segments can be freed, it leaves that
+    /// segment to them and reports what it skipped.
     #[command(after_help = "Exit status: 0 complete, 1 a segment or a member is left, or --wait has passed.")]
     Compact(compact::Compact),
     /// Force options and set quotas by queue pattern.

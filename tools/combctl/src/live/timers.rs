@@ -68,6 +68,9 @@ pub(crate) enum Command {
     )]
     Schedule(Schedule),
     /// Cancel a timer, or a delayed push.
+    ///
+    /// It exits with 3 if the timer has fired. Like `purge`, it acts on the previewed key even if that was
+    /// rescheduled since.
     #[command(
         aliases = ["delete", "rm"],
         after_help = "Examples:\n  combctl timers cancel reminders order-4711\n  combctl timers cancel reminders --id remind-4711"

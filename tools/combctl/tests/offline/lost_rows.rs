@@ -132,7 +132,7 @@ async fn only_unfinished_work_under_a_contract_keeps_a_lost_row_from_starting() 
         assert_eq!(said.json()["refused"].is_null(), is_finished, "{said:?}");
         if is_finished {
             daemon.restart();
-            assert_eq!(desk.state(job.id()).await, "acknowledged");
+            expect(&desk.lane.api, "partition_table_lost").await;
         }
     }
 }

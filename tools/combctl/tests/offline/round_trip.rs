@@ -90,8 +90,12 @@ async fn probe(lane: &Lane, part: QueuePart) -> Value {
     match part {
         QueuePart::Messages => {
             let said = Said::of(&mut Cli::of(lane).command("export Q"));
-            let fields = ["partition", "transactionId", "payload"];
-            let line = |line: &Value| json!([fields.map(|field| &line[field]), line["headers"]["n"]]);
+            // Under a contract, a replayed dead letter is imported with its original id.
+            let id = |line: &Value| {
+                line["headers"].get("comb-original-id").unwrap_or(&line["transactionId"]).clone()
+            };
+            let line =
+                |line: &Value| json!([line["partition"], id(line), line["payload"], line["headers"]["n"]]);
             said.lines().iter().filter(|line| line["partition"] != "busy").map(line).collect()
         }
         QueuePart::Timers => listed(lane, &format!("timers/{QUEUE}"), "/rows", &["timerKey", "txn"]).await,
