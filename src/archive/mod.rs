@@ -1,6 +1,6 @@
 //! The continuous archive: copies commits and snapshots to a directory or an S3 bucket, and reads them back.
 //!
-//! `docs/storage/ARCHIVE.md` describes its use and its objects, and ADR 42 the design.
+//! `docs/storage/ARCHIVE.md` describes its use, `docs/internals/FORMAT.md` its objects, and ADR 42 the design.
 //!
 //! Invariants:
 //! - The archiver reads only commits up to the published watermark, from the log files. The storage thread never waits for it.

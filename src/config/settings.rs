@@ -455,7 +455,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         1,
         31_536_000,
         60,
-        "Delay at which timers or the archive are reported as late",
+        "Delay at which timers, the archive or a blocked schedule are reported",
     ),
     number("metrics.slow_ms", 1, 60_000, 50, "Latency above which a push, pop or ack counts as slow"),
     number("http.workers", 0, 1024, 0, "Number of HTTP threads; 0 uses the number of cores minus one"),

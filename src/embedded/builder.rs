@@ -42,7 +42,7 @@ impl Builder {
         Builder { directory: directory.to_owned(), config_file: None, settings: BTreeMap::new() }
     }
 
-    /// Sets one of the settings in `docs/OPERATIONS.md`. It takes precedence over the configuration file.
+    /// Sets one of the settings in `docs/reference/SETTINGS.md`. It takes precedence over the configuration file.
     pub fn set(mut self, key: &str, value: impl Display) -> Builder {
         self.settings.insert(key.to_owned(), value.to_string());
         self

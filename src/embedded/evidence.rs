@@ -267,7 +267,7 @@ impl Comb {
         })
     }
 
-    /// Creates or replaces a consumer group's contract. `docs/features/EVIDENCE.md` lists the fields of `terms`.
+    /// Creates or replaces a consumer group's contract. `docs/reference/routes/contracts.md` lists the fields of `terms`.
     ///
     /// # Errors
     /// A field is unknown or invalid, or the contract conflicts with the queue's options or with open operations.

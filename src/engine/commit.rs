@@ -186,6 +186,8 @@ pub struct Engine<R: Ring> {
     /// Bytes that were free when the next cursor file could not be prepared.
     no_cursor_file_bytes: Option<u64>,
     pub(super) relief: Relief,
+    /// The last prepared segment is from the reserve, so pushes are rejected until an ordinary one follows it.
+    pub(super) has_reserve_segment: bool,
     pub(super) checkpointing: Checkpointing,
     pub(super) reasons: Reasons,
     close_sent: bool,
@@ -274,6 +276,7 @@ impl<R: Ring> Engine<R> {
             full_free_bytes: None,
             no_cursor_file_bytes: None,
             relief: Relief::None,
+            has_reserve_segment: false,
             checkpointing,
             reasons: Reasons::default(),
             close_sent: false,

@@ -44,7 +44,7 @@ pub enum SegmentNews {
     },
 }
 
-/// A segment out of the space that is kept free. On a full disk what counts in others moves into it, so that they can go.
+/// A request for a segment from the reserve. On a full disk, live messages move into it so that other segments can go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Relief {
     /// There is none.
@@ -54,8 +54,6 @@ pub(super) enum Relief {
     Wanted,
     /// Maintenance was asked for it.
     Asked,
-    /// It is the last segment, whether it is active yet or not. Pushes are rejected until an ordinary one is ready behind it.
-    There,
 }
 
 impl<R: Ring> Engine<R> {
@@ -139,7 +137,11 @@ impl<R: Ring> Engine<R> {
         if self.segments.has_next() && !self.has_next_segment() {
             // The followers use their reserves.
             self.roll_asked |= self.has_segment_for_moves();
-        } else if self.relief == Relief::None {
+        } else if self.relief == Relief::None
+            && !self.segments.has_next()
+            // A further one is needed only if the dropped segments have not made space for an ordinary one.
+            && !(self.has_reserve_segment && self.waiting > 0)
+        {
             self.relief = Relief::Wanted;
         }
     }

@@ -8,11 +8,11 @@ use crate::io::Ring;
 impl<R: Ring> Engine<R> {
     /// What this node has prepared, and what it keeps free.
     pub(crate) fn space(&self) -> Space {
+        let uses_reserve = self.relief != Relief::None || self.has_reserve_segment;
         Space {
             last_segment: self.segments.last(),
-            uses_reserve: self.relief != Relief::None,
-            is_full: self.full_free_bytes.is_some()
-                && (self.relief != Relief::None || !self.segments.has_next()),
+            uses_reserve,
+            is_full: self.full_free_bytes.is_some() && (uses_reserve || !self.segments.has_next()),
             lacks_cursor_file: self.no_cursor_file().is_some(),
             checkpoint_bytes: self.checkpointing.file_bytes,
             dropped_segments: self.waiting,
@@ -28,15 +28,14 @@ impl<R: Ring> Engine<R> {
         self.segments.has_next() && self.active_segment() < self.allowance.pushes
     }
 
-    /// Whether a segment that may take moved runs is ready. A cluster goes one segment beyond those for pushes.
+    /// Whether a segment that may take moved runs is ready.
     pub(in crate::engine) fn has_segment_for_moves(&self) -> bool {
-        let active = self.active_segment();
-        self.segments.has_next() && active <= self.allowance.pushes && active < self.allowance.moves
+        self.segments.has_next() && self.active_segment() < self.allowance.moves
     }
 
     /// Whether the active segment takes only what frees space.
     pub(in crate::engine) fn is_in_reserve(&self) -> bool {
-        self.relief == Relief::There || self.active_segment() > self.allowance.pushes
+        self.has_reserve_segment || self.active_segment() > self.allowance.pushes
     }
 
     /// The free bytes of the disk, here or on a member that the majority needs, that has no space for another segment.

@@ -23,10 +23,8 @@ impl<R: Ring> Engine<R> {
                 Outcome::Prepared(kind, prepared) => match kind {
                     FileKind::Segment => {
                         self.segments.supply(*prepared);
-                        if self.relief == Relief::Asked {
-                            self.relief = Relief::There;
-                        } else {
-                            self.relief = Relief::None;
+                        self.has_reserve_segment = std::mem::take(&mut self.relief) == Relief::Asked;
+                        if !self.has_reserve_segment {
                             self.full_free_bytes = None;
                         }
                     }

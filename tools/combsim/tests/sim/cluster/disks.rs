@@ -91,6 +91,7 @@ fn deleting_a_seventh_of_each_segment_frees_a_full_cluster() {
             try_push(&mut cluster, QUEUE, kept, 7600)
         });
         assert!(is_accepted, "disks of {mib:?} MiB, {kept} messages");
+        (0..3).for_each(|host| cluster.host(host).limit_disk(64 << 20));
         cluster.become_healthy().unwrap();
         (0..3).for_each(|host| assert_eq!(read_on(&mut cluster, host), Vec::from_iter(0..=kept)));
     }
