@@ -126,7 +126,9 @@ impl Cron {
 
     /// When it runs, in words.
     pub(super) fn describe(&self) -> String {
-        let words = self.pattern.describe().replacen("At every", "Every", 1);
+        // The library joins two day fields with "and" if one is a list, although a day needs to match only one of them.
+        let words =
+            self.pattern.describe().replacen("At every", "Every", 1).replacen(", and on ", ", or on ", 1);
         format!("{} ({})", words.trim_end_matches('.'), self.zone.iana_name().unwrap_or("UTC"))
     }
 

@@ -224,6 +224,9 @@ fn an_expression_that_may_be_misread_gets_a_warning_and_an_ordinary_one_gets_non
         ("0 15 10 * * 6L", "UTC", "Friday in Quartz"),
         ("0 0 12 ? * 2-6", "UTC", "Monday in Quartz"),
         ("0 0 */2 * MON", "UTC", "requires both"),
+        ("0 0 1-7 * MON", "UTC", "1-7 * +MON"),
+        ("0 0 0 8-14,22-28 * 2", "UTC", "either day field"),
+        ("0 0 22-31 3 SUN", "UTC", "either day field"),
         ("0 */24 * * *", "America/Santiago", "on 2027-09-05 the clocks skip its hour"),
         ("*/15 2 * * *", "Europe/Rome", "on 2027-10-31 the clocks repeat its hour"),
         ("@daily", "est", "no daylight-saving time"),
@@ -241,10 +244,25 @@ fn an_expression_that_may_be_misread_gets_a_warning_and_an_ordinary_one_gets_non
         "0 0 12 ? * 0-4",
         "0 9 * * 5#3",
         "0 0 1-31/2 * MON",
+        "0 0 1-7 * +MON",
+        "0 0 1-7 * *",
+        "0 0 1,2,3,4,5,6,7 * MON",
         "0 0 1 */3 *",
         "@hourly",
     ] {
         assert_eq!(warnings(cron, "Europe/Rome"), "", "{cron}");
+    }
+}
+
+#[test]
+fn a_description_says_whether_one_day_field_or_both_must_match() {
+    for (cron, days) in [
+        ("0 0 1-7 * MON", "on day 1-7, or on Monday"),
+        ("0 0 1,15 * MON,FRI", "on day 1 and 15, or on Monday and Friday"),
+        ("0 0 13 * FRI", "on day 13 or Friday"),
+        ("0 0 1-7 * +MON", "on day 1-7 (if it is also Monday)"),
+    ] {
+        assert_eq!(Calendar::of(&rule(cron, "UTC")).unwrap().describe(), format!("At 00:00, {days} (UTC)"));
     }
 }
 

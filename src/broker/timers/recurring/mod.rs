@@ -51,7 +51,7 @@ const LATE_US: u64 = 60_000_000;
 /// New rules for a time zone move an occurrence by less than this.
 const SHIFT_MAX_US: u64 = 3 * 3_600_000_000;
 
-/// The least and the greatest interval at which a missed occurrence checks whether the previous run has finished.
+/// The least and the greatest interval at which a waiting occurrence checks whether the previous run has finished.
 const POLL_MIN_US: u64 = 10_000;
 const POLL_MAX_US: u64 = 5_000_000;
 
@@ -192,14 +192,28 @@ impl<'a> Recurring<'a> {
 
     /// How long a due occurrence waits for an unfinished run before it checks again, or `None` if it is skipped.
     ///
+    /// A run that was pushed late gets as much time as it would have had if it had been punctual.
+    ///
     /// With `catchUp: "all"`, missed occurrences run one after another. Those that become due meanwhile wait too, unless
     /// a run takes longer than the period, because the schedule would then never catch up.
     fn wait_us(&self, (time, next): (WallTime, Option<WallTime>), now: Now, uptime_us: u64) -> Option<u64> {
-        let run = self.recurrence.last_run.filter(|_| self.recurrence.rule.catch_up == CatchUp::All)?;
-        let running_us = now.wall.0.saturating_sub(run.at.0);
+        let Recurrence { rule, handled, skipped, last_run, .. } = self.recurrence;
+        let (run, runs_all) = (last_run?, rule.catch_up == CatchUp::All);
         let was_down = now.wall.0 - time.0 > uptime_us;
-        let is_catching_up = time < run.at && next.is_none_or(|next| running_us < next.0 - time.0);
-        (was_down || is_catching_up).then(|| (running_us / 4).clamp(POLL_MIN_US, POLL_MAX_US))
+        let allowed_us = if runs_all && was_down {
+            u64::MAX
+        } else if runs_all && time < run.at {
+            next.map_or(u64::MAX, |next| next.0 - time.0)
+        } else if skipped == 0 && run.transaction_id == occurrence_id(self.timer.key, handled) {
+            time.0.saturating_sub(handled.0)
+        } else {
+            // The run is a manual one, or has already used up its time.
+            return None;
+        };
+        let running_us = now.wall.0.saturating_sub(run.at.0);
+        // Checks become more frequent towards the end, so that a run that nearly fills its period still gains time.
+        (running_us < allowed_us)
+            .then(|| (running_us / 4).min((allowed_us - running_us) / 2).clamp(POLL_MIN_US, POLL_MAX_US))
     }
 
     /// Stages one message, and returns the row that records it, or why the queue does not take it. The message replaces

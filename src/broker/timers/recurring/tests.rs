@@ -221,6 +221,61 @@ fn a_job_that_outlasts_its_period_returns_to_skipping_after_it_has_caught_up() {
     assert_ran(&bench, MINUTE, [1, 2, 8, 10]);
 }
 
+/// Restarts ten seconds before the third occurrence, and returns when the second one has been pushed.
+fn catch_up_late(catch_up: CatchUp) -> Bench {
+    let mut bench = bench();
+    declare(&mut bench, "s", "* * * * *", |task| (task.catch_up, task.skips_unfinished) = (catch_up, true));
+    let mut bench = crash(bench, 3 * MINUTE - 10 * SECOND);
+    pass(&mut bench, 0);
+    if catch_up == CatchUp::All {
+        assert_eq!(finish_runs(&mut bench), 1);
+    }
+    pass(&mut bench, 5 * SECOND);
+    bench
+}
+
+#[test]
+fn an_occurrence_waits_for_a_late_run_that_is_younger_than_a_period() {
+    for (catch_up, first) in [(CatchUp::All, 1), (CatchUp::One, 2)] {
+        let mut bench = catch_up_late(catch_up);
+        run_for(&mut bench, 4, 5 * SECOND);
+        assert_ran(&bench, MINUTE, first..=2);
+        for _ in 0..9 {
+            finish_runs(&mut bench);
+            pass(&mut bench, 5 * SECOND);
+        }
+        assert_ran(&bench, MINUTE, first..=4);
+    }
+}
+
+#[test]
+fn an_occurrence_is_skipped_when_a_late_run_becomes_a_period_old() {
+    for (catch_up, minutes) in [(CatchUp::All, vec![1, 2, 4]), (CatchUp::One, vec![2, 4])] {
+        let mut bench = catch_up_late(catch_up);
+        run_for(&mut bench, 62, SECOND);
+        assert_eq!(finish_runs(&mut bench), 1);
+        run_for(&mut bench, 10, SECOND);
+        assert_ran(&bench, MINUTE, minutes);
+    }
+}
+
+#[test]
+fn an_occurrence_does_not_wait_for_a_punctual_or_manual_run() {
+    for is_manual in [false, true] {
+        let mut bench = bench();
+        let cron = if is_manual { "0 10 * * *" } else { "0 9,10 * * *" };
+        declare(&mut bench, "s", cron, |task| (task.catch_up, task.skips_unfinished) = (CatchUp::All, true));
+        pass(&mut bench, HOUR);
+        if is_manual {
+            control(&mut bench, Action::Run);
+        }
+        pass(&mut bench, HOUR);
+        assert_eq!(finish_runs(&mut bench), 1);
+        pass(&mut bench, MINUTE);
+        assert_eq!(stored(&bench)["s"].len(), 1, "{cron}");
+    }
+}
+
 /// Gives the schedule another zone and keeps its stored times, as an upgrade with new rules for its zone does.
 struct ChangeRules(&'static str);
 

@@ -21,6 +21,16 @@ fn steps(field: &str) -> impl Iterator<Item = (&str, u32)> {
     })
 }
 
+/// Whether an entry of the day of month is a short range such as `1-7` or `22-31`, which is usually meant to select one
+/// week for the day of week.
+fn is_about_a_week(entry: &str) -> bool {
+    let days = || {
+        let (first, last) = entry.split_once('-')?;
+        last.parse::<u8>().ok()?.checked_sub(first.parse::<u8>().ok()?)
+    };
+    days().is_some_and(|days| days < 10)
+}
+
 fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effect: &str) -> String {
     format!(
         "the step {step} in the {name} field does not mean every {step} {unit}: it starts again in each {cycle}, so {effect}; \
@@ -66,6 +76,13 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
         found.push(
             "it runs when either day field matches, but Debian's cron requires both if one begins with *; put + before \
              the day of week to require both, or replace the * with a range such as 1-31 to keep either"
+                .to_owned(),
+        );
+    } else if is_either && day.split(',').any(is_about_a_week) {
+        found.push(
+            "it runs when either day field matches, so on every day of the range and also on that day of every week; \
+             put + before the day of week to require both, as in 1-7 * +MON for the first Monday, or list the days of \
+             the month with commas to keep either"
                 .to_owned(),
         );
     }
