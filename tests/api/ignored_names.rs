@@ -66,6 +66,8 @@ async fn usual_and_misplaced_names_get_the_right_remedy() {
         json!({"op": "push", "queue": "q", "txn": "t", "data": 1, "delayMs": 60_000, "partitionKey": "p"});
     let nack =
         json!({"type": "ack", "transactionId": "t", "partitionId": "1", "status": "retry", "delay": 5});
+    let repeated =
+        json!({"op": "push", "queue": "q", "txn": "r", "data": 1, "delayMs": 60_000, "cron": "@daily"});
     let push = push_with("partition", "p");
     for (method, target, body, remedy) in [
         ("post", "push", push_with("delay", 5), "/api/v1/timers"),
@@ -92,6 +94,19 @@ async fn usual_and_misplaced_names_get_the_right_remedy() {
         ),
         ("post", "timers", json!([timer]), r#"use "partition""#),
         ("post", "lease/1/extend", json!({"leaseSeconds": 600}), r#"use "seconds""#),
+        ("post", "lease/1/extend", json!({"secs": 600}), r#"use "seconds""#),
+        ("post", "lease/1/extend", json!({"durationMs": 600}), r#"use "seconds""#),
+        ("post", "push", push_with("delayMillis", 5), "not delayed"),
+        ("post", "push", push_with("initial_delay", 5), "not delayed"),
+        ("post", "push", push_with("processAt", 5), "not delayed"),
+        ("post", "push", push_with("visibleAt", 5), "not delayed"),
+        ("post", "push", push_with("opts", json!({"delay": 5})), "no options"),
+        ("post", "push", push_with("repeat", json!({"every": 5})), "/api/v1/schedules"),
+        ("post", "timers", json!([repeated]), "/api/v1/schedules"),
+        ("get", "pop/queue/q?partition=eu", Value::Null, "/partition/NAME"),
+        ("get", "pop/queue/q?start=all", Value::Null, r#"use "subscriptionMode""#),
+        ("get", "pop/queue/q", json!({"consumerGroup": "g"}), "the body is ignored"),
+        ("post", "ack", json!({"acknowledgments": [ack], "error": "why"}), "on each element"),
     ] {
         let warnings = probe.warnings(method, &format!("/api/v1/{target}"), &body).await;
         assert!(
@@ -102,10 +117,45 @@ async fn usual_and_misplaced_names_get_the_right_remedy() {
 }
 
 #[tokio::test]
+async fn an_ack_that_suggests_a_failure_without_a_status_completes_with_a_warning() {
+    let probe = Probe::new();
+    for (name, value) in [
+        ("error", json!("why")),
+        ("failed", json!(true)),
+        ("nack", json!(true)),
+        ("requeue", json!(true)),
+        ("ok", json!(false)),
+    ] {
+        for shape in ["single", "batch", "transaction"] {
+            probe.send("post", "/api/v1/push", &push_with("partition", "p")).await;
+            let (_, popped) = probe.send("get", "/api/v1/pop/queue/q", &Value::Null).await;
+            let popped: Value = serde_json::from_str(&popped).unwrap();
+            // A message that had not been completed would be delivered again, or would block the partition.
+            let [message] = popped["messages"].as_array().unwrap().as_slice() else { panic!("{popped}") };
+            let mut ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"],
+                "leaseId": message["leaseId"], name: value});
+            let (target, body) = match shape {
+                "single" => ("/api/v1/ack", ack),
+                "batch" => ("/api/v1/ack", json!({"acknowledgments": [ack]})),
+                _ => {
+                    ack["type"] = json!("ack");
+                    ("/api/v1/transaction", json!({"operations": [ack]}))
+                }
+            };
+            let warnings = probe.warnings("post", target, &body).await;
+            assert!(
+                matches!(&warnings[..], [warning] if warning.contains(name) && warning.contains("completes")),
+                "{body}: {warnings:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn harmless_names_get_no_warning() {
     let probe = Probe::new();
     let both = json!({"items": [{"queue": "q", "payload": {"delay": 1}, "transactionId": "x", "transaction_id": "x"}]});
-    for body in [push_with("zebra", 1), push_with("delay", Value::Null), both] {
+    for body in [push_with("zebra", 1), push_with("createdAt", 1), push_with("delay", Value::Null), both] {
         assert_eq!(probe.warnings("post", "/api/v1/push", &body).await, [""; 0], "{body}");
     }
     // The published clients send `namespace` and `task` with any pop.
@@ -115,6 +165,11 @@ async fn harmless_names_get_no_warning() {
     let delivered = serde_json::from_str::<Value>(&popped).unwrap()["messages"][0].take();
     for (target, body) in [
         ("ack", delivered),
+        ("ack", json!({"transactionId": "t", "partitionId": "1", "error": null})),
+        (
+            "ack",
+            json!({"transactionId": "t", "partitionId": "1", "status": "failed", "error": "why", "ok": false}),
+        ),
         ("ephemeral/ack", json!({"queue": "q", "acks": [{"id": "1", "status": "failed", "error": "why"}]})),
         ("configure", json!({"queue": "q", "leaseTime": 5, "options": {"retryLimit": 1, "namespace": "a"}})),
     ] {

@@ -13,7 +13,7 @@ use crate::service::ack::{AckItem, AckSource, AckStatus, AckVerdict, UNKNOWN_STA
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
-use crate::service::ignored::note_beside_list;
+use crate::service::ignored::{self, Place, note_beside_list};
 use crate::service::inflight::account::grow;
 #[cfg(test)]
 use crate::service::json::schema::NumberOrDuration;
@@ -109,6 +109,10 @@ impl Acknowledgement<'_> {
         self.status.as_ref().and_then(Option::as_ref).map(Text::as_str)
     }
 
+    fn has_error(&self) -> bool {
+        self.error.is_some_and(|error| !matches!(error.get(), "null" | "false" | "\"\""))
+    }
+
     /// The start of a status word that counts as a failure only because it is unknown.
     fn unknown_word(&self) -> Option<&str> {
         let word = self.word().filter(|word| status(Some(word)) == AckStatus::Failed && *word != "failed")?;
@@ -167,6 +171,9 @@ impl AckSource for Acknowledgement<'_> {
     }
 
     fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
+        if self.has_error() && self.word().is_none() {
+            ignored::note(Place::Object("Acknowledgement"), &[("status", false)], "error");
+        }
         let evidence = self.evidence.as_ref().and_then(Option::as_ref);
         Ok(AckItem {
             hash: given(&self.transaction_id).map(|text| service.id_hash(text)).transpose()?,
@@ -221,6 +228,7 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
                 ("status", given(&single.status).is_some()),
                 ("leaseId", given(&single.lease_id).is_some()),
                 ("partitionId", given(&single.partition_id).is_some()),
+                ("error", single.has_error() && list.iter().any(|item| item.word().is_none())),
             ]);
             list
         }

@@ -7,10 +7,10 @@ mod spelling;
 #[cfg(test)]
 mod tests;
 
-use hyper::Response;
 use hyper::header::{HeaderName, HeaderValue};
+use hyper::{Method, Response};
 
-use self::spelling::{closest, equivalent, is_in, is_same, is_usual};
+use self::spelling::{closest, equivalent, in_other_unit, is_delay, is_in, is_same, is_usual};
 use super::router::Router;
 use super::{Level, Request, Route};
 use crate::http::codec::query::Query;
@@ -40,15 +40,38 @@ const HARMLESS: [(&[&str], &str); 2] = [
     (&["EphemeralAckItem"], "error"),
 ];
 
-/// Options of a message in other queues, and what to use instead.
-const MESSAGE_OPTIONS: [(&str, &str); 4] = [
+/// Names with which a client may try to say that a message has failed.
+const OUTCOMES: &str = "fail* isfail* nack* nak requeue* reject* retry abandon* release redeliver dlq deadletter* error* err \
+                        exception reason ok isok success* issuccess* succeeded state result outcome action";
+
+/// Names that a pop's query lacks, and for which the most similar parameter would be the wrong advice.
+const POP_OPTIONS: [(&str, &str); 2] = [
     (
-        "delay delayms delayseconds delayedprocessing at runat deliverat scheduledat notbefore eta countdown startafter",
-        "the message is not delayed; to delay it, send it to POST /api/v1/timers with op \"push\" and \"delayMs\" or \"at\"",
+        "partition partitionid partitionname partitionkey",
+        "to pop one partition, end the path with /queue/QUEUE/partition/NAME",
     ),
-    ("priority", "messages have no priority; use a separate queue for urgent ones"),
     (
-        "ttl ttlseconds timetolive expiration expires expiresat",
+        "start startat startfrom startposition from position",
+        "use \"subscriptionMode\" for all or new, or \"subscriptionFrom\" for a time",
+    ),
+];
+
+/// The body of a request that takes none.
+const UNREAD_BODY: Place = Place::Object("body");
+
+/// Options of a message in other queues, and what to use instead. They also apply to the message of a timer.
+const MESSAGE_OPTIONS: [(&str, &str); 5] = [
+    (
+        "cron* repeat* recurr* every everyms everyseconds interval rrule",
+        "the message is not repeated; to repeat it, create a schedule with PUT /api/v1/schedules/QUEUE/NAME",
+    ),
+    (
+        "options opts joboptions jobopts",
+        "messages have no options; set fields such as \"partition\" directly, and use POST /api/v1/timers for a delay",
+    ),
+    ("priority prio", "messages have no priority; use a separate queue for urgent ones"),
+    (
+        "ttl* timetolive* expir*",
         "messages expire by the queue options \"maxWaitTimeSeconds\" and \"retentionSeconds\"",
     ),
     (
@@ -57,11 +80,18 @@ const MESSAGE_OPTIONS: [(&str, &str); 4] = [
     ),
 ];
 
-/// Records the parameters that have not been read from `query`, and that the route does not declare.
+const DELAY_ADVICE: &str = "the message is not delayed; to delay it, send it to POST /api/v1/timers with op \"push\" and \"delayMs\" or \"at\"";
+
+/// Records the parameters that have not been read from `query`, and that the route does not declare. It also records the
+/// body of a GET request, in which the client has probably sent parameters.
 #[inline]
 pub(crate) fn check_query(request: &Request, query: &Query<'_>) {
     if query.has_unread() {
         request.route.inspect(|route| note_parameters(route, query));
+    }
+    // A body such as `{}` or `null` asks for nothing.
+    if request.parts.method == Method::GET && request.unread_bytes().is_some_and(|bytes| bytes > 4) {
+        ignored::note(UNREAD_BODY, &[], "body");
     }
 }
 
@@ -103,6 +133,11 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
 
 /// The warning about a name in printable ASCII, if it deserves one.
 fn explain(router: &Router, route: &Route, ignored: &IgnoredName) -> Option<String> {
+    if ignored.place == UNREAD_BODY {
+        return Some(
+            "the body is ignored; a GET request takes its parameters in the query string".to_owned(),
+        );
+    }
     let kind = if ignored.place == Place::Query { "query parameter" } else { "field" };
     let remedy = remedy(router, route, ignored)?;
     Some(format!("the {kind} \"{}\" is ignored; {remedy}", ignored.name.escape_default()))
@@ -117,22 +152,38 @@ fn remedy(
     if *place == BESIDE_LIST {
         return Some("next to a list, it must be set on each element".to_owned());
     }
+    // An operation of a transaction is an ack if it has a `partitionId`.
+    let is_ack = is_one_of(ACKS) || (is_one_of(MESSAGES) && known.contains(&("partitionId", true)));
+    if is_ack && known.contains(&("status", false)) && is_in(OUTCOMES, name) {
+        return Some(
+            "an ack without a status completes the message, so use \"status\" to report a failure".to_owned(),
+        );
+    }
     if HARMLESS.iter().any(|(objects, names)| is_one_of(objects) && is_in(names, name)) {
         return None;
     }
-    // An operation of a transaction is an ack if it has a `partitionId`.
-    let is_message = is_one_of(MESSAGES) && !known.contains(&("partitionId", true));
-    if let Some((_, advice)) = MESSAGE_OPTIONS.iter().find(|(names, _)| is_message && is_in(names, name)) {
+    let names: Vec<_> = known.iter().map(|(known, _)| *known).collect();
+    let is_message = is_one_of(MESSAGES) && !is_ack;
+    let options: &[(&str, &str)] = if is_message || is_one_of(&["TimerOperation"]) {
+        &MESSAGE_OPTIONS
+    } else if *place == Place::Query && names.contains(&"subscriptionMode") && names.contains(&"partitions") {
+        &POP_OPTIONS
+    } else {
+        &[]
+    };
+    if let Some((_, advice)) = options.iter().find(|(listed, _)| is_in(listed, name)) {
         return Some((*advice).to_owned());
     }
-    let names: Vec<_> = known.iter().map(|(known, _)| *known).collect();
+    if is_message && is_delay(name) {
+        return Some(DELAY_ADVICE.to_owned());
+    }
     let meant = equivalent(name, &names);
     // A client that sends both spellings gets what it wants, and a delivered message has an `id` beside its `transactionId`.
     let is_spare = |meant| known.contains(&(meant, true)) && (is_same(meant, name) || is_one_of(ACKS));
     if meant.is_some_and(is_spare) {
         return None;
     }
-    if let Some(meant) = meant.or_else(|| closest(name, &names)) {
+    if let Some(meant) = meant.or_else(|| closest(name, &names)).or_else(|| in_other_unit(name, &names)) {
         return Some(format!("use \"{meant}\""));
     }
     other_place(route, name, *place).or_else(|| {

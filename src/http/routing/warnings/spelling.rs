@@ -16,7 +16,7 @@ const SYNONYMS: &[&str] = &[
     "batch limit max count size batchsize pagesize perpage maxmessages maxnumberofmessages prefetch",
     "partitions maxpartitions",
     "leaseseconds seconds lease leasetime leaseduration visibilitytimeout ackwait ackdeadlineseconds lockduration",
-    "seconds ttl ttlseconds duration timeout extend extendseconds extendby",
+    "seconds ttl ttlseconds duration timeout extend extendseconds extendby secs sec ms millis minutes",
     "timeout timeoutms timeoutmillis waitms waitseconds waittimeseconds maxwaitms",
     "wait longpoll block",
     "autoack noack ack",
@@ -36,6 +36,14 @@ const SYNONYMS: &[&str] = &[
     "prefix keyprefix startswith",
 ];
 
+/// The units that can end the name of a duration.
+const UNITS: &str = "milliseconds millis msec ms seconds secs sec minutes mins hours";
+
+/// One word of each list makes a name for the time of a delivery, such as `processAt` or `run_after`.
+const DELIVERY_WORDS: &str =
+    "run process execute perform start deliver delivery send publish enqueue fire due available";
+const TIME_WORDS: &str = "at after in on from time date";
+
 /// A name in lower case and without separators.
 fn plain(name: &str) -> String {
     name.chars()
@@ -49,10 +57,26 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
     plain(one) == plain(other)
 }
 
-/// Whether a name is among those that `row` lists in plain form.
+/// Whether a name is among those that `row` lists in plain form. A final `*` stands for any ending.
 pub(super) fn is_in(row: &str, name: &str) -> bool {
     let name = plain(name);
-    row.split(' ').any(|listed| listed == name)
+    row.split(' ')
+        .any(|listed| listed.strip_suffix('*').map_or(listed == name, |start| name.starts_with(start)))
+}
+
+/// Whether a name asks for a later delivery.
+pub(super) fn is_delay(name: &str) -> bool {
+    let name = plain(name);
+    let mut endings = DELIVERY_WORDS.split(' ').filter_map(|word| name.strip_prefix(word));
+    name.contains("delay")
+        || is_in("at eta notbefore countdown* defer* postpone* schedul* visib*", &name)
+        || endings.any(|ending| is_in(TIME_WORDS, ending))
+}
+
+/// The known name that means the same as `name` without its unit, such as `leaseSeconds` for `leaseMillis`.
+pub(super) fn in_other_unit<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
+    let name = plain(name);
+    equivalent(UNITS.split(' ').find_map(|unit| name.strip_suffix(unit))?, known)
 }
 
 /// Whether a name means something on some route or in another queue.

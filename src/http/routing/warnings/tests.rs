@@ -17,7 +17,10 @@ fn a_name_with_an_effect_elsewhere_is_recognized_and_a_foreign_one_is_not() {
         ("group", "use \"consumerGroup\""),
         ("MaxNumberOfMessages", "use \"batch\""),
         ("visibility_timeout", "use \"leaseSeconds\""),
-        ("partition", "use \"partitions\""),
+        ("partition", "/partition/NAME"),
+        ("start", "use \"subscriptionMode\" for all"),
+        ("since", "use \"subscriptionFrom\""),
+        ("leaseMillis", "use \"leaseSeconds\""),
         ("minLagSeconds", "the names that apply here are namespace, task, "),
     ] {
         assert!(warnings(pop, name).concat().contains(remedy), "{name}: {:?}", warnings(pop, name));
@@ -42,7 +45,8 @@ proptest! {
             3 => format!("{before}_{after}"),
             _ => name.to_ascii_uppercase(),
         };
-        prop_assume!(!route.parameters.contains(&typed.as_str()));
+        // On a pop, `partition` is a mistake of its own and no slip in `partitions`.
+        prop_assume!(!route.parameters.contains(&typed.as_str()) && typed != "partition");
         let (warning, remedy) = (warnings(route, &typed).concat(), format!("use \"{name}\""));
         prop_assert!(warning.ends_with(&remedy), "{}: {}", typed, warning);
         prop_assert!(warning.bytes().all(|byte| matches!(byte, b' '..=b'~')), "{}", warning);
