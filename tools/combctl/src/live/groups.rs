@@ -511,7 +511,8 @@ fn delete(
     let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
     let plan = Plan {
         action: format!(
-            "delete group {group:?} from {place}{}",
+            "delete group {group:?} from {place}{}. Warning: a worker of this group that is still running, or returns, \
+             handles all retained messages again, unless it is set to start at new messages",
             contracts::effect_of_deletion(&contracts, force)?
         ),
         details: preview(LIST, &groups, groups.len()),

@@ -117,8 +117,10 @@ fn plan(operation: &Value, named: &Named) -> Value {
         "fence": named.fence.or(operation["fence"].as_u64()),
         "resultId": named.result_id,
     });
-    if let Some(shard) = operation.get("shard") {
-        planned["shard"] = shard.clone();
+    for field in ["shard", "decidedBy", "failureStepAt"] {
+        if let Some(value) = operation.get(field) {
+            planned[field] = value.clone();
+        }
     }
     planned
 }
@@ -183,9 +185,10 @@ impl Selected {
         for result in &unknown {
             warn(&format!("operation {} is unknown or has expired", text(&result["id"])));
         }
+        let caution = step.caution(&planned, confirm);
         let plan = Plan {
             action: format!(
-                "{} {} as {by:?} and {}",
+                "{} {} as {by:?} and {}{caution}",
                 step.name,
                 count(planned.len() as u64, "operation"),
                 step.effect

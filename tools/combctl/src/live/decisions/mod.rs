@@ -14,7 +14,7 @@ use self::bulk::{Matching, Selected};
 use super::confirm::{Confirm, Plan};
 use super::input::{name, time};
 use super::operations::{Operator, describe, get, operation_id};
-use super::print::{self, plain, rows};
+use super::print::{self, count, plain, rows};
 use super::{Client, Route, Session};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -196,6 +196,37 @@ impl Step {
         fields.map(|(key, value)| (key.to_owned(), value)).collect::<Map<_, _>>().into()
     }
 
+    /// What to append to the action of a plan that reopens work which may have been cancelled; otherwise empty.
+    /// If the plan will not be shown, this prints the warning itself.
+    fn caution(&self, operations: &[Value], confirm: Confirm) -> String {
+        if self.name != "reopen" {
+            return String::new();
+        }
+        let causes =
+            [("decidedBy", "an operator terminated"), ("failureStepAt", "the failure step has run for")];
+        let mut found = Vec::new();
+        for (field, cause) in causes {
+            let affected = operations
+                .iter()
+                .filter(|it| it["state"] == "terminal_failure" && it[field].is_string())
+                .count();
+            if affected > 0 {
+                found.push(format!("{cause} {}", count(affected as u64, "operation")));
+            }
+        }
+        if found.is_empty() {
+            return String::new();
+        }
+        let warning = format!(
+            "{}. A replay or redelivery then runs or repeats the effect, even if the work was cancelled",
+            found.join(", and ")
+        );
+        if !confirm.previews() {
+            warn(&warning);
+        }
+        format!(". Warning: {warning}")
+    }
+
     /// Why an accepted step has left this operation undecided, if it has.
     fn contradiction(&self, operation: &Value) -> Option<&'static str> {
         (self.name == "reconcile" && operation["state"] == "effect_indeterminate").then_some(
@@ -234,8 +265,9 @@ impl Decision {
         let attempt = self.attempt.as_deref().or(operation["attempt"]["id"].as_str());
         let body = step.body(&by, [("attemptId", attempt.into()), ("fence", operation["fence"].clone())]);
         let needs_replay = step.name == "reopen" && !rows(&operation["deadLetters"]).is_empty();
+        let caution = step.caution(std::slice::from_ref(&operation), self.confirm);
         let plan = Plan {
-            action: format!("{} operation {id} as {by:?} and {}", step.name, step.effect),
+            action: format!("{} operation {id} as {by:?} and {}{caution}", step.name, step.effect),
             details: describe(&operation),
             affected: operation,
         };

@@ -59,6 +59,17 @@ fn every_name_addresses_its_own_queue_partition_and_group() {
 }
 
 #[test]
+fn deleting_a_group_warns_that_its_workers_start_again() {
+    let cli = Cli::of(&Lane::new("returning"));
+    cli.text("push Q 1 -p P");
+    cli.text("groups seek G -q Q -p P --to-start --create --yes");
+    let warning = "still running, or returns, handles all retained messages again";
+    cli.fails("groups delete G -q Q", 2, warning);
+    let preview = cli.text("groups delete G -q Q --dry-run");
+    assert!(preview.contains(warning), "{preview}");
+}
+
+#[test]
 fn tables_align_wide_characters() {
     let cli = Cli::of(&Lane::new("wide"));
     cli.text("push Q 1 -p 注文");

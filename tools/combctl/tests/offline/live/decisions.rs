@@ -118,6 +118,39 @@ async fn an_operator_lists_and_records_failure_steps() {
 }
 
 #[tokio::test]
+async fn reopening_cancelled_work_warns_of_its_effect() {
+    let desk = Desk::new("reopen-cancelled", json!({"failureStep": "required"})).await;
+    let cli = Cli::of(&desk.lane);
+    cli.feed("push Q -p P", "{}\n".repeat(2), 0);
+    let jobs = desk.reserve_all(2).await;
+    let decide = |step: &str, what: &str| format!("operations {step} {what} --by on-call --reason checked");
+    for (step, job) in [("terminate", &jobs[0]), ("terminate", &jobs[1]), ("conclude", &jobs[0])] {
+        let said = cli.feed(&format!("{} --yes", decide(step, job.id())), "", 0);
+        assert!(!said.error.contains("repeats the effect"), "{said:?}");
+    }
+    let single = cli.text(&format!("{} --dry-run", decide("reopen", jobs[1].id())));
+    assert!(single.contains("Warning: an operator terminated 1 operation. A replay"), "{single}");
+
+    let reopen = decide("reopen", "-q Q");
+    let warning = "an operator terminated 2 operations, and the failure step has run for 1 operation. \
+                   A replay or redelivery then runs or repeats the effect";
+    let preview = cli.text(&format!("{reopen} --dry-run"));
+    assert!(preview.contains(warning), "{preview}");
+    cli.fails(&reopen, 2, warning);
+    cli.fails(&format!("{reopen} --yes"), 0, warning);
+}
+
+#[tokio::test]
+async fn reopening_work_that_only_failed_gives_no_warning() {
+    let desk = Desk::new("reopen-failed", json!({})).await;
+    desk.push("order-1", json!({})).await;
+    let job = desk.reserve().await;
+    desk.ack(&job, "dlq").await;
+    let preview = Cli::of(&desk.lane).text("operations reopen -q Q --by on-call --reason fixed --dry-run");
+    assert!(preview.contains("reopen 1 operation") && !preview.contains("Warning"), "{preview}");
+}
+
+#[tokio::test]
 async fn an_operator_lists_and_records_local_commits() {
     let desk = Desk::new("local-commit", json!({"localCommit": "required"})).await;
     let cli = Cli::of(&desk.lane);
