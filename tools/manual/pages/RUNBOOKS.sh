@@ -26,6 +26,8 @@ block an-archive-object-is-lost 1
 replace 100-199 0-0
 block an-archive-object-is-lost 2
 holds orders-recovered "2 0"
+inline 'combctl --data /backup/comb-monday replay orders --partition eu --offsets 1-2 --into orders-recovered'
+holds orders-recovered "2 0 1"
 block an-archive-object-is-lost 3
 test ! -s skip.sh
 
@@ -44,7 +46,11 @@ inline 'combctl groups delete billing --queue orders'
 combctl contracts set orders payments requiredEffect=charged
 id="$(curl -fsS "$COMB_URL/api/v1/pop/queue/orders?consumerGroup=payments" | jq -r '.messages[0].operation.id')"
 combctl operations terminate "$id" --reason broken --yes
-inline 'combctl operations reopen --queue orders --reason TEXT'
+replace '--error TEXT' '--error broken'
+inline 'combctl operations reopen --queue orders --error TEXT --reason TEXT --dry-run'
+expect 'reopen 1 operation'
+replace 'reopen ID' "reopen $id"
+inline 'combctl operations reopen ID --reason TEXT'
 replace 'show ID' "show $id"
 inline 'combctl operations show ID'
 expect reopened
