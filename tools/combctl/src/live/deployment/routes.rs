@@ -92,7 +92,13 @@ pub(in crate::live) fn call(
         Plan::Each(shards) | Plan::Pages(shards, _) => client.among(shards),
         _ => client.clone(),
     };
-    let request = Request { client, ..request };
+    // For these routes, `queue` only selects the shards. A daemon would warn that it ignores the parameter.
+    let route = &if matches!(path[..], ["consumer-groups"] | ["consumer-groups", _]) {
+        route.without("queue")
+    } else {
+        route.clone()
+    };
+    let request = Request { client, route, ..request };
     let bodies = match &plan {
         Plan::Each(shards) => request.divided(&path, queue, shards)?,
         _ => BTreeMap::new(),

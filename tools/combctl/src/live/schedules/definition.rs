@@ -107,12 +107,20 @@ pub(in crate::live) fn request(definition: &Value) -> String {
 
 /// Has the daemon validate a request, and returns the schedule that it would store.
 pub(in crate::live) fn check(client: &Client, route: &Route, body: &str) -> Result<Value, Failure> {
-    let checked = match client.dry_run::<Record>(Method::PUT, route, body) {
+    match client.dry_run::<Record>(Method::PUT, route, body) {
         // The shard checks this last. Setting the schedule creates the spread queue.
         Err(Failure::Plain(text)) if text.contains("(queue_not_configured)") => {
-            serde_json::from_str(body).map_err(|_| Failure::Plain(text))
+            let mut schedule = serde_json::from_str::<Record>(body).map_err(|_| Failure::Plain(text))?.fields;
+            // These fields do not depend on the queue, so a dry run for another one gives them. That fails if the other
+            // queue is spread too, or if the token does not cover it.
+            let other = super::route("comb-schedule-check", "check");
+            if let Ok(described) = client.dry_run::<Record>(Method::PUT, &other, body) {
+                for key in ["description", "nextRuns", "warnings"] {
+                    schedule[key] = described.fields[key].clone();
+                }
+            }
+            Ok(schedule)
         }
-        checked => checked,
-    };
-    checked.map(|schedule| schedule.fields)
+        checked => checked.map(|schedule| schedule.fields),
+    }
 }

@@ -269,6 +269,10 @@ impl Set {
         warn_about(&checked);
         self.confirm.only_if(old.is_some() && !changes.is_empty()).run(session, plan, || {
             let set: Record = client.change_as(Method::PUT, &schedule.route(), body)?;
+            // The check cannot always get the warnings for a spread queue that does not exist yet.
+            if checked["warnings"].is_null() {
+                warn_about(&set.fields);
+            }
             let result = match (old, changes.is_empty()) {
                 (None, _) => format!("Created {schedule}."),
                 (_, true) => format!("The {schedule} is unchanged."),

@@ -295,6 +295,22 @@ fn relocate(shard: u8, found: Found, connection: &Connection) -> Result<Survey<'
     Ok(survey)
 }
 
+/// Rejects the wildcards of NATS, AMQP and MQTT, and the anchor of a regular expression. Other characters of patterns and
+/// lists also occur in real names, so they only cause a warning.
+fn check_notation(prefix: &str) -> Result<(), Failure> {
+    const REMEDY: &str = "give only the text that the names start with, and add one rule for each prefix";
+    if prefix.starts_with('^') || [".>", ".#", "/#", "/+"].iter().any(|end| prefix.ends_with(*end)) {
+        return Err(Failure::Plain(format!("{prefix:?} is a pattern, but a rule has a prefix; {REMEDY}")));
+    }
+    if let Some(character) = prefix.chars().find(|character| "|;%#>+?$[(\\".contains(*character)) {
+        warn(&format!(
+            "{character:?} is not a wildcard or a separator here, so the rule matches only names that contain it; if \
+             you did not mean that, {REMEDY}"
+        ));
+    }
+    Ok(())
+}
+
 impl NewRule {
     fn run(&self, survey: Survey<'_>, output: Output) -> Result<bool, Failure> {
         let prefix = self.prefix.strip_suffix('*').unwrap_or(&self.prefix).to_owned();
@@ -304,6 +320,7 @@ impl NewRule {
         let stored = survey.map.rules.iter().find(|rule| rule.prefix == prefix);
         if stored.is_none() {
             check_new_prefix(&prefix).map_err(Failure::Plain)?;
+            check_notation(&prefix)?;
         }
         let listed = match self.spread.as_deref().unwrap_or_default() {
             [] => Vec::new(),

@@ -174,6 +174,29 @@ async fn listings_and_controls_cover_all_shards_or_name_the_missing_one() {
 }
 
 #[tokio::test]
+async fn the_groups_of_a_queue_are_read_without_an_ignored_parameter() {
+    let (cli, _lanes) = deploy().await;
+    for queue in ["orders", "pinned"] {
+        cli.text(&format!("push {queue} 1 -p 0p"));
+        cli.text(&format!("groups seek g -q {queue} --to-start --create --yes"));
+        // Every command of these tests fails if the daemon warns of an ignored name.
+        assert_eq!(cli.rows(&format!("groups list -q {queue}")).len(), 1);
+        cli.text(&format!("groups show g -q {queue}"));
+    }
+}
+
+#[tokio::test]
+async fn the_first_schedule_of_a_spread_queue_gets_its_warnings() {
+    let (cli, _lanes) = deploy().await;
+    for option in ["--dry-run", "--yes"] {
+        assert!(cli.rows("queues list").is_empty());
+        let mut command = cli.command(&format!("schedules set orders n {option} --cron"));
+        let said = super::finish(command.arg("*/90 * * * *"), 0);
+        assert_eq!(said.error.matches("the step 90").count(), 1, "{said:?}");
+    }
+}
+
+#[tokio::test]
 async fn limits_are_divided_and_differences_are_reported_and_repaired() {
     let (cli, _lanes) = deploy().await;
     cli.text("queues configure orders maxBacklog.messages=101 maxBacklog.bytes=2MiB");

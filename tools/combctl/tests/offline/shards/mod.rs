@@ -230,8 +230,13 @@ async fn a_rule_takes_ordinary_lists_and_rejects_a_prefix_that_was_not_meant() {
         rule(&[&[prefix, "--spread"], list].concat(), 0);
     }
     assert!(rule(&["e", "--spread", "both"], 2).contains("use all, or numbers"));
-    for prefix in ["billing ", " billing", "mail,sms", "mail sms"] {
+    for prefix in
+        ["billing ", " billing", "mail,sms", "mail sms", "orders.>", "orders.#", "orders/#", "^orders"]
+    {
         assert!(rule(&[prefix, "--pin", "1"], 2).contains("one rule for each prefix"), "{prefix}");
+    }
+    for prefix in ["mail|sms", "mail;sms", "orders%", "tenant#"] {
+        assert!(rule(&[prefix, "--pin", "1", "--dry-run"], 0).contains("is not a wildcard"), "{prefix}");
     }
     let rules = map(&zero).await["rules"].take();
     let shards: Vec<_> =
