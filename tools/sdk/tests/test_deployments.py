@@ -56,6 +56,7 @@ async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, bef
     shop.worker(consume=True, group="audit", start="all")
     await until(lambda: len(shop.provider.calls) == 8)
     assert shop.log().count("is new in") == 1 and "will handle 2 message(s)" in shop.log()
+    assert "`combctl groups rename` before you deploy" in shop.log()
 
 
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
@@ -93,7 +94,7 @@ async def test_a_schedule_returns_after_its_queue_but_not_after_its_own_deletion
     await shop.client.request("DELETE", f"/api/v1/resources/queues/{quote(QUEUE, safe='')}")
     await shop.client.request("DELETE", "/api/v1/schedules/retired/retired")
     await until(lambda: "declared again" in shop.log() and "does not run until" in shop.log())
-    assert await queues() == [QUEUE]
+    assert await queues() == [QUEUE] and "An earlier pause or deletion no longer applies" in shop.log()
     await shop.client.request("POST", f"{SCHEDULES}/{quote(NAME)}/run")
     await until(lambda: shop.provider.calls == ["a"])
 

@@ -33,8 +33,9 @@ async def warn_of_history(session: Session, options: Options) -> None:
         lags = {row["name"]: row["totalLag"] for row in listed if row["queueName"] == queue and row["state"] != "Dead"}
         if lags and group not in lags and (repeats := depth["pending"] - min(lags.values())) > 0:
             log.warning(
-                "WARNING: %s is new in %r, and will handle %d message(s) that %s has already finished. If that is not "
-                "intended, stop the worker now and skip them with `combctl groups seek`. Pass start='new' to skip a "
-                "queue's existing messages, or start='all' to handle them without this warning",
+                "WARNING: %s is new in %r, and will handle %d message(s) that %s has already finished. This begins "
+                "at once; `combctl groups seek` can skip those that remain. To change a group without repeats, run "
+                "`combctl groups rename` before you deploy, or, for the default group, let it finish the queue and "
+                "pass start='new'. Pass start='all' to handle them without this warning",
                 *(_label(group), queue, repeats, _label(min(lags, key=lags.__getitem__))),
             )

@@ -100,7 +100,11 @@ class ScheduledConsumer(Consumer):
         except ConfigurationError as error:
             session.transport.warn_once(f"{error}; it was deleted with its queue, and the worker keeps trying")
         else:
-            log.warning("%s was deleted with its queue, and has been declared again", self._label)
+            log.warning(
+                "%s was deleted with its queue, and has been declared again. An earlier pause or deletion no longer "
+                "applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue",
+                self._label,
+            )
 
     async def _declare(self, session: Session) -> None:
         # A test only validates the schedule, so that its outcome does not depend on the time of day.

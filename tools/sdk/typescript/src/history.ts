@@ -28,9 +28,10 @@ export async function warnOfHistory(session: Session, queue: string, name = ""):
     if (!furthest || furthest.totalLag >= pending || groups.some((row) => row.name === group)) return;
     session.log.warn(
       `WARNING: ${label(group)} is new in ${show(queue)}, and will handle ${pending - furthest.totalLag} message(s) ` +
-        `that ${label(furthest.name)} has already finished. If that is not intended, stop the worker now and skip ` +
-        "them with `combctl groups seek`. Set start to 'new' to skip a queue's existing messages, or to 'all' to " +
-        "handle them without this warning",
+        `that ${label(furthest.name)} has already finished. This begins at once; ` +
+        "`combctl groups seek` can skip those that remain. To change a group without repeats, run " +
+        "`combctl groups rename` before you deploy, or, for the default group, let it finish the queue and set " +
+        "start to 'new'. Set start to 'all' to handle them without this warning",
     );
   } catch (error) {
     if (!(error instanceof CombError)) throw error;

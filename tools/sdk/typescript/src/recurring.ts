@@ -133,7 +133,10 @@ export class Recurring {
     }
     try {
       const declared = await this.declare(session);
-      session.log.warn(`${this.#label} was deleted with its queue, and has been declared again`);
+      session.log.warn(
+        `${this.#label} was deleted with its queue, and has been declared again. An earlier pause or deletion no ` +
+          "longer applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue",
+      );
       return declared;
     } catch (error) {
       if (!(error instanceof ConfigurationError)) throw error;
