@@ -9,6 +9,7 @@ use crate::destination::{Destination, Item, Status, Verdict};
 use crate::inside::Inside;
 use crate::live::{Client, fetch};
 use crate::output::warn;
+use crate::pending_timers::Met;
 
 /// Skipped messages that are named on standard error.
 const NAMED_MAX: usize = 20;
@@ -24,6 +25,8 @@ pub(crate) struct Conflicts {
     is_unreadable: bool,
     /// The duplicates whose message may be gone.
     unchecked: u64,
+    /// The timers that are not copied. They were named when they were found.
+    timers: u64,
 }
 
 struct Conflict {
@@ -82,6 +85,20 @@ impl Conflicts {
                  expired, they are not stored; to find out, repeat this with --to and a token that can read",
                 self.unchecked
             ));
+        }
+    }
+
+    /// Notes a timer whose key or transaction id the target already has.
+    pub(crate) fn note_timer(&mut self, item: &Item, met: Met) {
+        match met {
+            Met::Same => {}
+            Met::Unknown => self.unchecked += 1,
+            Met::Other(what) => {
+                if self.timers < NAMED_MAX as u64 {
+                    warn(&format!("the timer {} is not copied, because the target has {what}", item.place));
+                }
+                self.timers += 1;
+            }
         }
     }
 
@@ -189,6 +206,13 @@ impl Conflicts {
                  with another transactionId, or with \"repeatsId\":true"
             ));
         }
-        (count + gone) as u64
+        if self.timers > 0 {
+            warn(&format!(
+                "timers and delayed messages that are not copied: {}. If the target has a timer in their place, cancel it with \
+                 `combctl timers cancel` and repeat this; otherwise push them there with new transaction ids",
+                self.timers
+            ));
+        }
+        (count + gone) as u64 + self.timers
     }
 }

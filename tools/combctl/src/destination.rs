@@ -88,6 +88,12 @@ pub(crate) struct Verdict {
     /// Reported only under a contract.
     #[serde(default)]
     pub(crate) payload_differs: bool,
+    /// Of a timer: the id of its message, or of the stored message that it repeats.
+    pub(crate) message_id: Option<String>,
+    /// Of a timer that is pending.
+    pub(crate) deliver_at: Option<String>,
+    /// Of a new timer: why it may store nothing when it fires.
+    pub(crate) warning: Option<String>,
 }
 
 /// Why a request failed.
@@ -261,6 +267,9 @@ fn write(inside: &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
         status: if pushed.duplicate { Status::Duplicate } else { Status::Queued },
         offset: Some(pushed.offset),
         payload_differs: pushed.payload_differs,
+        message_id: None,
+        deliver_at: None,
+        warning: None,
     });
     Ok(verdicts.collect())
 }

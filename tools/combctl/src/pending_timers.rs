@@ -10,14 +10,28 @@ use comb::http::wire_time;
 use comb::types::{Offset, WallTime};
 use serde_json::{Value, json};
 
-use crate::destination::Item;
-use crate::export::{Message, Selection, with_raw};
+use crate::conflicts::is_same_json;
+use crate::destination::{Item, Status, Verdict};
+use crate::export::{Message, Selection, parse_time, with_raw};
 use crate::failure::Failure;
 use crate::headers;
-use crate::live::{Client, Route};
+use crate::live::{Client, Route, fetch};
 
 /// The start of the key of a delayed push.
 const PUSH_PREFIX: &str = "push:";
+
+/// A timer is sent as a delay, so its time in the target also depends on the request's latency and on two clocks.
+const SAME_TIME_US: u64 = 60_000_000;
+
+/// What the target already has under a timer's key or transaction id.
+#[derive(Clone, Copy)]
+pub(crate) enum Met {
+    Same,
+    /// Describes what it has instead.
+    Other(&'static str),
+    /// It cannot be compared.
+    Unknown,
+}
 
 /// What makes an item a timer.
 pub(crate) struct Delay {
@@ -27,14 +41,65 @@ pub(crate) struct Delay {
 }
 
 impl Delay {
-    /// The transaction id of the target's timer that `operation` would replace. A delayed push replaces none.
-    pub(crate) fn replaced(&self, target: &Client, queue: &str) -> Result<Option<String>, Failure> {
-        if self.key.starts_with(PUSH_PREFIX) {
-            return Ok(None);
-        }
-        let timer: Value = target.get(&Route::api(&["timers", queue, &self.key]))?;
-        let is_found = timer.get("found").is_some_and(|found| found == true);
-        Ok(is_found.then(|| timer.get("txn").and_then(Value::as_str).unwrap_or_default().to_owned()))
+    /// Compares the item with the target's timer that `operation` would replace. A delayed push replaces none.
+    pub(crate) fn compare_replaced(&self, target: &Client, item: &Item) -> Result<Option<Met>, Failure> {
+        if self.key.starts_with(PUSH_PREFIX) { Ok(None) } else { self.compare_pending(target, item) }
+    }
+
+    /// Compares the item with what the target has under its id, if the verdict says that there is something.
+    pub(crate) fn compare_duplicate(&self, target: &Client, item: &Item, verdict: &Verdict) -> Option<Met> {
+        let met = match (verdict.status, &verdict.deliver_at, &verdict.warning) {
+            (Status::Queued, _, None) => return None,
+            (Status::Duplicate, Some(_), _) => match self.compare_pending(target, item) {
+                // It has fired since.
+                Ok(None) => self.compare_stored(target, item, verdict),
+                met => met,
+            },
+            _ => self.compare_stored(target, item, verdict),
+        };
+        Some(met.map_or(Met::Unknown, |met| met.unwrap_or(Met::Other("only its id, or another timer"))))
+    }
+
+    fn compare_pending(&self, target: &Client, item: &Item) -> Result<Option<Met>, Failure> {
+        let timer: Value = target.get(&Route::api(&["timers", &item.queue, &self.key]))?;
+        let text = |name| timer.get(name).and_then(Value::as_str).unwrap_or_default();
+        let Some(due) = parse_time(text("deliverAt")) else { return Ok(None) };
+        // An overdue timer is copied as one that is due now.
+        let now = now();
+        let payload = STANDARD.decode(text("payload")).unwrap_or_default();
+        let is_ciphertext = timer.get("encrypted").is_some_and(|it| it == true) && !self.is_client_encrypted;
+        Ok(Some(if text("txn") != item.transaction_id || text("partition") != item.partition {
+            Met::Other("a timer with its key and another id or partition")
+        } else if due.max(now).0.abs_diff(self.at.max(now).0) > SAME_TIME_US {
+            Met::Other("a timer with its id and another time")
+        } else if is_ciphertext {
+            Met::Unknown
+        } else if is_same_json(&String::from_utf8_lossy(&payload), &item.payload) {
+            Met::Same
+        } else {
+            Met::Other("a timer with its id and another payload")
+        }))
+    }
+
+    /// Compares the item with the target's messages that have its transaction id. `None` if there is no such message.
+    fn compare_stored(
+        &self,
+        target: &Client,
+        item: &Item,
+        verdict: &Verdict,
+    ) -> Result<Option<Met>, Failure> {
+        let mut stored = fetch::with_id(target, &item.queue, &item.transaction_id)?;
+        stored
+            .retain(|it| it.partition == item.partition || (it.id.is_some() && it.id == verdict.message_id));
+        let met = if !stored.iter().any(|it| is_same_json(it.payload.get(), &item.payload)) {
+            Met::Other("a message with its id and another payload")
+        } else if self.at.0 > now().0 + SAME_TIME_US {
+            // A timer that is not due cannot have stored it.
+            Met::Other("an earlier message with its id")
+        } else {
+            Met::Same
+        };
+        Ok((!stored.is_empty()).then_some(met))
     }
 
     /// The operation that creates the timer.
@@ -62,6 +127,10 @@ impl Delay {
         set("encrypted", self.is_client_encrypted.into());
         operation.to_string()
     }
+}
+
+fn now() -> WallTime {
+    WallTime(jiff::Timestamp::now().as_microsecond().unsigned_abs())
 }
 
 /// The selected timers, each with the line of its message. They have no offset or seq, so a selection by these has none.

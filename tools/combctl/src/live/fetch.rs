@@ -84,6 +84,25 @@ pub(crate) fn read<'a>(
     Ok(entries)
 }
 
+/// A message that was found by its transaction id.
+#[derive(Deserialize)]
+pub(crate) struct Message {
+    pub(crate) id: Option<String>,
+    pub(crate) partition: String,
+    offset: u64,
+    pub(crate) payload: Box<RawValue>,
+}
+
+/// The messages of a queue that have this transaction id.
+pub(crate) fn with_id(client: &Client, queue: &str, transaction_id: &str) -> Result<Vec<Message>, Failure> {
+    #[derive(Deserialize)]
+    struct Found {
+        messages: Vec<Message>,
+    }
+    let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
+    Ok(client.get::<Found>(&route)?.messages)
+}
+
 /// The payload of the message with this transaction id and offset, if it is in an automatic partition.
 pub(crate) fn routed_payload(
     client: &Client,
@@ -91,19 +110,8 @@ pub(crate) fn routed_payload(
     transaction_id: &str,
     offset: u64,
 ) -> Result<Option<Box<RawValue>>, Failure> {
-    #[derive(Deserialize)]
-    struct Found {
-        messages: Vec<Message>,
-    }
-    #[derive(Deserialize)]
-    struct Message {
-        partition: String,
-        offset: u64,
-        payload: Box<RawValue>,
-    }
-    let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
-    let mut messages = client.get::<Found>(&route)?.messages.into_iter();
-    Ok(messages
+    Ok(with_id(client, queue, transaction_id)?
+        .into_iter()
         .find(|it| it.offset == offset && it.partition.starts_with(DEFAULT_PARTITION))
         .map(|it| it.payload))
 }
