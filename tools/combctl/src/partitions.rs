@@ -168,6 +168,11 @@ impl PartitionWalk {
         PartitionWalk { queue, previous: PartitionId(first.0.saturating_sub(1)), last }
     }
 
+    /// A walk over other partitions of the same queue.
+    pub(crate) fn with_range(&self, first: PartitionId, last: PartitionId) -> PartitionWalk {
+        PartitionWalk::between(self.queue, first, last)
+    }
+
     pub(crate) fn remaining(&self, state: &State) -> impl Iterator<Item = PartitionId> {
         let queue = state.queues.get(&self.queue).into_iter();
         queue.flat_map(|queue| queue.partitions.behind(self.previous)).take_while(|id| *id <= self.last)

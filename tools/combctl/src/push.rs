@@ -269,6 +269,7 @@ impl<'a> Pusher<'a> {
             self.bytes -= bytes;
             if let Some(file) = &mut self.progress_file {
                 file.stored = self.ahead.clone();
+                file.messages = file.messages.map(|messages| messages + count as u64);
                 file.save(self.stored_place.clone())?;
             }
             if let Some(rate) = self.target.rate {
@@ -295,7 +296,7 @@ impl<'a> Pusher<'a> {
             }
             return Ok(count == 0);
         }
-        let (mut batch, mut bytes, mut shard, mut is_whole) = (Vec::new(), 0, 0, true);
+        let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         for timer in timers {
             let (line, delay) = timer?;
             let line = Line::parse(&line)?;
@@ -303,17 +304,10 @@ impl<'a> Pusher<'a> {
             let mut item = Item { delay: Some(delay), repeat_id: None, ..item };
             let owner = self.destination.route(&mut item);
             if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())
-                && let Some(other) = delay.replaced(&client.shard(owner), &item.queue)?
+                && let Some(met) = delay.compare_replaced(&client.shard(owner), &item)?
             {
-                if other == item.transaction_id {
-                    (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
-                } else {
-                    warn(&format!(
-                        "the timer {} is not copied, because the target's timer {other:?} has its key",
-                        item.place
-                    ));
-                    is_whole = false;
-                }
+                (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+                self.conflicts.note_timer(&item, met);
                 continue;
             }
             if owner != shard
@@ -326,7 +320,7 @@ impl<'a> Pusher<'a> {
             bytes += item.bytes();
             batch.push(item);
         }
-        self.send_timers(shard, &batch).map(|()| is_whole)
+        self.send_timers(shard, &batch).map(|()| true)
     }
 
     fn send_timers(&mut self, shard: u8, timers: &[Item]) -> Result<(), Failure> {
@@ -341,8 +335,15 @@ impl<'a> Pusher<'a> {
             ))
         })?;
         self.stored += timers.len() as u64;
-        self.duplicates +=
-            verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
+        let client = self.destination.client().map(|client| client.shard(shard));
+        for (item, verdict) in timers.iter().zip(&verdicts) {
+            if let Some((client, delay)) = client.as_ref().zip(item.delay.as_ref())
+                && let Some(met) = delay.compare_duplicate(client, item, verdict)
+            {
+                self.duplicates += 1;
+                self.conflicts.note_timer(item, met);
+            }
+        }
         Ok(())
     }
 

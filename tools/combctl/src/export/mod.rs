@@ -57,6 +57,9 @@ pub(crate) struct Selection {
     /// Resume after this message, in partition and offset order. Use the value that an interrupted command prints.
     #[arg(long, value_name = "PARTITION:OFFSET")]
     pub(crate) after: Option<After>,
+    /// How many messages earlier runs have copied, if a file records that.
+    #[arg(skip)]
+    pub(crate) copied: Option<u64>,
 }
 
 impl Selection {
@@ -118,6 +121,18 @@ impl After {
 }
 
 impl Selection {
+    /// Names and returns the number of selected messages before the resume position that no earlier run has copied.
+    pub(crate) fn report_passed(&self, preceding: u64) -> u64 {
+        let missing = self.copied.map_or(0, |copied| preceding.saturating_sub(copied));
+        if missing > 0 {
+            crate::output::warn(&format!(
+                "messages before the resume position that no run has copied: at least {missing}. They were unreadable or not \
+                 selected, or were added to finished partitions; to get them, start again with a new --output or --progress-file"
+            ));
+        }
+        missing
+    }
+
     /// Warns if `--after` was typed without the time that identifies its partition.
     pub(crate) fn warn_if_unchecked(&self) {
         if let Some(After { partition, seen: None, .. }) = &self.after {

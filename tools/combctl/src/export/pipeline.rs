@@ -37,8 +37,8 @@ pub(crate) struct Exported<'a> {
     pub(crate) line: &'a str,
 }
 
-/// Hands out the selected messages. With `keys` they are decrypted. Returns how many are corrupt; each of those is
-/// named on standard error.
+/// Hands out the selected messages. With `keys` they are decrypted. Returns how many are corrupt or were passed
+/// over by a resumed run; those are named on standard error.
 ///
 /// # Errors
 /// There is no such queue or partition, a file is unavailable, or `each` fails. All earlier messages were handed out.
@@ -55,6 +55,8 @@ pub(crate) fn each_message(
     let mut messages = directory.messages();
     messages.set_open_max(open_max);
     let stretches = Stretches::new(directory, selection)?;
+    let preceding = selection.copied.map(|_| stretches.preceding(&mut messages, &mut directory.state));
+    let passed = selection.report_passed(preceding.transpose()?.unwrap_or(0));
     let pieces: &mut dyn Pieces = match order {
         Order::Log => &mut LogOrder::new(stretches, &mut messages, &mut directory.state)?,
         Order::Partition => {
@@ -95,7 +97,7 @@ pub(crate) fn each_message(
                 let _ = jobs.send(job);
             }
             let Some((results, _)) = in_flight.pop_front() else {
-                return has_more.map(|_| losses.count + unindexed.count);
+                return has_more.map(|_| losses.count + unindexed.count + passed);
             };
             for (stretch, offset, outcome) in
                 results.recv().map_err(|_| Failure::Plain("a reader thread failed".into()))?

@@ -1,7 +1,9 @@
 //! Where an interrupted export or replay continues.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -60,6 +62,9 @@ impl OutputFile {
             // A line has whole milliseconds.
             let seen = Some(WallTime(super::parse_time(&created_at).ok_or_else(foreign)?.0 + 999));
             selection.after = Some(After { partition, offset: Offset(offset), seen });
+            let unordered =
+                || rejected("is not in partition order, so it cannot be resumed; name another file");
+            selection.copied = Some(count_lines(&file, end)?.ok_or_else(unordered)?);
         } else if !br#"{"createdAt":"#.starts_with(&read(&file, 0, bytes.min(13))?) {
             return Err(foreign());
         }
@@ -73,6 +78,25 @@ impl OutputFile {
 fn read(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; (end - start) as usize];
     file.read_exact_at(&mut bytes, start).map(|()| bytes)
+}
+
+/// Counts the lines before `end`. `None` if the lines of a partition are not consecutive.
+fn count_lines(file: &File, end: u64) -> io::Result<Option<u64>> {
+    #[derive(Deserialize)]
+    struct Line {
+        partition: String,
+    }
+    let (hasher, mut seen) = (RandomState::new(), HashSet::new());
+    let (mut count, mut current) = (0, None);
+    for line in BufReader::with_capacity(1 << 20, file.take(end)).split(b'\n') {
+        let Ok(Line { partition }) = serde_json::from_slice(&line?) else { continue };
+        let name = hasher.hash_one(partition);
+        if current.replace(name) != Some(name) && !seen.insert(name) {
+            return Ok(None);
+        }
+        count += 1;
+    }
+    Ok(Some(count))
 }
 
 /// The position after the last line break before `end`, or 0.
@@ -97,6 +121,8 @@ pub(crate) struct ProgressFile {
     /// The log id of an offline target.
     target_log: Option<String>,
     after: Option<String>,
+    /// How many messages are stored. Files of version 0.4.0 and earlier lack it.
+    pub(crate) messages: Option<u64>,
     /// What the shards of a deployment have stored beyond that.
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub(crate) stored: Counts,
@@ -118,6 +144,7 @@ impl ProgressFile {
             replay,
             target_log,
             after: None,
+            messages: Some(0),
             stored: Counts::default(),
         };
         let bytes = match fs::read(path) {
@@ -133,12 +160,14 @@ impl ProgressFile {
             if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
                 return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
             }
-            (file.after, file.stored) = (saved.after, saved.stored);
+            (file.after, file.messages, file.stored) = (saved.after, saved.messages, saved.stored);
         }
         if let Some(after) = &file.after {
             selection.after = Some(after.parse().map_err(Failure::Plain)?);
+            selection.copied = file.messages;
             crate::output::warn(&format!(
-                "resuming after {after:?}; if the target has lost the earlier messages, delete {} and repeat",
+                "resuming after {after:?}; a request that was interrupted is sent again, which stores it twice unless the \
+                 target's dedupWindowSeconds covers the pause. If the target has lost the earlier messages, delete {} and repeat",
                 path.display()
             ));
         }

@@ -9,8 +9,8 @@ use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::format::run::{RunForm, Runs};
 use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
-use comb::unstable::span_bytes;
 use comb::unstable::tables::load_named;
+use comb::unstable::{QueuePart, span_bytes};
 
 use super::Selection;
 use crate::directory::Directory;
@@ -58,8 +58,15 @@ impl<'a> Stretches<'a> {
         let committed = selection.seq.map(|seqs| committed(directory, seqs)).transpose()?.map(Rc::new);
         let state = &mut directory.state;
         let queue = state.queue_named(&selection.queue).map(|queue| queue.id);
-        let queue =
-            queue.ok_or_else(|| Failure::Plain(format!("there is no queue {:?}", selection.queue)))?;
+        let queue = queue.ok_or_else(|| {
+            let timers = match QueuePart::Timers.count(state, &selection.queue) {
+                Some(count @ 1..) => {
+                    format!(", only timers and delayed messages for it ({count}), which `replay` copies")
+                }
+                _ => String::new(),
+            };
+            Failure::Plain(format!("there is no queue {:?}{timers}", selection.queue))
+        })?;
         let mut named = |name: &str| {
             let known = load_named(state, &selection.queue, name)?;
             known.ok_or_else(|| Failure::Plain(format!("the queue has no partition {name:?}")))
@@ -77,6 +84,22 @@ impl<'a> Stretches<'a> {
         let walk = PartitionWalk::between(queue, first, only.unwrap_or(PartitionId(u64::MAX)));
         let total = walk.remaining(state).count() as u64;
         Ok(Stretches { selection, committed, after, walk, progress: (0, total) })
+    }
+
+    /// Counts the selected messages up to the resume position, without reading them.
+    pub(super) fn preceding(&self, messages: &mut Messages, state: &mut State) -> Result<u64, Failure> {
+        let Some((last, offset)) = self.after else { return Ok(0) };
+        // The selection of one partition passes over no other.
+        let first = if self.selection.partition.is_some() { last } else { PartitionId(0) };
+        let mut earlier = Stretches { after: None, walk: self.walk.with_range(first, last), ..self.clone() };
+        let mut count = 0;
+        while let Some(parts) = earlier.next(messages, state)? {
+            for Part { stretch, offsets, .. } in parts {
+                let limit = if stretch.partition == last { offset.0.saturating_add(1) } else { u64::MAX };
+                count += offsets.end.0.min(limit).saturating_sub(offsets.start.0);
+            }
+        }
+        Ok(count)
     }
 
     /// The parts of the next partition in offset order. There may be none.

@@ -58,6 +58,7 @@ pub(crate) fn export(
         }
     }
     let mut exporter = Exporter { client, selection, printer, has_skipped: false };
+    let mut preceding = 0;
     // Partitions are listed in the order of their creation, to which `--after` refers.
     Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
         let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();
@@ -67,17 +68,21 @@ pub(crate) fn export(
         let mut selected = VecDeque::new();
         for (partition, start) in page.into_iter().zip(starts) {
             let resumed = after.take_if(|after| after.partition == partition.name);
-            if after.is_none() && only.is_none_or(|name| name == partition.name) {
-                let first = partition.next.max(resumed.map_or(0, |after| after.offset.0.saturating_add(1)));
-                let first = first.max(selection.offsets.first);
-                let end = partition.end.min(selection.offsets.last.saturating_add(1));
-                selected
-                    .extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
+            if only.is_some_and(|name| name != partition.name) {
+                continue;
             }
+            let lowest = partition.next.max(selection.offsets.first);
+            let end = partition.end.min(selection.offsets.last.saturating_add(1));
+            let first = resumed.map_or(0, |after| after.offset.0.saturating_add(1));
+            let first = if after.is_some() { end } else { first.max(lowest) };
+            preceding += first.min(end).saturating_sub(lowest);
+            selected.extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
         }
         exporter.page(selected).map(|()| true)
     })?;
     exporter.printer.end()?;
+    // This count ignores --before, so it would be too high.
+    exporter.has_skipped |= selection.before.is_none() && selection.report_passed(preceding) > 0;
     match inventory::left_behind(client, &selection.queue) {
         Ok(left) => left.report(&selection.queue),
         Err(failure) => {
