@@ -12,7 +12,7 @@ use crate::format::attribute::policy::{Audience, QueuePolicy};
 use crate::format::attribute::team::{AllOptions, FIELDS, TeamPolicy};
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
-use crate::format::timer::{row_key, schedule_key};
+use crate::format::timer::{Timer, row_key, schedule_key};
 use crate::types::{PartitionId, QueueOptions, enum_table};
 
 enum_table! {
@@ -31,7 +31,7 @@ enum_table! {
         Policies => "team policy",
         /// The groups that read it or have subscribed to it, with their cursors, leases and retries.
         Groups => "consumer group",
-        /// The groups that are paused.
+        /// The groups and schedules that are paused.
         Pauses => "pause",
         /// The groups that have a rate or concurrency limit.
         Limits => "group limit",
@@ -90,7 +90,13 @@ impl QueuePart {
                 policies.filter(|(_, it)| it.patterns.iter().any(|it| is_matched(&[it], name))).count()
             }
             QueuePart::Groups => queue.map_or(0, |queue| state.consumers(queue).count()),
-            QueuePart::Pauses => controls().filter(|it| it.pause.is_some()).count(),
+            QueuePart::Pauses => {
+                let prefix = schedule_key(name, "");
+                let schedules = state.rows(Space::Timers).scan(&prefix, None);
+                let rules =
+                    schedules.filter_map(|row| Timer::decode(row.key(), row.value()).ok()?.recurrence);
+                controls().filter(|it| it.pause.is_some()).count() + rules.filter(|it| it.is_paused).count()
+            }
             QueuePart::Limits => {
                 controls().filter(|it| it.limits.millirate.or(it.limits.concurrency).is_some()).count()
             }

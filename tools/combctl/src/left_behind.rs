@@ -18,8 +18,11 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::Schedules => ("schedules", ""),
         QueuePart::Options => ("queue options", ""),
         QueuePart::Policies => ("team policies", ""),
-        QueuePart::Groups => ("consumer groups", " (so consumed messages are delivered again)"),
-        QueuePart::Pauses => ("pauses", " (so the group runs)"),
+        QueuePart::Groups => (
+            "consumer groups",
+            " (so consumed messages are delivered again, and a group skips all copies unless its first pop has subscriptionMode=all)",
+        ),
+        QueuePart::Pauses => ("pauses", " (so the group or schedule runs)"),
         QueuePart::Limits => ("group limits", ""),
         QueuePart::FormerNames => ("former group names", ""),
         QueuePart::DeadLetters => ("dead letters", ""),

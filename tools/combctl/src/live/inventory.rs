@@ -20,6 +20,20 @@ pub(super) fn left_behind(client: &Client, queue: &str) -> Result<LeftBehind, Fa
     Ok(LeftBehind(QueuePart::ALL.map(count).into()))
 }
 
+pub(super) fn is_paused(row: &Value) -> bool {
+    row["paused"] == true
+}
+
+pub(super) fn count_schedules(
+    client: &Client,
+    queue: Option<&str>,
+    is_counted: fn(&Value) -> bool,
+) -> Result<usize, Failure> {
+    let (session, mut found) = (Session { client: client.clone(), output: Output { is_json: true } }, 0);
+    schedules::each(&session, queue, |row| found += usize::from(is_counted(&row)))?;
+    Ok(found)
+}
+
 fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Result<Option<u64>, Failure> {
     let get = |route: Route| client.get::<Value>(&route);
     let matching = |route, list: &str, is_counted: &dyn Fn(&Value) -> bool| {
@@ -37,12 +51,7 @@ fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Res
             let listing = get(Route::api(&["dlq"]).with("queue", queue).with("limit", 1))?;
             return Ok(Some(number(&listing["total"])));
         }
-        QueuePart::Schedules => {
-            let (session, mut found) =
-                (Session { client: client.clone(), output: Output { is_json: true } }, 0);
-            schedules::each(&session, Some(queue), |_| found += 1)?;
-            found
-        }
+        QueuePart::Schedules => count_schedules(client, Some(queue), |_| true)?,
         QueuePart::Options => {
             let shown: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
             let is_changed = |(key, value): &(&String, &Value)| {
@@ -57,7 +66,9 @@ fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Res
             policies::all(client)?.iter().filter(applies).count()
         }
         QueuePart::Groups => groups.len(),
-        QueuePart::Pauses => matching(controls(), "groups", &|row| row["paused"] == true)?,
+        QueuePart::Pauses => {
+            matching(controls(), "groups", &is_paused)? + count_schedules(client, Some(queue), is_paused)?
+        }
         QueuePart::Limits => matching(controls(), "groups", &|row| {
             row["limits"].as_object().is_some_and(|limits| limits.values().any(|limit| !limit.is_null()))
         })?,

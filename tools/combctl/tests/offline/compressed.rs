@@ -142,6 +142,47 @@ async fn a_selection_finds_a_repeated_id_without_reading_earlier_segments() {
 }
 
 #[tokio::test]
+async fn a_resumed_copy_counts_the_messages_that_it_passes_over() {
+    let ((daemon, lane), (new, _), (home, _)) = (small("grown"), small("target"), target());
+    for partition in ["a", "b"] {
+        lane.partition(partition).push(&["1"]).await;
+    }
+    let (data, file) =
+        (daemon.data().display().to_string(), |name| home.path().join(name).display().to_string());
+    let lines = [
+        format!("--data {data} export Q --resume -o {}", file("offline")),
+        format!("--url {} export Q --resume -o {}", daemon.url(), file("live")),
+        format!("--data {data} replay Q --to {} --progress-file {}", new.url(), file("progress")),
+    ];
+    let cli = crate::live::Cli::of(&lane);
+    for line in lines.iter().chain(&lines) {
+        cli.feed(line, "", 0);
+    }
+    for partition in ["a", "b", "c"] {
+        lane.partition(partition).push(&["2"]).await;
+    }
+    for line in lines.iter().chain(&lines) {
+        cli.fails(line, 1, "no run has copied: at least 1.");
+    }
+    fs::write(file("log"), cli.text(&format!("--data {data} export Q --order log"))).unwrap();
+    cli.fails(&format!("--data {data} export Q --resume -o {}", file("log")), 2, "not in partition order");
+}
+
+#[tokio::test]
+async fn a_copy_names_a_paused_schedule() {
+    let (daemon, lane) = small("paused");
+    lane.push(&["1"]).await;
+    let cli = crate::live::Cli::of(&lane);
+    cli.text("schedules set Q nightly --cron @daily");
+    cli.text("schedules pause Q nightly");
+    assert!(cli.feed("config export", "", 0).error.contains("schedules are paused (1)"));
+    for source in [format!("--url {}", daemon.url()), format!("--data {}", daemon.data().display())] {
+        let said = cli.feed(&format!("{source} export Q"), "", 0);
+        assert!(said.error.contains("1 pause"), "{said:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_interrupted_export_or_replay_resumes() {
     let (daemon, lane, exported) = written("resumed").await;
     let (data, (home, path)) = (daemon.data(), target());

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::failure::Failure;
 use crate::live::edits::UniqueKeys;
+use crate::live::inventory::{count_schedules, is_paused};
 use crate::live::print::{flatten, rows, text};
 use crate::live::schedules::definition::{self, PAYLOAD_JSON};
 use crate::live::{Route, Session, contracts, input, policies, queues, schedules};
@@ -184,9 +185,15 @@ impl Config {
     pub(super) fn export(session: &Session) -> Result<Config, Failure> {
         let mut config = Config::outline(session)?;
         let controls: Value = session.client.get(&Route::api(&["group-controls"]))?;
-        if let paused @ 1.. = rows(&controls["groups"]).iter().filter(|row| row["paused"] == true).count() {
+        if let paused @ 1.. = rows(&controls["groups"]).iter().filter(|row| is_paused(row)).count() {
             warn(&format!(
                 "the file does not record that groups are paused ({paused}); see `combctl groups list`"
+            ));
+        }
+        if let paused @ 1.. = count_schedules(&session.client, None, is_paused)? {
+            warn(&format!(
+                "the file does not record that schedules are paused ({paused}), so they run where it creates them; see \
+                 `combctl schedules list`"
             ));
         }
         for (queue, options) in &mut config.queues {
