@@ -42,6 +42,7 @@ mod left_behind;
 mod listing;
 mod live;
 mod losses;
+mod lost_timers;
 mod lost_work;
 mod manual;
 mod member;
@@ -346,8 +347,8 @@ Examples:
     /// has `"repeatsId":true`, except with `--order log`; finding these takes 10 to 40 bytes of memory per message.
     /// With `--url` it is no snapshot, and the daemon decrypts. It stops with status 2 at a message that it cannot
     /// decrypt. In partition order, offloaded messages are first copied to TMPDIR. Resume with the same selection,
-    /// and with times instead of ages; that omits later messages of finished partitions, and fails if the last
-    /// partition was removed. Standard error names the queue's other state, which is not copied.
+    /// and with times instead of ages; that omits later messages of finished partitions, with status 1, and fails if
+    /// the last partition was removed. Standard error names the queue's other state, which is not copied.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
 With --url also: 3 not found, 4 access denied, 5 daemon unavailable.

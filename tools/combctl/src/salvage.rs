@@ -20,6 +20,7 @@ use comb::format::entry::Entry;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind, frame_bytes};
 use comb::format::ledger::LedgerDelta;
+use comb::format::record::Record;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, lock_holder};
@@ -36,6 +37,7 @@ use crate::export::Message;
 use crate::failure::Failure;
 use crate::keys::KeySource;
 use crate::losses;
+use crate::lost_timers::LostTimers;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member::{self, Until};
 use crate::mend::{Mended, mend};
@@ -70,7 +72,12 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     };
     name_newest(&layout, &mut block);
     let (mended, known) = mend(&layout, &block)?;
-    let mut found = match newest(&layout, &block, &known)?.map(|data| member::extend(data, Until::End)) {
+    let data = newest(&layout, &block, &known)?;
+    let raft_problem = data.as_ref().ok().and_then(|data| match member::tail(data) {
+        Ok(tail) => tail?.problem,
+        Err(error) => Some(error.to_string()),
+    });
+    let mut found = match data.map(|data| member::extend(data, Until::End)) {
         Ok(Ok(directory)) => Ok(directory),
         Ok(Err(error)) => {
             warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
@@ -128,6 +135,10 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
     if restored.as_ref().is_some_and(|it| it.raft_commits > 0 && it.last_seq >= rest.reached) {
         // The Raft log has replaced the corrupt commits.
         rest.lost.truncate(lost_in_copy);
+    }
+    if let Some(problem) = raft_problem {
+        rest.lacks_raft_commits = true;
+        rest.lose(&path.join("raft"), 0, 0, &format!("{problem}; compare the other members"));
     }
     rest.why = why;
     if rest.contracted.messages > 0 {
@@ -305,6 +316,13 @@ struct Rest<'a> {
     contracted_queues: HashSet<QueueId>,
     groups: HashMap<GroupId, QueueId>,
     in_doubt: LostWork,
+    timers: LostTimers,
+    /// The Raft log is incomplete, so confirmed commits may be missing.
+    lacks_raft_commits: bool,
+    /// How many of the saved messages are replays of dead letters.
+    replays: u64,
+    /// How many queues and partitions were deleted after the restored state.
+    deletions: u64,
     queues: HashMap<QueueId, String>,
     partitions: HashMap<PartitionId, (QueueId, String)>,
     /// The last group that is there or that something vouches for: what those behind the restored moment acknowledged and set is
@@ -336,6 +354,10 @@ impl<'a> Rest<'a> {
             contracted_queues: HashSet::new(),
             groups: HashMap::new(),
             in_doubt: LostWork::default(),
+            timers: LostTimers::default(),
+            lacks_raft_commits: false,
+            replays: 0,
+            deletions: 0,
             queues,
             partitions,
             reached: block.clean_seq.max(block.checkpoint),
@@ -388,7 +410,7 @@ impl<'a> Rest<'a> {
             table.each_record(|record| {
                 // The restored state has most names, and all of them together need not fit in memory.
                 let is_known = |id| restored.is_some_and(|directory| is_on_disk(&directory.state, id));
-                if let comb::format::record::Record::Delta(delta) = record
+                if let Record::Delta(delta) = record
                     && !matches!(delta, Delta::Partition(def) if is_known(def.partition))
                 {
                     self.learn(delta);
@@ -426,8 +448,19 @@ impl<'a> Rest<'a> {
                 if found.header.kind == FrameKind::Commit
                     && let Ok((reference, deltas)) = read_body(&found.body)
                 {
-                    deltas.map_while(Result::ok).for_each(|delta| self.learn(&delta));
                     let seq = found.header.seq;
+                    for record in deltas.records().map_while(Result::ok) {
+                        match record {
+                            Record::Delta(Delta::QueueDeleted(_) | Delta::PartitionDeleted(_))
+                                if seq > last =>
+                            {
+                                self.deletions += 1;
+                            }
+                            Record::Delta(delta) => self.learn(&delta),
+                            _ if seq > last => self.timers.note(seq, &record, restored.map(|it| &it.state)),
+                            _ => {}
+                        }
+                    }
                     if let Some(at) = reference.filter(|_| seq > last)
                         && !matches!(messages.pair(seq, &at), Ok(Some(_)))
                     {
@@ -467,6 +500,7 @@ impl<'a> Rest<'a> {
             );
             text.push('\n');
             count += 1;
+            self.replays += u64::from(entry.transaction_id.starts_with("dlq:"));
         });
         let is_contracted = had_contract || restored.is_some_and(|directory| has_contract(directory, queue));
         let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
@@ -584,7 +618,10 @@ impl<'a> Rest<'a> {
         let is_cursor_file = |lost: &Value| {
             lost.get("file").and_then(Value::as_str).is_some_and(|name| name.starts_with(&cursors))
         };
-        loss.is_minimum |= restored.is_none() || groups > 0 || self.lost.iter().any(is_cursor_file);
+        loss.is_minimum |= self.lacks_raft_commits
+            || restored.is_none()
+            || groups > 0
+            || self.lost.iter().any(is_cursor_file);
         crate::remote::check_reachable()?;
         let mut document = json!({
             "restoredTo": restored.map(|_| target.display().to_string()),
@@ -596,6 +633,9 @@ impl<'a> Rest<'a> {
             "inDoubt": self.in_doubt.rows(),
             "messagesIn": file,
             "lost": self.lost,
+            "deadLetterReplays": self.replays,
+            "deletionsUndone": self.deletions,
+            "lostTimers": self.timers.rows(),
             "lostMessagesIsMinimum": loss.is_minimum,
         });
         let check = |_| {
@@ -608,7 +648,7 @@ impl<'a> Rest<'a> {
             )
         };
         let checked = restored.map(check).transpose()?.unwrap_or_default();
-        loss.messages += checked.lost_remotely;
+        loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
         if output.is_json {
             output.json(&document)?;
@@ -636,6 +676,19 @@ impl<'a> Rest<'a> {
                 );
             }
         }
+        if self.replays > 0 {
+            text += &format!(
+                "later messages that are replays of dead letters: {}. An import gives them to every group, and their dead \
+                 letters may be listed again; to avoid repeats, remove the lines whose transactionId starts with \"dlq:\"\n",
+                self.replays
+            );
+        }
+        if self.deletions > 0 {
+            text += &format!(
+                "later removals of queues and partitions that are undone: {}; repeat your deletions after the import\n",
+                self.deletions
+            );
+        }
         if self.contracted.messages > 0 {
             text += &format!(
                 "{} later messages of queues with a contract were stored in {}\n",
@@ -653,6 +706,7 @@ impl<'a> Rest<'a> {
                 field("why")
             );
         }
+        text += &self.timers.text();
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
         }

@@ -582,6 +582,13 @@ impl Check {
             self.directory.as_mut().map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
         let damaged = self.findings.iter().filter(|finding| !finding.is_harmless).count();
         let is_whole = damaged == 0 && refused.is_none();
+        // A lost commit can have held delayed messages.
+        let cursors = relative(&self.layout, &self.layout.dir(FileKind::Cursor));
+        self.lost.is_minimum |= refused.is_some_and(|why| {
+            why.contains("cursor file")
+                || why.contains(&format!("{cursors}/"))
+                || self.findings.iter().any(|it| !it.is_harmless && it.path.starts_with(&cursors))
+        });
         let document = json!({
             "whole": is_whole,
             "refused": refused,
@@ -610,6 +617,11 @@ impl Check {
         }
         if self.lost.messages > 0 || self.lost.is_minimum {
             let _ = writeln!(text, "LOST      {}", self.lost);
+        }
+        if self.lost.messages > 0
+            && crate::frame_copies::patches(&self.view, &self.layout, self.log).is_ok_and(|it| !it.is_empty())
+        {
+            text += "          the cursor files still have copies of some; stop the daemon and run `combctl salvage` to recover them\n";
         }
         let verdict = if is_whole { "nothing is damaged" } else { "damaged files found" };
         let size = crate::table::size(self.bytes);

@@ -262,6 +262,59 @@ async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
     assert!(skipped.status == 1 && skipped.error.contains("not copied (258)"), "{skipped:?}");
 }
 
+#[tokio::test]
+async fn a_replay_names_a_timer_whose_id_the_target_has_with_another_payload_or_time() {
+    let push = |queue: &str, data: u8, hours: u64| json!({"op": "push", "queue": queue, "txn": "z", "data": data, "delayMs": hours * 3_600_000});
+    let timer = |queue: &str, payload: &str, hours: u64| json!({"op": "schedule", "queue": queue, "timerKey": "k", "txn": "z", "payload": payload, "delayMs": hours * 3_600_000});
+    // What the source has, what the target has as a timer or a stored message, and what the error names.
+    let cases = [
+        (push("a", 1, 1), push("a", 2, 1), "another payload"),
+        (push("b", 1, 9), push("b", 1, 1), "another time"),
+        (timer("c", "MQ==", 1), timer("c", "Mg==", 1), "another payload"),
+        (timer("d", "MQ==", 9), timer("d", "MQ==", 1), "another time"),
+        (push("e", 1, 1), json!(2), "a message with its id"),
+        (push("f", 1, 1), json!(1), "an earlier message"),
+    ];
+    let (desk, _guard, restored) = lose(async |desk| {
+        let operations: Value = cases.iter().map(|case| case.0.clone()).collect();
+        assert_eq!(desk.lane.api.post("/api/v1/timers", &operations).await.status, 200);
+    })
+    .await;
+    for (source, target, cause) in &cases {
+        let (api, queue) = (&restored.lane.api, source["queue"].as_str().unwrap());
+        let item = json!({"queue": queue, "transactionId": "z", "payload": target});
+        match target.is_object() {
+            true => assert_eq!(api.post("/api/v1/timers", &json!([target])).await.status, 200),
+            false => assert_eq!(api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201),
+        }
+        let said = replay(&desk, queue, &restored);
+        assert!(said.status == 1 && said.error.contains(cause), "{queue}: {said:?}");
+    }
+    let export = ctl(&desk.lane.api.daemon.data(), &["export", "a"]);
+    assert!(export.error.contains("only timers and delayed messages for it (1)"), "{export:?}");
+}
+
+#[tokio::test]
+async fn salvage_names_the_delayed_messages_and_deletions_of_later_commits() {
+    let (daemon, lane) = small("delayed");
+    lane.push(&["first"]).await;
+    lane.configure(json!({"leaseTime": 7})).await;
+    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    let operation = |op: &str, id: &str| json!([{"op": op, "queue": "later", "txn": id, "data": 1, "delayMs": 3_600_000}]);
+    for operations in [operation("push", "kept"), operation("push", "gone"), operation("withdraw", "gone")] {
+        assert_eq!(lane.api.post("/api/v1/timers", &operations).await.status, 200);
+    }
+    Cli::of(&lane).text("queues delete Q --yes");
+    daemon.terminate(Duration::from_secs(20));
+    write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+
+    assert_eq!(ctl(&daemon.data(), &["--json", "verify"]).json()["lostMessagesIsMinimum"], true);
+    let (_guard, copy) = target();
+    let report = ctl(&daemon.data(), &["--json", "salvage", copy.to_str().unwrap()]).json();
+    assert_eq!((&report["lostMessages"], &report["deletionsUndone"]), (&json!(1), &json!(1)), "{report}");
+    assert_eq!(report["lostTimers"][0]["timerKey"], "push:kept:Default", "{report}");
+}
+
 /// Makes a backup, lets `interval` run, and starts another daemon on the backup. The first is stopped.
 async fn lose(interval: impl AsyncFnOnce(&Desk)) -> (Desk, tempfile::TempDir, Desk) {
     let (daemon, _) = small("unused");
