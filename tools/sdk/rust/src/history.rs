@@ -65,9 +65,10 @@ pub(crate) async fn warn_of_history(session: &Session, Subscription { queue, gro
     let group = if group.is_empty() { DEFAULT_GROUP } else { group };
     if let Ok(Some((other, count))) = repeats(session, queue, group).await {
         tracing::warn!(
-            "WARNING: {} is new in {queue:?}, and will handle {count} message(s) that {} has already finished. If that is \
-             not intended, stop the worker now and skip them with `combctl groups seek`. Use start_at_new to skip a \
-             queue's existing messages, or start_at_first to handle them without this warning",
+            "WARNING: {} is new in {queue:?}, and will handle {count} message(s) that {} has already finished. This begins \
+             at once; `combctl groups seek` can skip those that remain. To change a group without repeats, run `combctl groups \
+             rename` before you deploy, or, for the default group, let it finish the queue and use start_at_new. Use \
+             start_at_first to handle them without this warning",
             label(group),
             label(&other)
         );

@@ -231,7 +231,10 @@ impl Declaration {
             let text = format!("{error}; it was deleted with its queue, and the worker keeps trying");
             session.transport.warn_once(&text);
         } else {
-            tracing::warn!("{label} was deleted with its queue, and has been declared again");
+            tracing::warn!(
+                "{label} was deleted with its queue, and has been declared again. An earlier pause or deletion no longer \
+                 applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue"
+            );
         }
     }
 }
