@@ -115,7 +115,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-const MOVE_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","scope":"group"}"#;
+const MOVE_EXAMPLE: &str = r#"{"scope":"group"}"#;
 
 const LIST_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
     &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=100&offset=0";
