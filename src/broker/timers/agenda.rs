@@ -169,8 +169,8 @@ pub(super) struct Agenda {
     stalled: BTreeSet<ByKey>,
     /// The schedules whose expression is probably a mistake.
     ambiguous: BTreeSet<ByKey>,
-    /// Whether both sets are as they were at the last report.
-    is_reported: bool,
+    /// Whether one of the two sets has changed since the last report.
+    has_news: bool,
     /// The number of timers, without schedules.
     len: usize,
 }
@@ -194,11 +194,11 @@ impl Agenda {
 
     /// A stalled schedule is examined again and again, because a consumer can finish its run at any time.
     pub(super) fn needs_report(&self) -> bool {
-        !self.is_reported || !self.stalled.is_empty()
+        self.has_news || !self.stalled.is_empty()
     }
 
     pub(super) fn mark_reported(&mut self) {
-        self.is_reported = true;
+        self.has_news = false;
     }
 
     pub(super) fn len(&self) -> usize {
@@ -264,7 +264,7 @@ impl Agenda {
             }
             if !ambiguities(recurrence.rule.cron).is_empty() {
                 self.ambiguous.insert(Sorted(row.clone()));
-                self.is_reported = false;
+                self.has_news = true;
             }
         }
         match timer.recurrence {
@@ -282,7 +282,7 @@ impl Agenda {
             self.by_identity.remove(&(identity(&timer), timer.due_us, row.version()));
             let was_schedule = self.schedules.remove(row.key());
             for listed in [&mut self.stalled, &mut self.ambiguous] {
-                self.is_reported &= !listed.remove(row.key());
+                self.has_news |= listed.remove(row.key());
             }
             self.update(timer.queue, |queue| {
                 queue.schedules -= usize::from(was_schedule);

@@ -44,6 +44,7 @@ pub(crate) struct Timers {
     follower: ClockFollower,
     /// When the problems of schedules may be published again.
     next_report: LogTime,
+    published: Option<recurring::problems::Published>,
     /// The timer clock at the start of this daemon or leader.
     opened_us: u64,
 }
@@ -116,8 +117,16 @@ impl Feature for Timers {
         }
         let (follower, opened_us) = (ClockFollower::default(), cx.stamps.steady.timer_us());
         let (firing, next_warning, next_report) = (Weak::new(), cx.now, cx.now);
-        let timers =
-            Timers { agenda, firing, suspended: None, next_warning, follower, next_report, opened_us };
+        let timers = Timers {
+            agenda,
+            firing,
+            suspended: None,
+            next_warning,
+            follower,
+            next_report,
+            published: None,
+            opened_us,
+        };
         timers.log_ambiguous();
         timers
     }

@@ -11,7 +11,7 @@ pub(crate) mod calendar;
 pub(crate) mod cron;
 #[cfg(test)]
 mod debian_tests;
-mod problems;
+pub(super) mod problems;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;

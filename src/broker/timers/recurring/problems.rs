@@ -1,5 +1,7 @@
 //! Publishes the schedules that need attention, for the problem list.
 
+use std::sync::Arc;
+
 use super::warnings::ambiguities;
 use super::{Now, Recurring};
 use crate::broker::staging::Staging;
@@ -7,6 +9,7 @@ use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::broker::timers::Timers;
 use crate::format::recurrence::CatchUp;
+use crate::meters::Meters;
 use crate::problems::{Code, Problem};
 
 const INTERVAL_SECONDS: u64 = 1;
@@ -14,6 +17,15 @@ const INTERVAL_SECONDS: u64 = 1;
 /// Maximum schedules of each kind that one report examines.
 const STALLED_MAX: usize = 1024;
 const AMBIGUOUS_MAX: usize = 100;
+
+/// Withdraws the published problems when this node stops leading.
+pub(in crate::broker::timers) struct Published(Arc<Meters>);
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        self.0.timers.problems.store(Arc::default());
+    }
+}
 
 fn title(schedule: &Recurring<'_>) -> String {
     format!("schedule {:?} of queue {:?}", schedule.timer.key, schedule.timer.queue)
@@ -74,6 +86,7 @@ impl Timers {
         let stalled = self.agenda.stalled().take(STALLED_MAX).filter_map(|row| blocked(cx, row));
         let problems = stalled.chain(self.agenda.ambiguous().take(AMBIGUOUS_MAX).filter_map(ambiguous));
         cx.meters.all.timers.problems.store(Vec::from_iter(problems).into());
+        self.published.get_or_insert_with(|| Published(Arc::clone(&cx.meters.all)));
         self.agenda.mark_reported();
         self.next_report = cx.now.plus_seconds(INTERVAL_SECONDS);
     }
