@@ -100,7 +100,8 @@ pub(super) fn routes() -> Vec<Route> {
             .id("replayDeadLetters")
             .summary("Move the dead letters that match a filter back to a queue")
             .details(
-                "It replays the oldest failures first, up to 10,000 or for about 10 seconds. Repeat it \
+                "The filter is in the query; `queue` and `partition` in the body change the destination. \
+                 It replays the oldest failures first, up to 10,000 or for about 10 seconds. Repeat it \
                  while `remaining` is above 0, with a fixed `to` so that messages that fail again are \
                  left alone. After an error partway, the status is 200 and `success` is false. An \
                  unreadable message is skipped and reported in the same way.",
@@ -115,7 +116,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-const MOVE_EXAMPLE: &str = r#"{"scope":"group"}"#;
+const MOVE_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","scope":"group"}"#;
 
 const LIST_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
     &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=100&offset=0";
