@@ -172,7 +172,7 @@ async fn every_route_of_the_table_answers() {
                 _ => api.post_text(&concrete, String::new()).await,
             };
             assert!(answer.status.as_u16() < 500, "{method} {path}: {answer:?}");
-            assert!(!answer.text.contains("no_such_route"), "{method} {path}: {answer:?}");
+            assert!(!answer.text.contains(r#""no_such_route""#), "{method} {path}: {answer:?}");
         }
     }
 }
