@@ -193,7 +193,7 @@ async fn every_example_works() {
             || text.contains("shard_map_rejected")
             || text.contains("is not that shard");
         assert!(answer.status < 400 || answer.status == 404 || needs_others, "{route:?}: {answer:?}");
-        let known = !String::from_utf8_lossy(&answer.body).contains("no_such_route");
+        let known = !String::from_utf8_lossy(&answer.body).contains(r#""no_such_route""#);
         assert!(known, "{route:?}");
     }
     bench.finish().await;
