@@ -188,6 +188,8 @@ pub struct Engine<R: Ring> {
     pub(super) relief: Relief,
     /// The last prepared segment is from the reserve, so pushes are rejected until an ordinary one follows it.
     pub(super) has_reserve_segment: bool,
+    /// Until this boot time, a segment from the reserve is begun only when the active one is full.
+    pub(super) fills_until_us: u64,
     pub(super) checkpointing: Checkpointing,
     pub(super) reasons: Reasons,
     close_sent: bool,
@@ -277,6 +279,7 @@ impl<R: Ring> Engine<R> {
             no_cursor_file_bytes: None,
             relief: Relief::None,
             has_reserve_segment: false,
+            fills_until_us: 0,
             checkpointing,
             reasons: Reasons::default(),
             close_sent: false,

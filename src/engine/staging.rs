@@ -99,7 +99,9 @@ impl<R: Ring> Engine<R> {
         if no_cursor_file.is_none() && takes && frame + self.copies_reserve() <= self.segments.active.room() {
             return Room::Now;
         }
-        match no_cursor_file.or(self.shortage().filter(|_| !has_next)) {
+        // Rolling now would waste the end of the active segment, which is what compaction gains on a full disk.
+        let is_filling = takes && self.has_reserve_segment && self.clock.boot_us() < self.fills_until_us;
+        match no_cursor_file.or(self.shortage().filter(|_| !has_next || is_filling)) {
             Some(free_bytes) if takes || !has_next => Room::Full { free_bytes, copies: takes },
             _ => {
                 self.wanted.set(self.wanted.get().max(run_bytes));

@@ -12,6 +12,10 @@ use crate::index::tiers::Tiers;
 use crate::io::Ring;
 use crate::types::FileNumber;
 
+/// How long a segment from the reserve waits for compaction to fill the active one. No ordinary segment is prepared
+/// meanwhile, so the wait must end even if nothing is moved.
+const FILL_US: u64 = 5_000_000;
+
 impl<R: Ring> Engine<R> {
     pub(super) fn take_outcomes(&mut self) {
         let now_us = self.clock.boot_us();
@@ -24,7 +28,9 @@ impl<R: Ring> Engine<R> {
                     FileKind::Segment => {
                         self.segments.supply(*prepared);
                         self.has_reserve_segment = std::mem::take(&mut self.relief) == Relief::Asked;
-                        if !self.has_reserve_segment {
+                        if self.has_reserve_segment {
+                            self.fills_until_us = self.clock.boot_us() + FILL_US;
+                        } else {
                             self.full_free_bytes = None;
                         }
                     }
