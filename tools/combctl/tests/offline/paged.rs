@@ -136,7 +136,7 @@ async fn the_export_of_one_partition_fails_only_if_its_own_row_is_lost() {
     table(&data).iter().for_each(|name| write(&data, name, 100, b"damage"));
     assert_eq!(places(&data, &lane, &["--partition=order-150"]), ["order-150:0", "order-150:1"]);
     let said = ctl(&data, &["export", &lane.queue, "--partition=order-0"]);
-    assert!(said.status == 2 && said.out.is_empty() && said.error.contains("table"), "{said:?}");
+    assert!(said.status == 2 && said.out.is_empty() && said.error.contains("both copies"), "{said:?}");
 }
 
 #[tokio::test]

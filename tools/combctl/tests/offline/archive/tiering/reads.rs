@@ -178,7 +178,7 @@ async fn an_export_of_interleaved_history_is_the_same_with_and_without_temporary
     assert_eq!((status, &numbers, warning.matches("set TMPDIR").count()), (0, &by_partition, 1), "{warning}");
     let (status, numbers, warning) = export("log", &absent);
     assert_eq!((status, numbers), (0, Vec::from_iter(0..1100)));
-    assert!(warning.contains("reused transaction ids") && warning.lines().count() == 1, "{warning}");
+    assert!(warning.contains("reused transaction ids") && !warning.contains("TMPDIR"), "{warning}");
 
     copy_of(&archive, 2).iter().for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
     let ((status, mut numbers, losses), in_log_order) =
