@@ -17,7 +17,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::timers::Timers;
 use crate::broker::timers::removal::PartitionTimers;
@@ -129,7 +129,7 @@ impl Task for DeletePartition {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (timers, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let pending = self.timers.find(cx, &self.queue, &self.name)?;
@@ -176,7 +176,7 @@ impl Task for DeletePartition {
 }
 
 fn remove_messages(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     partitions: &[PartitionId],
     cursors: &[CursorKey],
 ) -> Result<(), Interrupt> {

@@ -33,7 +33,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::policies::cursor_owner;
 use crate::format::alike::Batch;
 use crate::format::attribute::policy::{Isolation, RetryScope};
@@ -268,7 +268,7 @@ pub(in crate::broker) enum AckOutcome<'a> {
 impl Dispatcher {
     pub(in crate::broker) fn ack(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &EvidenceKeeper,
         work: &mut AckWork,
     ) -> Result<Vec<AckVerdict>, Interrupt> {
@@ -343,11 +343,7 @@ impl Dispatcher {
     }
 
     /// Stages what a plan changes; it must have been made in this step.
-    pub(in crate::broker) fn stage_ack(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        plan: &mut AckPlan<'_>,
-    ) {
+    pub(in crate::broker) fn stage_ack(&mut self, cx: &mut Staging<'_>, plan: &mut AckPlan<'_>) {
         let (partition, group) = plan.key;
         let mut changed = std::mem::take(&mut plan.operations);
         let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
@@ -399,7 +395,7 @@ impl Dispatcher {
 /// Who names no lease speaks about the batch of those in the same call that name the live one, if there are any: decided
 /// apart, what the one completes would pass what the other says has failed. Contracts take nothing without its lease.
 pub(in crate::broker) fn join_unnamed<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     groups: &mut Vec<AckGroup>,
     consumer: impl Fn(&AckGroup) -> &'a str,
 ) {
@@ -429,7 +425,7 @@ pub(in crate::broker) fn join_unnamed<'a>(
 /// The live lease over a partition, unless its group is under a contract, or gets newest messages only: under its lease every
 /// id means the newest one.
 pub(in crate::broker) fn plain_lease(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: PartitionId,
     consumer: &str,
 ) -> Option<LeaseId> {
@@ -444,7 +440,7 @@ pub(in crate::broker) fn plain_lease(
 
 /// Decides a group. `repeats`: the repeat of a completing ack is a success.
 pub(in crate::broker) fn plan_ack<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     consumer: &str,
     group: &AckGroup,
@@ -585,7 +581,7 @@ pub(in crate::broker) fn plan_ack<'a>(
 /// Where the items' messages are. Appends to `asked` what has to be looked up before that can be said. `is_remembered`: the
 /// span is that of the lease under which they were delivered, so nothing has to be looked up that the handle remembers.
 fn resolve<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: &Partition,
     span: &Span,
     items: &[&'a AckItem],
@@ -621,7 +617,7 @@ fn resolve<'a>(
 
 /// What an id means if up to `mentions` items name it. `is_resident`: all of the span is in memory.
 fn look_for(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: &Partition,
     span: &Span,
     (hash, mentions): (IdHash, usize),
@@ -654,7 +650,7 @@ fn look_for(
     locate(&hits)
 }
 
-fn take_back(cx: &Staging<'_, impl Journal>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
+fn take_back(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
     if let Some(partition) = cx.state.loaded(plan.key.0) {
         // As when the plan was made: whatever had to be looked up was then.
         let items = resolve(cx, partition, &plan.span, items, plan.is_remembered, &mut Vec::new());
@@ -663,7 +659,7 @@ fn take_back(cx: &Staging<'_, impl Journal>, plan: &mut AckPlan<'_>, items: &[&A
 }
 
 /// Stages what becomes possible by a plan that was staged.
-pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_, impl Journal>, plan: &AckPlan<'_>) {
+pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_>, plan: &AckPlan<'_>) {
     plan.held_up.iter().for_each(|key| close_hole(cx, *key));
     hand_unknown_back(cx, plan.key);
 }

@@ -9,7 +9,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::audiences::audience_key;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy::Audience;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
@@ -17,7 +17,7 @@ use crate::types::{Offset, PartitionId};
 
 impl Dispatcher {
     /// Does the same in the background, so that those messages do not count as the lag of an idle group.
-    pub(super) fn watch_foreign(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    pub(super) fn watch_foreign(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         if after_foreign(cx, key).is_some() && self.skipping.insert(key) {
             cx.spawn(SkipForeign(key));
         }
@@ -26,7 +26,7 @@ impl Dispatcher {
 
 /// Marks the message that was just appended. Takes `DELTA_BYTES` and the group's name.
 pub(in crate::broker) fn restrict_message(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     partition: PartitionId,
     offset: Offset,
     group: &str,
@@ -38,7 +38,7 @@ pub(in crate::broker) fn restrict_message(
 }
 
 /// The cursor after the next range of messages, if that range is for another group and there is no live lease.
-fn after_foreign(cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) -> Option<CursorState> {
+fn after_foreign(cx: &Staging<'_>, (partition, group): CursorKey) -> Option<CursorState> {
     cx.state.attributes.of::<Audience>(Owner::Partition(partition)).next()?;
     let group = cx.state.groups.get(&group)?;
     let cursor = cx.state.cursor_or_seed(cx.state.loaded(partition)?, group).ok()?;
@@ -51,10 +51,7 @@ fn after_foreign(cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) 
 }
 
 /// Moves a cursor past messages for other groups, and returns whether there were any.
-pub(super) fn skip_foreign(
-    cx: &mut Staging<'_, impl Journal>,
-    (partition, group): CursorKey,
-) -> Result<bool, NoRoom> {
+pub(super) fn skip_foreign(cx: &mut Staging<'_>, (partition, group): CursorKey) -> Result<bool, NoRoom> {
     let mut skipped = false;
     // The size of a group commit bounds this loop.
     while let Some(state) = after_foreign(cx, (partition, group)) {

@@ -16,7 +16,6 @@ use super::pop::Groups;
 use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopTarget};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::types::{GroupId, LogTime};
 
 /// Most partitions that are claimed for a pop that does not say how many.
@@ -118,13 +117,7 @@ pub(super) struct Size {
 
 impl Dispatcher {
     /// How much a pop may take. `conflating`: one message of each partition.
-    pub(super) fn size(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        pop: &Pop,
-        groups: &Groups,
-        conflating: bool,
-    ) -> Size {
+    pub(super) fn size(&self, cx: &Staging<'_>, pop: &Pop, groups: &Groups, conflating: bool) -> Size {
         let is_pinned = matches!(pop.target, PopTarget::Partition { .. });
         let open = Open { partitions: pop.open.partitions && !is_pinned, ..pop.open };
         let (mut batch, mut partitions) = (pop.batch.max(1), pop.partitions.max(1));
@@ -161,7 +154,7 @@ impl Dispatcher {
         u32::try_from(load.claimable.div_ceil(consumers)).unwrap_or(u32::MAX)
     }
 
-    fn load(&self, cx: &Staging<'_, impl Journal>, groups: &Groups) -> Load {
+    fn load(&self, cx: &Staging<'_>, groups: &Groups) -> Load {
         let mut load = Load::default();
         for group in groups.iter().filter_map(|(_, group)| cx.state.groups.get(group)) {
             load.claimable += self.ready.claimable(group.id);
@@ -173,7 +166,7 @@ impl Dispatcher {
 }
 
 /// An upper bound on the number of partitions that a pop claims.
-pub(super) fn partitions_wanted(cx: &Staging<'_, impl Journal>, pop: &Pop) -> usize {
+pub(super) fn partitions_wanted(cx: &Staging<'_>, pop: &Pop) -> usize {
     let chosen = if pop.open.partitions { PARTITIONS_MAX.min(cx.settings.pop_partitions) } else { 1 };
     let batch = if pop.open.batch && pop.open.autopilot { BATCH_MOST } else { 1 };
     pop.partitions.max(chosen).min(pop.batch.max(batch)) as usize

@@ -34,7 +34,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Group, Partition, State};
 use crate::encryption::{EncryptionError, KeyId};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
@@ -111,7 +111,7 @@ impl Dispatcher {
     /// looked up before more could be claimed. `groups` is the result of `groups_of`, if the caller has it.
     pub(super) fn claim(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         pop: &Pop,
@@ -190,7 +190,7 @@ impl Dispatcher {
     /// what is looked up pushes older rows out of memory.
     fn rows_missing(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         pop: &Pop,
         groups: &Groups,
         partitions: u32,
@@ -223,7 +223,7 @@ impl Dispatcher {
     /// Requests the runs that the next pops of this size will need, when a pass is due.
     fn prefetch_runs(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         groups: &Groups,
         size @ (_, batch): (u32, u32),
         missed: bool,
@@ -239,7 +239,7 @@ impl Dispatcher {
 
     fn take_named(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         taking: &mut Taking<'_>,
@@ -267,7 +267,7 @@ impl Dispatcher {
     /// Takes from the lists of the groups whatever has been ready for longest, until nothing is left or allowed.
     fn take_ready(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         taking: &mut Taking<'_>,
@@ -316,7 +316,7 @@ impl Dispatcher {
     /// Prefers other partitions to one whose messages have to be fetched first.
     fn pass_over(
         &mut self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         taking: &mut Taking<'_>,
         (partition, group): (PartitionId, GroupId),
         missing: Missing,
@@ -332,7 +332,7 @@ impl Dispatcher {
     /// Claims a partition that is visible to the group.
     fn take(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         taking: &mut Taking<'_>,
@@ -506,7 +506,7 @@ fn refuse_commit(state: &State, groups: &Groups) -> Option<BrokerError> {
 
 /// Appends the lookups for up to `batch` messages of a partition. Returns the number of these messages.
 fn missing_of(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     (partition, group): (PartitionId, GroupId),
     batch: u32,
     asked: &mut Vec<Lookup>,
@@ -529,17 +529,12 @@ fn missing_of(
 }
 
 /// Whether a lookup needs a segment that cannot be fetched from the archive at present.
-fn is_failing(cx: &Staging<'_, impl Journal>, lookup: Lookup) -> bool {
+fn is_failing(cx: &Staging<'_>, lookup: Lookup) -> bool {
     cx.tier.is_remote(lookup.segment()) && cx.tier.fetcher.is_failing(lookup.segment())
 }
 
 /// Whether messages of a partition that were stored then are old enough to be delivered.
-fn is_over(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    logged: LogTime,
-    created: WallTime,
-) -> bool {
+fn is_over(cx: &Staging<'_>, partition: &Partition, logged: LogTime, created: WallTime) -> bool {
     let queue = cx.state.queues.get(&partition.queue);
     let delay = queue.map_or(0, |queue| u64::from(queue.options.delayed_processing_seconds));
     delay == 0 || cx.state.age.deadline(logged, created, delay * 1_000_000) <= cx.now
@@ -548,7 +543,7 @@ fn is_over(
 /// Where the messages begin that a group whose cursor is at `next` gets, and how many they are at most: a conflating
 /// group gets the newest alone.
 fn wanted_range(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: &Partition,
     group: &Group,
     next: Offset,
@@ -564,11 +559,7 @@ fn wanted_range(
 
 /// The newest message from `from` on that is old enough to be delivered. Looks at a number of runs that grows with
 /// the logarithm of what is there.
-fn newest_visible(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    from: Offset,
-) -> Result<Option<Offset>, Lookup> {
+fn newest_visible(cx: &Staging<'_>, partition: &Partition, from: Offset) -> Result<Option<Offset>, Lookup> {
     // What is below `low` is old enough, what is at `high` or behind it is not.
     let (mut low, mut high) = (from, partition.next);
     if is_over(cx, partition, partition.last_logged, partition.last_created) {
@@ -600,7 +591,7 @@ pub(super) fn partitions_named(
 }
 
 /// Moves a cursor past messages that were set aside or are for another group. The two kinds can alternate.
-fn pass_undeliverable(cx: &mut Staging<'_, impl Journal>, key: (PartitionId, GroupId)) -> Result<(), NoRoom> {
+fn pass_undeliverable(cx: &mut Staging<'_>, key: (PartitionId, GroupId)) -> Result<(), NoRoom> {
     pass_aside(cx, key)?;
     while skip_foreign(cx, key)? {
         pass_aside(cx, key)?;

@@ -16,7 +16,7 @@ use crate::broker::rules::create::{options_on_use, queue_on_use};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::Bound;
 use crate::broker::state::ledger::versions::Additions;
 use crate::broker::state::store::counts::Position;
@@ -90,7 +90,7 @@ impl Dispatcher {
     /// Gives a group a contract, or another version of it.
     pub(in crate::broker) fn put_contract(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         (queue, group): (&str, &str),
         contract: &Contract,
@@ -246,7 +246,7 @@ impl Task for PutContract {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (dispatcher, keeper): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let PutContract { queue, group, contract, additions, start } = &*self;

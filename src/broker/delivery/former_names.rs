@@ -7,7 +7,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::Touched;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::former_name::FormerName;
 
 const NAMES_MAX: usize = 100_000;
@@ -15,12 +15,7 @@ const LISTED_MAX: usize = 1000;
 const FREED_PER_STEP: usize = 256;
 
 /// Reserves `from`, if the cluster's format allows it. The caller has room for `DELTA_BYTES` and the three names.
-pub(super) fn reserve(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: &str,
-    from: &str,
-    to: &str,
-) -> Result<(), RequestError> {
+pub(super) fn reserve(cx: &mut Staging<'_>, queue: &str, from: &str, to: &str) -> Result<(), RequestError> {
     if !cx.allows_format(FormerName::SINCE_FORMAT) || cx.state.renamed_to(queue, from) == Some(to) {
         return Ok(());
     }
@@ -40,10 +35,7 @@ pub(super) fn reserve(
 }
 
 /// The reservations that the caller sees. A scoped token does not see those for all queues.
-fn visible<'a>(
-    cx: &'a Staging<'_, impl Journal>,
-    group: Option<&'a str>,
-) -> impl Iterator<Item = &'a FormerName> {
+fn visible<'a>(cx: &'a Staging<'_>, group: Option<&'a str>) -> impl Iterator<Item = &'a FormerName> {
     let keys = group.map(FormerName::keys);
     let bounds = keys.map_or((Unbounded, Unbounded), |keys| (Included(*keys.start()), Included(*keys.end())));
     let names = cx.state.attributes.range::<FormerName>(bounds).map(|(_, name)| name);
@@ -77,7 +69,7 @@ impl Task for FreeName {
     type Output = u64;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<u64, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<u64, Interrupt> {
         let FreeName { group, queue, freed } = self;
         cx.require_format(FormerName::SINCE_FORMAT, "freeing the old name of a group")?;
         let is_partial = queue.is_some() || cx.scope().is_some();

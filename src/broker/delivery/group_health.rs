@@ -10,7 +10,6 @@ use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::group_meters::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
-use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Effect, Settlement};
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
@@ -51,11 +50,7 @@ pub(crate) struct ListGroupHealth {
 }
 
 impl ListGroupHealth {
-    fn list_groups(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: &Dispatcher,
-    ) -> Result<(), Wait> {
+    fn list_groups(&mut self, cx: &mut Staging<'_>, dispatcher: &Dispatcher) -> Result<(), Wait> {
         let end = self.remaining.unwrap_or(usize::MAX).min(cx.state.groups.len());
         let start = *self.remaining.insert(end.saturating_sub(ROWS_PER_STEP));
         self.groups.reserve(end);
@@ -103,11 +98,7 @@ impl Task for ListGroupHealth {
     type Uses<'a> = &'a mut Dispatcher;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, dispatcher: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         self.list_groups(cx, dispatcher)?;
         let ledger = &cx.state.ledger;
         let mut waiting =

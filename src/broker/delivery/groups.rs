@@ -24,7 +24,7 @@ use crate::broker::query::reads::times::first_from;
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, State};
@@ -99,7 +99,7 @@ impl Dispatcher {
     /// Carries a change on.
     pub(in crate::broker) fn change_groups(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
     ) -> Result<GroupReply, Interrupt> {
@@ -125,7 +125,7 @@ impl Dispatcher {
     /// Looks at one target, or changes one if all were looked at; whether there was any.
     fn go_on_with_groups(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
     ) -> Result<bool, Interrupt> {
@@ -167,7 +167,7 @@ impl Dispatcher {
     /// What a change is about. A group that is to be moved in a queue where it is not known is registered.
     fn group_targets(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
     ) -> Result<Vec<Target>, Wait> {
@@ -217,7 +217,7 @@ impl Dispatcher {
     /// Registers a group that begins at the first message: nobody asked to skip anything.
     pub(super) fn register_at_first(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         name: &str,
@@ -228,7 +228,7 @@ impl Dispatcher {
     /// Registers a group with this start position.
     pub(super) fn register_at(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         name: &str,
@@ -245,7 +245,7 @@ impl Dispatcher {
     /// Returns whether the target is done.
     fn change_target(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
         target: Target,
@@ -286,7 +286,7 @@ impl Dispatcher {
     /// All cursors of a group go with one record.
     fn delete_group(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         id: GroupId,
         forget: bool,
@@ -315,7 +315,7 @@ impl Dispatcher {
     }
 }
 
-fn group_room(cx: &Staging<'_, impl Journal>, records: u64, name: &str) -> Result<(), Wait> {
+fn group_room(cx: &Staging<'_>, records: u64, name: &str) -> Result<(), Wait> {
     cx.room(records * (DELTA_BYTES + name.len() as u64)).map_err(|_| Wait::Room)
 }
 
@@ -345,11 +345,7 @@ fn look_at_target(state: &mut State, work: &mut GroupWork, target: Target) -> Re
 }
 
 /// Refuses what a contract does not allow for one of these groups. Cursors were looked at one by one.
-fn refuse_unproven(
-    cx: &mut Staging<'_, impl Journal>,
-    change: &GroupChange,
-    left: &[Target],
-) -> Result<(), Interrupt> {
+fn refuse_unproven(cx: &mut Staging<'_>, change: &GroupChange, left: &[Target]) -> Result<(), Interrupt> {
     let groups = left.iter().filter_map(|target| match target {
         Target::Group(id) => Some(*id),
         Target::Cursors(_) => None,
@@ -381,12 +377,7 @@ fn refuse_unproven(
 }
 
 /// A group begins elsewhere in partitions that it has not met.
-fn subscribe(
-    cx: &mut Staging<'_, impl Journal>,
-    id: GroupId,
-    time: WallTime,
-    reply: &mut GroupReply,
-) -> Result<(), Wait> {
+fn subscribe(cx: &mut Staging<'_>, id: GroupId, time: WallTime, reply: &mut GroupReply) -> Result<(), Wait> {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
     group_room(cx, 1, &group.name)?;
     cx.stage(&Delta::Group(def(&group, id, StartPolicy::From(time), false, group.created)));
@@ -437,7 +428,7 @@ fn seek_offset(
 }
 
 pub(in crate::broker) fn seek(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     (partition, group): CursorKey,
     next: Offset,
     skip: bool,

@@ -17,7 +17,7 @@ use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::format::ledger::LedgerDelta;
 use crate::types::{GroupId, LeaseId, PartitionId};
@@ -26,7 +26,7 @@ use crate::types::{GroupId, LeaseId, PartitionId};
 pub(super) type Held = ((PartitionId, GroupId), CursorState, Lease);
 
 /// The cursors that hold this lease, while it is live.
-pub(super) fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVec<[Held; 4]> {
+pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[Held; 4]> {
     // A lease is one unit, so the caller must see all of its remaining queues.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);
@@ -43,7 +43,7 @@ pub(super) fn held_by(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> SmallVe
 }
 
 fn stage_cursor(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     (partition, group): (PartitionId, GroupId),
     cause: Cause,
     state: CursorState,
@@ -53,7 +53,7 @@ fn stage_cursor(
 
 /// Extends a lease over all its partitions to `seconds` from now, never to less than it has.
 pub(in crate::broker) fn extend(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     lease: Reference<LeaseId>,
     seconds: u32,
 ) -> Result<ExtendReply, Interrupt> {
@@ -98,7 +98,7 @@ pub(in crate::broker) fn extend(
 
 /// Lets a partition's live lease expire after at most `seconds`, because its holder is not expected to use it again.
 pub(in crate::broker) fn expire_soon(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     lease: LeaseId,
     partition: PartitionId,
     seconds: u64,
@@ -121,7 +121,7 @@ pub(in crate::broker) fn expire_soon(
 /// Hands the claims of a lease back that nobody received, all or those of some partitions. A claim of which something was
 /// acknowledged was received, and stays.
 pub(in crate::broker) fn return_lease(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     lease: LeaseId,
     only: Option<&[PartitionId]>,
 ) -> Result<(), Interrupt> {
@@ -148,7 +148,7 @@ impl Task for ReleaseLease {
     type Output = ();
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         let group =
             cx.state.queue_named(&self.queue).and_then(|queue| queue.groups.get(&*self.group).copied());
         let group = group.filter(|group| cx.state.ledger.contract(*group).is_some());

@@ -4,12 +4,11 @@ use super::ack::AckGroup;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget};
 use crate::broker::protocol::{AckStatus, AckVerdict};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::meters::Event;
 
 /// An ack call was carried out. `status`: what the client said about an item.
 pub(super) fn count_acks(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     consumer: &str,
     groups: &[AckGroup],
     verdicts: &[AckVerdict],
@@ -36,7 +35,7 @@ pub(super) fn count_acks(
 }
 
 pub(in crate::broker) fn count_acked(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     groups: &[AckGroup],
     verdicts: &[AckVerdict],
     status: impl Fn(usize) -> Option<AckStatus>,
@@ -64,7 +63,7 @@ pub(in crate::broker) fn count_acked(
 }
 
 /// A pop was answered.
-pub(super) fn count_pop(cx: &mut Staging<'_, impl Journal>, pop: &Pop, reply: &PopReply) {
+pub(super) fn count_pop(cx: &mut Staging<'_>, pop: &Pop, reply: &PopReply) {
     cx.meters.begin(Event::PopRequests);
     for claim in &reply.claims {
         let queue = cx.state.loaded(claim.partition).map(|partition| partition.queue);

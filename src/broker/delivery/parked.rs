@@ -24,7 +24,6 @@ use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTick
 use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue};
 use crate::meters::QueueMeter;
@@ -375,13 +374,7 @@ impl Slack for Parked {
 
 impl Dispatcher {
     /// Parks a poll. `conflation`: what its answer says if it stays empty.
-    pub(super) fn park(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        caller: Caller,
-        pop: Pop,
-        conflation: Conflation,
-    ) {
+    pub(super) fn park(&mut self, cx: &mut Staging<'_>, caller: Caller, pop: Pop, conflation: Conflation) {
         let queue = match &pop.target {
             PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => cx.state.queue_named(queue),
             PopTarget::Discovery { .. } => None,
@@ -395,7 +388,7 @@ impl Dispatcher {
     }
 
     /// Takes a poll out.
-    pub(super) fn unpark(&mut self, cx: &mut Staging<'_, impl Journal>, arrival: Arrival) -> Option<Poll> {
+    pub(super) fn unpark(&mut self, cx: &mut Staging<'_>, arrival: Arrival) -> Option<Poll> {
         let poll = self.parked.remove(arrival)?;
         if let Some(meter) = &poll.meter {
             meter.parked.set(meter.parked.get().saturating_sub(1));
@@ -405,7 +398,7 @@ impl Dispatcher {
     }
 
     /// Takes a poll out and answers it with nothing.
-    pub(super) fn answer_empty(&mut self, cx: &mut Staging<'_, impl Journal>, arrival: Arrival) {
+    pub(super) fn answer_empty(&mut self, cx: &mut Staging<'_>, arrival: Arrival) {
         if let Some(poll) = self.unpark(cx, arrival) {
             let reply = PopReply { waited: true, conflation: poll.conflation, ..PopReply::default() };
             if !poll.pop.presence.left() {
@@ -417,12 +410,7 @@ impl Dispatcher {
 
     /// The client of a poll left. Whoever keeps the other end of its answer learns from an empty one that it can
     /// let go of it; nobody reads it.
-    pub(in crate::broker) fn gone(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        fetches: &mut Waiting,
-        ticket: PopTicket,
-    ) {
+    pub(in crate::broker) fn gone(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting, ticket: PopTicket) {
         if let Some(arrival) = self.parked.tickets.get(&ticket) {
             self.answer_empty(cx, *arrival);
         } else {
@@ -431,7 +419,7 @@ impl Dispatcher {
     }
 
     /// Closes and ends polls whose time has come.
-    pub(super) fn end_polls(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(super) fn end_polls(&mut self, cx: &mut Staging<'_>) {
         while let Some((time, arrival)) = self.parked.deadlines.first().copied() {
             if time > cx.now {
                 return;
@@ -446,11 +434,7 @@ impl Dispatcher {
     }
 
     /// Answers every parked poll with nothing, in the order of their arrival: the daemon stops.
-    pub(in crate::broker) fn release_all_parked(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        fetches: &mut Waiting,
-    ) {
+    pub(in crate::broker) fn release_all_parked(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting) {
         fetches.end_all_fetches(cx);
         let mut arrivals: Vec<Arrival> = self.parked.polls.keys().copied().collect();
         arrivals.sort_unstable();

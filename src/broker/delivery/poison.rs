@@ -18,7 +18,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
 use crate::broker::state::{Group, Partition, State};
 use crate::format::attribute::controls::FailureHistory;
@@ -40,7 +40,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    fn warn(&mut self, cx: &Staging<'_, impl Journal>, key @ (partition, group): CursorKey, text: &str) {
+    fn warn(&mut self, cx: &Staging<'_>, key @ (partition, group): CursorKey, text: &str) {
         if cx.now < self.next_warning {
             return;
         }
@@ -61,7 +61,7 @@ impl Dispatcher {
     /// Records whether the claim that was just staged is isolated. This fits the `DELTA_BYTES` of the claim.
     pub(super) fn note_delivery(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         key: CursorKey,
         cursor: &CursorState,
         isolation: Option<Isolation>,
@@ -77,7 +77,7 @@ impl Dispatcher {
         }
     }
 
-    fn report_redelivery(&mut self, cx: &Staging<'_, impl Journal>, key: CursorKey, cursor: &CursorState) {
+    fn report_redelivery(&mut self, cx: &Staging<'_>, key: CursorKey, cursor: &CursorState) {
         let unanswered = cursor.attempts.saturating_sub(cursor.retries_used);
         if unanswered < REPORTED_DELIVERIES {
             return;
@@ -96,7 +96,7 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn report_failed_batch(&mut self, cx: &Staging<'_, impl Journal>, key: CursorKey) {
+    pub(super) fn report_failed_batch(&mut self, cx: &Staging<'_>, key: CursorKey) {
         let text = "a whole batch failed without a retry left, so its first message was removed although it may be \
                     healthy; set retryScope to \"message\" to find the message at fault";
         self.poison.warn(cx, key, text);
@@ -106,7 +106,7 @@ impl Dispatcher {
     /// `is_temporary` says that the same request can succeed later. Call it again after `NoRoom`.
     pub(in crate::broker) fn excuse_rejected(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         lease: LeaseId,
         is_temporary: bool,
     ) -> Result<(), NoRoom> {
@@ -128,12 +128,7 @@ impl Dispatcher {
 
     /// Excuses a delivery whose lease expired, if a stream's gate may have held it back. This fits the `DELTA_BYTES` of
     /// the next claim.
-    pub(super) fn excuse_held_back(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        key: CursorKey,
-        cursor: &CursorState,
-    ) {
+    pub(super) fn excuse_held_back(&mut self, cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
         if let Some(lease) = cursor.lease.filter(|lease| cursor.next <= lease.end)
             && cx.state.gate(key.1) != Gate::Absent
         {
@@ -144,13 +139,7 @@ impl Dispatcher {
         }
     }
 
-    fn report_excused(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        key: CursorKey,
-        excused: Option<u32>,
-        text: &str,
-    ) {
+    fn report_excused(&mut self, cx: &Staging<'_>, key: CursorKey, excused: Option<u32>, text: &str) {
         let Some(excused) = excused.filter(|excused| *excused >= REPORTED_DELIVERIES) else { return };
         cx.meters.all.policies.repeated_deliveries.add(1);
         if excused.is_multiple_of(REPORTED_DELIVERIES) {
@@ -159,7 +148,7 @@ impl Dispatcher {
     }
 
     /// Starts to dead-letter the cursor's next message if its deliveries are exhausted.
-    pub(super) fn watch_poison(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    pub(super) fn watch_poison(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         let is_running = |started: &LogTime| cx.now < started.plus_seconds(RETRY_SECONDS);
         if poison_at(cx, key).is_some() && !self.poison.retiring.get(&key).is_some_and(is_running) {
             self.poison.retiring.insert(key, cx.now);
@@ -199,7 +188,7 @@ pub(super) fn is_suspect(
 
 /// With `maxDeliveries: 1`, a first delivery that happens to be alone is also the last one.
 pub(super) fn note_single_delivery(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     lease: Option<LeaseId>,
     claims: &[Claim],
 ) -> Option<()> {
@@ -221,7 +210,7 @@ pub(super) fn note_single_delivery(
 }
 
 /// The exhausted message of a cursor whose lease is over.
-fn poison_at(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<(CursorState, Offset, u32)> {
+fn poison_at(cx: &Staging<'_>, key: CursorKey) -> Option<(CursorState, Offset, u32)> {
     cx.state.attributes.get::<Isolation>(cursor_owner(key))?;
     let cursor = cx.state.resident_cursor(key).filter(|cursor| live_lease(cursor, cx.now).is_none())?;
     let (offset, deliveries) = cx.state.exhausted_message(key.0, cx.state.groups.get(&key.1)?, &cursor)?;
@@ -229,7 +218,7 @@ fn poison_at(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<(CursorSt
 }
 
 /// Dead-letters or drops an exhausted message. The inner error says why that is not possible now.
-fn retire_poison(cx: &mut Staging<'_, impl Journal>, key: CursorKey) -> Result<Result<(), String>, Wait> {
+fn retire_poison(cx: &mut Staging<'_>, key: CursorKey) -> Result<Result<(), String>, Wait> {
     let (Some((cursor, offset, deliveries)), Some(partition)) = (poison_at(cx, key), cx.state.loaded(key.0))
     else {
         return Ok(Ok(()));
@@ -254,7 +243,7 @@ cx.meters.all.policies.poison_messages.add(1);
 
 /// Moves a cursor past a message, and dead-letters it if there is a reason. The inner error says why that is not possible now.
 pub(super) fn remove_head(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     key: CursorKey,
     cursor: &CursorState,
     offset: Offset,

@@ -28,7 +28,7 @@ use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
@@ -72,7 +72,7 @@ impl Dispatcher {
     /// Runs a pop. A long poll parks, and is woken with a [`PollResult`].
     pub(in crate::broker) fn pop(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -139,7 +139,7 @@ impl Dispatcher {
     /// Updates the lists that a pop reads, then claims if they are current or hold as much as it wants.
     fn refresh_and_claim(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -187,7 +187,7 @@ impl Dispatcher {
     /// Completes the view of a pop over many queues; returns whether the pop uses one.
     fn prepare_view(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
         units: &mut usize,
@@ -204,7 +204,7 @@ impl Dispatcher {
     /// Follows what commands changed: ready lists, timers, waiters.
     pub(in crate::broker) fn settle(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -230,7 +230,7 @@ impl Dispatcher {
     /// Does what is due at `now`, then settles.
     pub(in crate::broker) fn tick(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -247,7 +247,7 @@ impl Dispatcher {
 
     fn handle_deadlines(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -300,7 +300,7 @@ impl Dispatcher {
 
     fn catch_up(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -316,7 +316,7 @@ impl Dispatcher {
     /// The groups that a pop claims for, registered where they are not yet.
     pub(super) fn groups_of(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
     ) -> Result<Groups, Stop> {
@@ -361,12 +361,7 @@ impl Dispatcher {
     }
 
     /// A discovery pop skips the queues in which its group was renamed. If that leaves none, it is rejected.
-    fn unless_renamed(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        pop: &Pop,
-        groups: Groups,
-    ) -> Result<Groups, Stop> {
+    fn unless_renamed(&self, cx: &Staging<'_>, pop: &Pop, groups: Groups) -> Result<Groups, Stop> {
         if groups.is_empty()
             && let PopTarget::Discovery { namespace, task } = &pop.target
             && cx.state.attributes.range::<FormerName>(FormerName::keys(&pop.group)).next().is_some()
@@ -385,7 +380,7 @@ impl Dispatcher {
     /// skips the queue, because the names are too long together or the group was renamed there.
     pub(super) fn register(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         pop: &Pop,
@@ -414,11 +409,7 @@ impl Dispatcher {
     }
 
     /// Registers the groups of parked polls in queues that appeared.
-    fn register_parked(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-    ) -> Result<(), NoRoom> {
+    fn register_parked(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) -> Result<(), NoRoom> {
         while let Some(queue) = self.parked.unregistered.front().copied() {
             let pops = cx.state.queues.get(&queue).map(|queue| self.parked.first_by_group(queue));
             for pop in pops.into_iter().flatten() {
@@ -433,12 +424,7 @@ impl Dispatcher {
     }
 
     /// Gives what became claimable to those who wait for it.
-    fn serve(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-        retention: &mut Retention,
-    ) {
+    fn serve(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper, retention: &mut Retention) {
         if self.parked.is_empty() {
             self.ready.fresh.clear();
         }
@@ -473,7 +459,7 @@ impl Dispatcher {
 
     pub(super) fn serve_one(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         partition: PartitionId,

@@ -10,7 +10,7 @@ use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Group, Partition};
 use crate::format::attribute::Owner;
 use crate::format::attribute::position::PositionMetadata;
@@ -66,7 +66,7 @@ pub(in crate::broker) type Planned = (Vec<Move>, u64);
 
 /// Decides positions, given the cursors that the transaction's acks move. An error has the index of its position.
 pub(in crate::broker) fn plan(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     positions: &[Position],
     acked: &[(CursorKey, Offset)],
 ) -> Result<Result<Planned, (usize, PositionError)>, Wait> {
@@ -97,7 +97,7 @@ pub(in crate::broker) fn plan(
 
 /// Admits the memory of the groups, cursors and metadata that the moves create.
 pub(in crate::broker) fn admit(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     positions: &[Position],
     moves: &[Move],
 ) -> Result<(), RequestError> {
@@ -112,7 +112,7 @@ pub(in crate::broker) fn admit(
 }
 
 fn plan_one(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     position: &Position,
     acked: &HashMap<CursorKey, Offset>,
 ) -> Result<Result<Move, PositionError>, Lookup> {
@@ -141,18 +141,14 @@ fn plan_one(
 }
 
 /// Where a group would start in a partition if it had no cursor there.
-fn subscription_start(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    group: &Group,
-) -> Result<Offset, Lookup> {
+fn subscription_start(cx: &Staging<'_>, partition: &Partition, group: &Group) -> Result<Offset, Lookup> {
     let StartPolicy::From(time) = group.start else { return Ok(partition.start) };
     cx.created_from(partition, time)
 }
 
 /// Stages the moves, and returns the groups that they registered for [`Dispatcher::add_groups`].
 pub(in crate::broker) fn stage(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     positions: &[Position],
     moves: Vec<Move>,
 ) -> Vec<(QueueId, GroupId)> {
@@ -185,7 +181,7 @@ impl Dispatcher {
     /// Builds the ready lists of newly registered groups.
     pub(in crate::broker) fn add_groups(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         groups: Vec<(QueueId, GroupId)>,
     ) {

@@ -6,7 +6,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::StartPolicy;
 use crate::types::WallTime;
 
@@ -35,7 +35,7 @@ tasks! {
 impl RegisterGroup {
     fn register(
         &self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         dispatcher: &mut Dispatcher,
         keeper: &mut EvidenceKeeper,
     ) -> Result<Option<StartPolicy>, Interrupt> {

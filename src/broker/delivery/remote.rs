@@ -11,7 +11,6 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::engine::tier::{Held, Need, Tier};
 use crate::index::Lookup;
 use crate::index::runs::Run;
@@ -26,11 +25,7 @@ const PASSED_MAX: usize = 64;
 
 /// Whether `windowBuffer` may hold back the message at `offset` if a claim ends before it. `windowBufferMax` releases a
 /// partition by the age of its oldest message, so newer ones that the claim leaves out have to wait again.
-pub(super) fn would_wait_again(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    offset: Offset,
-) -> bool {
+pub(super) fn would_wait_again(cx: &Staging<'_>, partition: &Partition, offset: Offset) -> bool {
     let window = cx.state.queues.get(&partition.queue).map_or(0, |queue| queue.options.window_buffer_seconds);
     window > 0
         && partition.last_logged.plus_seconds(window.into()) > cx.now
@@ -42,12 +37,7 @@ pub(super) fn would_wait_again(
 }
 
 /// Reduces a batch to the messages in the window of the first one. Local messages form a window of their own.
-pub(super) fn within_window(
-    cx: &Staging<'_, impl Journal>,
-    partition: &Partition,
-    from: Offset,
-    batch: u32,
-) -> u32 {
+pub(super) fn within_window(cx: &Staging<'_>, partition: &Partition, from: Offset, batch: u32) -> u32 {
     if cx.tier.is_unused() {
         return batch;
     }

@@ -5,13 +5,12 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckVerdict, Reference};
 use crate::broker::rules::decide::{Found, Item, Rules, decide};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::partitions::Tombstone;
 use crate::format::delta::CursorState;
 
 /// One verdict per item, or `None` if the group has no tombstone for the partition. Nothing changes.
 pub(super) fn ack_removed(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     consumer: &str,
     group: &AckGroup,
     items: &[&AckItem],

@@ -14,7 +14,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::{Group, State};
 use crate::format::attribute::contract_options::SINCE_FORMAT;
 use crate::format::attribute::former_name::FormerName;
@@ -86,7 +86,7 @@ impl Task for RenameGroup {
     type Output = Result<Renamed, RenameRejection>;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         cx.require_format(SINCE_FORMAT, "renaming a consumer group")?;
         self.renamed.is_unreserved |= !cx.allows_format(FormerName::SINCE_FORMAT);
         if self.unsearched > 0 {
@@ -129,7 +129,7 @@ impl RenameGroup {
     }
 
     /// The next queues in which the group may be registered.
-    fn search(&mut self, cx: &Staging<'_, impl Journal>) -> Vec<QueueId> {
+    fn search(&mut self, cx: &Staging<'_>) -> Vec<QueueId> {
         if let Some(queue) = &self.queue {
             self.unsearched = 0;
             return Vec::from_iter(cx.state.queue_named(queue).map(|queue| queue.id));
@@ -144,7 +144,7 @@ impl RenameGroup {
     /// The group, if it is registered in this queue and may be renamed there.
     fn group_in(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         queue: QueueId,
     ) -> Result<Result<Option<Group>, RenameRejection>, RequestError> {
         let Some(queue) = cx.state.queues.get(&queue) else { return Ok(Ok(None)) };
@@ -173,7 +173,7 @@ impl RenameGroup {
 
     fn rename_in(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         queue: QueueId,
         replays: &[(Key, Offset)],
     ) -> Result<Result<(), RenameRejection>, Interrupt> {
@@ -231,12 +231,12 @@ impl RenameGroup {
     }
 
     /// Subscriptions belong to no queue, so they move only if the group is renamed everywhere.
-    fn moves_subscriptions(&self, cx: &Staging<'_, impl Journal>) -> bool {
+    fn moves_subscriptions(&self, cx: &Staging<'_>) -> bool {
         self.queue.is_none() && cx.scope().is_none()
     }
 
     /// Returns whether there was one.
-    fn move_next_subscription(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Interrupt> {
+    fn move_next_subscription(&mut self, cx: &mut Staging<'_>) -> Result<bool, Interrupt> {
         if !self.moves_subscriptions(cx) {
             return Ok(false);
         }

@@ -10,7 +10,7 @@ use crate::broker::protocol::{BrokerError, GroupReply};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::types::{LeaseId, Offset, PartitionId};
 
@@ -25,7 +25,7 @@ impl Task for ShortenLease {
     type Output = ();
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         while let Some(&(partition, end)) = self.last.last() {
             cx.room(DELTA_BYTES)?;
             let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
@@ -62,7 +62,7 @@ impl Task for SeekOffset {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (dispatcher, keeper): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         let state = &*cx.state;

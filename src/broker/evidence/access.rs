@@ -7,7 +7,6 @@ use super::view::{sees_operation, view_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::format::contract::Contract;
 use crate::format::ledger::Operation;
 use crate::types::OperationId;
@@ -18,7 +17,7 @@ impl EvidenceKeeper {
     /// Like `recall`, for an id that comes from a request.
     pub(in crate::broker) fn recall_visible(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         id: OperationId,
     ) -> Result<Option<Arc<Operation>>, Wait> {
         Ok(self.recall(cx, id)?.filter(|operation| sees_operation(cx, operation)))
@@ -43,11 +42,7 @@ impl Task for GoverningContracts {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         for _ in 0..OPERATIONS_PER_STEP {
             let Some(id) = self.operations.get(self.found.len()) else {
                 return Ok(std::mem::take(&mut self.found));

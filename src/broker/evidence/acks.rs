@@ -38,7 +38,6 @@ use crate::broker::staging::stamps::minted_at;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::Journal;
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
@@ -80,15 +79,15 @@ pub(in crate::broker) fn retry_delay(
 }
 
 /// The operations of a partition and group, over what is known of them.
-struct Changes<'a, J: Journal> {
-    cx: &'a Staging<'a, J>,
+struct Changes<'a> {
+    cx: &'a Staging<'a>,
     keeper: &'a EvidenceKeeper,
     key: CursorKey,
     ahead: &'a Ahead,
     changed: Ahead,
 }
 
-impl<J: Journal> Changes<'_, J> {
+impl Changes<'_> {
     fn newest(&self, id: OperationId) -> Option<&Arc<Operation>> {
         self.changed.get(&id).or_else(|| self.ahead.get(&id))
     }
@@ -165,7 +164,7 @@ impl EvidenceKeeper {
     /// Decides a group of acknowledgements under a contract, and what it does to operations.
     pub(in crate::broker) fn judge_acks<'a>(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         addressed: &Addressed,
         contract: &Contract,
         items: &[Item<'a>],
@@ -184,7 +183,7 @@ impl EvidenceKeeper {
 
     fn judge_each<'a>(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         &Addressed { key, ref cursor, lease, .. }: &Addressed,
         contract: &Contract,
         items: &[Item<'a>],
@@ -300,7 +299,7 @@ pub(in crate::broker) fn follow_unit(state: &State, partition: PartitionId, oper
     }
 }
 
-impl<J: Journal> Changes<'_, J> {
+impl Changes<'_> {
     /// Records the messages that a call reports as completed although the ledger says that nothing happened.
     fn record_unproven(&mut self, cursor: &CursorState, lease: Reference<LeaseId>, items: &[Item<'_>]) {
         let named = |is_completed: bool| {

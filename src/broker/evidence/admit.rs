@@ -41,7 +41,7 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{LIGHT_ITEMS, tasks};
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::places::PassedMessages;
 use crate::format::alike::Batch;
 use crate::format::attribute::contract_options::SINCE_FORMAT;
@@ -81,7 +81,7 @@ impl EvidenceKeeper {
     /// Carries an admission on; whether lease and contracts were the same all the time.
     pub(in crate::broker) fn admit(
         &self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         admit: &Admit,
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
@@ -119,7 +119,7 @@ impl EvidenceKeeper {
     /// operations are staged at once instead. `counted` receives the group of each message that was counted as undelivered.
     fn enter(
         &self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         admit: &Admit,
         details: &[MessageDetails],
         done: &mut Vec<Admitted>,
@@ -264,7 +264,7 @@ impl EvidenceKeeper {
     /// `ahead`: operations as they will be in a moment.
     pub(super) fn operation_for(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         group: GroupId,
         (message, details): (&Admission, &MessageDetails),
         may_be_archived: bool,
@@ -313,7 +313,7 @@ impl EvidenceKeeper {
     /// Records pushes that were taken for repeats of a message and say something else: intents that nobody will see.
     pub(in crate::broker) fn note_differing(
         &self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         pushes: &[DifferingPush],
     ) -> Result<(), Wait> {
         for push in pushes {
@@ -359,7 +359,7 @@ fn is_unknown(state: &State, message: &Admission, entering: &Ahead) -> bool {
 ///
 /// The model is not in doubt after a seek or a restore, so no later message of its partition is.
 fn admit_copies<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     tokens: &RecentTokens,
     model: &Operation,
     messages: impl Iterator<Item = &'a Admission>,
@@ -394,7 +394,7 @@ fn admit_copies<'a>(
 
 /// Keeps the statement of an acknowledged operation as it is, and records an anomaly if the group had passed this message.
 fn note_delivery_after_ack(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Operation,
     at: Option<usize>,
     message: &Admission,
@@ -418,11 +418,7 @@ fn note_delivery_after_ack(
 
 /// Handles a message that its operation does not list. If the group passed it before, its evidence has expired and the
 /// effect is unknown. Returns whether the operation changed.
-pub(super) fn check_unlisted(
-    cx: &Staging<'_, impl Journal>,
-    operation: &mut Arc<Operation>,
-    message: &Admission,
-) -> bool {
+pub(super) fn check_unlisted(cx: &Staging<'_>, operation: &mut Arc<Operation>, message: &Admission) -> bool {
     let is_lost = may_be_attempted(operation) && was_passed(cx.state, operation.group, message);
     if is_lost {
         lose_evidence(cx, Arc::make_mut(operation));
@@ -431,7 +427,7 @@ pub(super) fn check_unlisted(
 }
 
 /// The group that holds a partition under a live lease.
-fn holder(cx: &Staging<'_, impl Journal>, lease: LeaseId, partition: PartitionId) -> Option<GroupId> {
+fn holder(cx: &Staging<'_>, lease: LeaseId, partition: PartitionId) -> Option<GroupId> {
     let holders = cx.state.leases.get(&lease)?;
     let (_, group) = *holders.iter().find(|(held, _)| *held == partition)?;
     holds(cx, lease, (partition, group)).then_some(group)
@@ -446,7 +442,7 @@ fn was_passed(state: &State, group: GroupId, message: &Admission) -> bool {
 }
 
 /// One of its messages was passed once, and nobody knows any more what was done for it.
-pub(super) fn lose_evidence(cx: &Staging<'_, impl Journal>, operation: &mut Operation) {
+pub(super) fn lose_evidence(cx: &Staging<'_>, operation: &mut Operation) {
     let reason =
         "evidence_expired: the message was passed once, and what was known of it is beyond its horizon";
     history::doubt(operation, reason, cx.moment());
@@ -468,11 +464,7 @@ fn has_past(operation: &Operation) -> bool {
 
 /// A group that was deleted and created again, alone or with its queue, finds its operations by name. They belong to the new
 /// group from then on, and it has passed none of their messages.
-fn taken_over(
-    cx: &Staging<'_, impl Journal>,
-    mut operation: Arc<Operation>,
-    group: GroupId,
-) -> Arc<Operation> {
+fn taken_over(cx: &Staging<'_>, mut operation: Arc<Operation>, group: GroupId) -> Arc<Operation> {
     if operation.group != group {
         let operation = Arc::make_mut(&mut operation);
         if let Some(cited) = cx.state.cited_version(operation).filter(|_| cx.allows_format(SINCE_FORMAT)) {

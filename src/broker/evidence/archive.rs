@@ -22,7 +22,7 @@ use crate::broker::operation::lookup::is_kept_for_recheck;
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::rows::Row;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
@@ -95,7 +95,7 @@ pub(super) fn conflict_alias(first: OperationId) -> OperationId {
 
 /// Where the newest entry under an id is. The result is incomplete if this adds lookups to `asked`.
 pub(super) fn newest_entry(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     id: OperationId,
     asked: &mut Vec<Lookup>,
 ) -> Option<(PartitionId, Offset)> {
@@ -114,7 +114,7 @@ impl EvidenceKeeper {
     /// An operation, from memory or the archive.
     pub(in crate::broker) fn recall(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         id: OperationId,
     ) -> Result<Option<Arc<Operation>>, Wait> {
         if let Some(known) = cx.state.ledger.operations.get(&id) {
@@ -129,7 +129,7 @@ impl EvidenceKeeper {
     /// The newest archive entry under an id. For an alias, that is its target as it was when the alias was written.
     pub(super) fn archive_entry(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         id: OperationId,
     ) -> Result<Option<Arc<Operation>>, Wait> {
         let mut asked = Vec::new();
@@ -148,7 +148,7 @@ impl EvidenceKeeper {
     /// Reads an archive entry; `None` if it has expired.
     pub(super) fn read_archived(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         archive: &Partition,
         offset: Offset,
     ) -> Result<Result<Option<ArchiveEntry>, Corrupt>, Wait> {
@@ -171,7 +171,7 @@ impl EvidenceKeeper {
     /// Whether an archive entry is beyond its horizon and no waiting message may need it. The sweep removes it later.
     fn has_expired(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         archive: &Partition,
         offset: Offset,
         operation: &Operation,
@@ -198,7 +198,7 @@ impl EvidenceKeeper {
     }
 
     /// Lets settled operations out of memory. One whose message is yet to be passed is looked at again with the next walk.
-    pub(super) fn archive_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+    pub(super) fn archive_some(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
         self.backlogs.scan_some(cx);
         if cx.memory_pressure() {
             self.pace.hurry();
@@ -237,7 +237,7 @@ impl EvidenceKeeper {
 
     /// Stages that operations with one horizon leave memory, and their place in the archive. There it is log time that ends
     /// them: a wall clock that was set ahead takes no evidence away.
-    fn let_go(&mut self, cx: &mut Staging<'_, impl Journal>, operations: &[Leaving]) -> Result<(), NoRoom> {
+    fn let_go(&mut self, cx: &mut Staging<'_>, operations: &[Leaving]) -> Result<(), NoRoom> {
         let stored = |row| cx.state.ledger.operations.peek(row).expect("only this walk removes operations");
         let mut kept: Vec<_> = operations.iter().map(|leaving| (leaving.id, stored(leaving.row))).collect();
         let aliases = kept.iter().filter_map(|(_, stored)| {
@@ -303,7 +303,7 @@ fn archive_of(state: &State, queue: QueueId) -> Option<PartitionId> {
 }
 
 /// Whether a cursor is yet to pass a message of an operation. In the lane one only waits while somebody has it.
-pub(super) fn is_awaited(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+pub(super) fn is_awaited(cx: &Staging<'_>, operation: &Operation) -> bool {
     let mut waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
     waiting.any(|delivery| match Some(delivery.partition) == operation.lane {
         true => holds(cx, delivery.lease, (delivery.partition, operation.group)),
@@ -329,10 +329,7 @@ fn is_to_be_passed(state: &State, operation: &Operation) -> bool {
 }
 
 /// Operations as an archive has them, each under an id: its own, or one that is to lead to it.
-pub(super) fn encode_archived(
-    cx: &Staging<'_, impl Journal>,
-    operations: &[(OperationId, Stored<'_>)],
-) -> Archived {
+pub(super) fn encode_archived(cx: &Staging<'_>, operations: &[(OperationId, Stored<'_>)]) -> Archived {
     let entries = Vec::with_capacity(operations.len() * ENTRY_BYTES);
     let mut archived = Archived { entries, ids: Vec::with_capacity(operations.len()) };
     let (mut payload, now_us) = (Vec::new(), cx.ids.wall_us());
@@ -347,7 +344,7 @@ pub(super) fn encode_archived(
 }
 
 /// Stages operations into the archive that keeps them for so long.
-pub(super) fn stage_archived(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32, archived: &Archived) {
+pub(super) fn stage_archived(cx: &mut Staging<'_>, horizon_seconds: u32, archived: &Archived) {
     let archive = archive_for(cx, horizon_seconds);
     cx.state.index.prefetch_ids(archive, &archived.ids);
     cx.stage_run(archive, Packing::NONE, &[&archived.entries], &archived.ids);
@@ -355,7 +352,7 @@ pub(super) fn stage_archived(cx: &mut Staging<'_, impl Journal>, horizon_seconds
 }
 
 /// What stands for an operation of which only its id can be read: nobody knows what happened, so nobody may try again.
-fn unreadable(cx: &Staging<'_, impl Journal>, id: OperationId) -> Operation {
+fn unreadable(cx: &Staging<'_>, id: OperationId) -> Operation {
     let (queue, group) = (QueueId(0), GroupId(0));
     let asked = Asked { id, queue, group, fingerprint: UNREADABLE, conflicting: false };
     let mut operation = new_operation(cx, &asked);
@@ -367,7 +364,7 @@ fn unreadable(cx: &Staging<'_, impl Journal>, id: OperationId) -> Operation {
 }
 
 /// The archive that keeps operations for so long, made if there is none.
-fn archive_for(cx: &mut Staging<'_, impl Journal>, horizon_seconds: u32) -> PartitionId {
+fn archive_for(cx: &mut Staging<'_>, horizon_seconds: u32) -> PartitionId {
     let known = cx.state.ledger.archives.iter().copied().find(|queue| {
         let known = cx.state.queues.get(queue);
         known.is_some_and(|known| known.options.retention_seconds == horizon_seconds)

@@ -16,7 +16,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::Partition;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::rests_from;
 use crate::format::ledger::Operation;
 use crate::format::note;
@@ -86,7 +85,7 @@ impl Task for InMemory {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<OperationPage, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<OperationPage, Interrupt> {
         let InMemory(query, filter, page) = self;
         if let Some(awaiting) = filter.awaiting {
             // The worker libraries send this filter to find out whether they can use the steps that it concerns.
@@ -136,11 +135,7 @@ impl Task for Audit {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<AuditPage, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<AuditPage, Interrupt> {
         if self.cursor.began == WallTime(0) {
             self.cursor.began = cx.moment();
         }
@@ -159,14 +154,14 @@ impl Audit {
         Audit { names, filter, limit, cursor, steps: 0, page: AuditPage::default() }
     }
 
-    fn select(&self, cx: &Staging<'_, impl Journal>, operation: &Arc<Operation>) -> Option<OperationView> {
+    fn select(&self, cx: &Staging<'_>, operation: &Arc<Operation>) -> Option<OperationView> {
         let is_wanted = operation.times.settled < self.cursor.began && self.filter.matches(operation);
         let view = is_wanted.then(|| view_of(cx, operation));
         view.filter(|view| self.names.matches(&view.queue, &view.group) && cx.sees(&view.queue))
     }
 
     /// The next offset to read. An operation is archived after it has settled, so `from` rules out earlier entries.
-    fn next_offset(&self, cx: &Staging<'_, impl Journal>, archive: &Partition) -> Offset {
+    fn next_offset(&self, cx: &Staging<'_>, archive: &Partition) -> Offset {
         let first = || match cx.state.index.first_created_from(
             archive.id,
             &archive.spans,
@@ -186,11 +181,7 @@ impl Audit {
     }
 
     /// Returns whether every archive has been read to its end.
-    fn read_archives(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        keeper: &EvidenceKeeper,
-    ) -> Result<bool, Wait> {
+    fn read_archives(&mut self, cx: &Staging<'_>, keeper: &EvidenceKeeper) -> Result<bool, Wait> {
         let mut has_read = false;
         for archive in archive_partitions(cx.state).filter_map(|id| cx.state.loaded(id)) {
             let mut next = self.next_offset(cx, archive);
@@ -208,7 +199,7 @@ impl Audit {
     /// Reads some entries and returns the next offset. If it blocks, it has changed nothing.
     fn read_slice(
         &mut self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         keeper: &EvidenceKeeper,
         archive: &Partition,
         first: Offset,
@@ -248,7 +239,7 @@ impl Audit {
     }
 
     /// Returns whether it reached the end.
-    fn read_memory(&mut self, cx: &Staging<'_, impl Journal>) -> bool {
+    fn read_memory(&mut self, cx: &Staging<'_>) -> bool {
         for (examined, (time, operation)) in cx.state.ledger.settled_after(self.cursor.memory).enumerate() {
             if examined == IN_MEMORY_PER_STEP || self.page.operations.len() >= self.limit {
                 return false;

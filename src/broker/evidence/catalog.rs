@@ -9,7 +9,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
 use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
@@ -29,7 +29,7 @@ const FORMER_FINGERPRINTS_MAX: usize = 8;
 const POINTER_BYTES: u64 = 255;
 
 /// Upper bound on the bytes that `store` and `store_origin` stage.
-pub(in crate::broker) fn stored_bytes(cx: &Staging<'_, impl Journal>, contract: &Contract) -> u64 {
+pub(in crate::broker) fn stored_bytes(cx: &Staging<'_>, contract: &Contract) -> u64 {
     contract_bytes(contract) + 2 * cx.settings.name_bytes + POINTER_BYTES + 3 * DELTA_BYTES
 }
 
@@ -40,7 +40,7 @@ pub(in crate::broker) fn options_bytes(options: &ContractOptions) -> u64 {
 
 /// Stores a version that applies to its group from this time on.
 pub(in crate::broker) fn store(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     def: &ContractDef,
     schema_pointer: Option<Arc<str>>,
     from: WallTime,
@@ -58,7 +58,7 @@ pub(in crate::broker) fn store(
 }
 
 /// Removes the oldest version that no new or open operation can run under.
-fn drop_oldest(cx: &mut Staging<'_, impl Journal>) {
+fn drop_oldest(cx: &mut Staging<'_>) {
     let State { attributes, ledger, groups, .. } = &*cx.state;
     let is_needed = |ContractVersion { def, group, .. }: &ContractVersion| {
         ledger.contract(def.group).is_some_and(|bound| {
@@ -82,7 +82,7 @@ fn drop_oldest(cx: &mut Staging<'_, impl Journal>) {
 
 /// Stores the origin of a version's operation ids, unless the cluster cannot read that yet.
 pub(in crate::broker) fn store_origin(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     (queue, changed): (QueueId, WallTime),
     origin: IdOrigin,
 ) {
@@ -118,7 +118,7 @@ pub(in crate::broker) fn schema_pointer(
     state.contract_version(queue, changed)?.schema_pointer.clone()
 }
 
-fn begin_history(cx: &mut Staging<'_, impl Journal>) {
+fn begin_history(cx: &mut Staging<'_>) {
     if cx.state.attributes.count::<HistorySince>() == 0 {
         cx.set_attribute(Owner::Log, HistorySince(WallTime(cx.state.last_stamp.0 + 1)));
     }
@@ -132,7 +132,7 @@ fn is_stored(state: &State, def: &ContractDef) -> bool {
 }
 
 /// At startup, stores the contracts of a ledger from before format version 3.
-pub(in crate::broker) fn upgrade(cx: &mut Staging<'_, impl Journal>) {
+pub(in crate::broker) fn upgrade(cx: &mut Staging<'_>) {
     let ledger = &cx.state.ledger;
     let current = ledger.contracts.values().filter_map(|bound| bound.current());
     let groups: Vec<GroupId> = current.filter(|def| !is_stored(cx.state, def)).map(|def| def.group).collect();
@@ -153,7 +153,7 @@ impl Task for Upgrade {
     type Output = ();
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         ledger_room(cx, DELTA_BYTES)?;
         begin_history(cx);
         while let Some(group) = self.groups.last() {
@@ -176,11 +176,7 @@ impl Task for Upgrade {
 }
 
 /// Checks that a group's contract can be handed to its successor together with records of so many bytes.
-pub(in crate::broker) fn room_to_hand_on(
-    cx: &Staging<'_, impl Journal>,
-    group: GroupId,
-    bytes: u64,
-) -> Result<(), Wait> {
+pub(in crate::broker) fn room_to_hand_on(cx: &Staging<'_>, group: GroupId, bytes: u64) -> Result<(), Wait> {
     let Some(def) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else { return Ok(()) };
     ledger_room(cx, bytes + contract_bytes(&def.contract) + stored_bytes(cx, &def.contract))
 }
@@ -193,7 +189,7 @@ impl Task for Versions {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let all = cx.state.attributes.of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
         let is_wanted =
             |queue: &str| self.0.queue.as_deref().is_none_or(|name| name == queue) && cx.sees(queue);
@@ -232,7 +228,7 @@ impl Task for Lineage {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let state = &*cx.state;
         let Some(version) = state.contract_version(self.0, self.1).map(|found| state.retained(found)) else {
             return Ok(None);

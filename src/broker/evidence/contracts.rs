@@ -20,7 +20,7 @@ use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, Contract
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::Bound;
 use crate::format::delta::Delta;
 use crate::format::ledger::{ContractDef, LedgerDelta, Operation};
@@ -81,7 +81,7 @@ pub(in crate::broker) fn contract_view(state: &State, group: GroupId, def: &Cont
 
 /// Ends a contract; whether there was one.
 pub(in crate::broker) fn delete_contract(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     queue: &str,
     group: &str,
 ) -> Result<Result<bool, ContractRefusal>, Wait> {
@@ -100,7 +100,7 @@ pub(in crate::broker) fn delete_contract(
 
 /// Groups are to go: their open operations are given up, or keep them.
 pub(in crate::broker) fn end_operations(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     groups: &[GroupId],
     force: bool,
 ) -> Result<(), Interrupt> {
@@ -113,7 +113,7 @@ pub(in crate::broker) fn end_operations(
 
 /// Gives up what is open of a group, or of a span of one of its partitions. Call again after a wait.
 pub(in crate::broker) fn give_up_open(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     group: GroupId,
     span: Option<(PartitionId, std::ops::Range<Offset>)>,
     reason: &str,
@@ -150,7 +150,7 @@ pub(in crate::broker) fn give_up_open(
 }
 
 /// Stages the contract of a group for the one that takes its place.
-pub(in crate::broker) fn hand_contract_on(cx: &mut Staging<'_, impl Journal>, bound: &Bound, group: GroupId) {
+pub(in crate::broker) fn hand_contract_on(cx: &mut Staging<'_>, bound: &Bound, group: GroupId) {
     if let Some(current) = bound.current() {
         let def = ContractDef { group, ..current.clone() };
         let queue = cx.state.groups.get(&group).map(|group| group.queue).unwrap_or_default();

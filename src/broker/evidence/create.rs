@@ -4,7 +4,6 @@ use sha2::{Digest as _, Sha256};
 
 use crate::broker::protocol::evidence::Intent;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Operation, Times};
 use crate::types::{GroupId, OperationId, QueueId};
 
@@ -18,7 +17,7 @@ pub(super) struct Asked {
 }
 
 /// An operation that nobody has begun.
-pub(super) fn new_operation(cx: &Staging<'_, impl Journal>, asked: &Asked) -> Operation {
+pub(super) fn new_operation(cx: &Staging<'_>, asked: &Asked) -> Operation {
     let Asked { id, queue, group, fingerprint, conflicting } = *asked;
     let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
     let reason =

@@ -15,7 +15,7 @@ use super::view::record_bytes;
 use crate::broker::operation::steps;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::format::contract::Contract;
 use crate::format::ledger::Operation;
@@ -27,7 +27,7 @@ impl EvidenceKeeper {
     /// How far a partition may expire if the messages below `expired` are too old, and which messages to park first.
     pub(in crate::broker) fn expiry_limit(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         partition: &Partition,
         queue: &Queue,
         expired: Offset,
@@ -77,7 +77,7 @@ fn first_undelivered(state: &State, partition: &Partition, group: &Group) -> Off
 
 /// Records the undelivered messages below `start` as given up, and leaves room for the record that expires them.
 pub(in crate::broker) fn record_expiry(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     partition: PartitionId,
     start: Offset,
 ) -> Result<(), Wait> {
@@ -96,7 +96,7 @@ pub(in crate::broker) fn record_expiry(
 
 /// One terminal operation for a range of messages, whose keys are unknown, and the number of messages.
 fn expired_range(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: &Partition,
     group: &Group,
     end: Offset,

@@ -6,7 +6,6 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{ExtendRefusal, LeaseLeft};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::format::contract::Contract;
 use crate::format::ledger::{LeaseUse, Operation};
 use crate::format::note;
@@ -38,7 +37,7 @@ fn least<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
 /// # Errors
 /// What speaks against it.
 pub(in crate::broker) fn judge_extension(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     lease: LeaseId,
     held: impl Iterator<Item = CursorKey>,
     seconds: u32,

@@ -8,26 +8,25 @@ use super::holes::{PASSING_BYTES, close_hole, hand_unknown_back};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::Touched;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::fanout::MESSAGES_PER_SLICE;
 use crate::format::ledger::Place;
 use crate::types::OperationId;
 
 /// Handles one slice of any queued operation.
-pub(super) fn fan_out_some(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+pub(super) fn fan_out_some(cx: &mut Staging<'_>) -> Result<(), NoRoom> {
     let first = cx.state.ledger.fanout.first();
     first.map_or(Ok(()), |id| fan_out(cx, id))
 }
 
 /// Blocks a command until the last change of an operation has reached all of its partitions.
-pub(super) fn await_fanout(cx: &mut Staging<'_, impl Journal>, id: OperationId) -> Result<(), Wait> {
+pub(super) fn await_fanout(cx: &mut Staging<'_>, id: OperationId) -> Result<(), Wait> {
     if !cx.state.ledger.fanout.contains(id) {
         return Ok(());
     }
     Err(fan_out(cx, id).map_or(Wait::Room, |()| Wait::Yield))
 }
 
-fn fan_out(cx: &mut Staging<'_, impl Journal>, id: OperationId) -> Result<(), NoRoom> {
+fn fan_out(cx: &mut Staging<'_>, id: OperationId) -> Result<(), NoRoom> {
     for _ in 0..MESSAGES_PER_SLICE {
         cx.room(PASSING_BYTES)?;
         let ledger = &mut cx.state.ledger;

@@ -10,7 +10,6 @@ use crate::broker::protocol::evidence::{Admission, OperationView};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::places;
 use crate::format::ledger::Operation;
 use crate::index::id_query::IdQuery;
@@ -51,11 +50,7 @@ impl Task for Find {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let mut count = 0;
         while let Some(probe) = self.probes.get(self.found.len()) {
             if count >= FOUND_PER_STEP {
@@ -73,7 +68,7 @@ impl Task for Find {
 }
 
 impl EvidenceKeeper {
-    fn of_key(&self, cx: &Staging<'_, impl Journal>, id: OperationId) -> Result<Vec<Arc<Operation>>, Wait> {
+    fn of_key(&self, cx: &Staging<'_>, id: OperationId) -> Result<Vec<Arc<Operation>>, Wait> {
         let archived = self.listed_under(cx, conflict_alias(id), CONFLICTS_MAX)?;
         let conflicts = cx.state.ledger.conflicts(id).take(CONFLICTS_MAX);
         let ids: SortedSet<OperationId> =
@@ -84,7 +79,7 @@ impl EvidenceKeeper {
     /// The newest entries under an id in each archive, as they were when they were written.
     pub(super) fn listed_under(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         id: OperationId,
         limit: usize,
     ) -> Result<Vec<Arc<Operation>>, Wait> {
@@ -107,7 +102,7 @@ impl EvidenceKeeper {
 
     fn of_message(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         group: GroupId,
         message: &Admission,
     ) -> Result<Option<Arc<Operation>>, Wait> {

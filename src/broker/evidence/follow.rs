@@ -28,7 +28,7 @@ use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Partition, State};
 use crate::format::contract::{Boundary, Order};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
@@ -38,7 +38,7 @@ use crate::types::{GroupId, LogTime, Offset};
 
 impl EvidenceKeeper {
     /// A pair of partition and group was looked at: is there something that ends, or is to go out of the way?
-    pub(in crate::broker) fn watch(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    pub(in crate::broker) fn watch(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         let (partition, group) = key;
         let Some(contract) = cx.state.ledger.contract(group).and_then(|bound| bound.current()) else {
             return;
@@ -70,26 +70,21 @@ impl EvidenceKeeper {
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
-    pub(in crate::broker) fn park_soon(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        key: CursorKey,
-        offset: Offset,
-    ) {
+    pub(in crate::broker) fn park_soon(&mut self, cx: &mut Staging<'_>, key: CursorKey, offset: Offset) {
         let is_lane = cx.state.loaded(key.0).is_none_or(|known| known.lane_of().is_some());
         if !is_lane {
             self.move_soon(cx, key, offset);
         }
     }
 
-    fn move_soon(&mut self, cx: &mut Staging<'_, impl Journal>, key: CursorKey, offset: Offset) {
+    fn move_soon(&mut self, cx: &mut Staging<'_>, key: CursorKey, offset: Offset) {
         if self.parking.insert((key, offset)) {
             cx.signal(Signal::Park(key, offset));
         }
     }
 
     /// Records the ends of expired leases, and retries within the provider's window.
-    pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+    pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
         while let Some(key) = self.lapsed.front().copied() {
             release_expired(cx, key)?;
             if let Some(retried) = retried(cx, key) {
@@ -102,7 +97,7 @@ impl EvidenceKeeper {
     }
 
     /// Ends the holds of relays that ran out before they finished, and continues the fan-out of wide operations.
-    pub(in crate::broker) fn end_claims(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(in crate::broker) fn end_claims(&mut self, cx: &mut Staging<'_>) {
         self.claims_wait = try_to_end_claims(cx).and_then(|()| fan_out_some(cx)).is_err();
     }
 
@@ -117,7 +112,7 @@ impl EvidenceKeeper {
 }
 
 /// The operation of a cursor's next message after a retry within the provider's window, if it is due for one.
-fn retried(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operation>> {
+fn retried(cx: &Staging<'_>, key: CursorKey) -> Option<Arc<Operation>> {
     let start = cx.state.loaded(key.0)?.start;
     let next = cx.state.cursor(key).unwrap_or_default().next.max(start);
     let known = cx.state.ledger.at(key.1, key.0, next)?;
@@ -129,10 +124,7 @@ fn retried(cx: &Staging<'_, impl Journal>, key: CursorKey) -> Option<Arc<Operati
 }
 
 /// Moves a cursor over messages that went elsewhere.
-pub(in crate::broker) fn pass_aside(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-) -> Result<(), NoRoom> {
+pub(in crate::broker) fn pass_aside(cx: &mut Staging<'_>, key: CursorKey) -> Result<(), NoRoom> {
     let (partition, group) = key;
     let ledger = &cx.state.ledger;
     if ledger.contract(group).is_none() {
@@ -160,7 +152,7 @@ pub(in crate::broker) fn pass_aside(
 /// How far a cursor is moved that somebody wants at `next`. Under a contract what nobody proved is only passed where they
 /// said so (`skip`), and its operations are given up.
 pub(in crate::broker) fn skip_to(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     key: CursorKey,
     next: Offset,
     skip: bool,
@@ -193,10 +185,7 @@ pub(in crate::broker) fn most_under_contract(
 }
 
 /// Counts an expired lease as a failure and removes it from its cursor, so that it counts once.
-fn release_expired(
-    cx: &mut Staging<'_, impl Journal>,
-    key @ (partition, group): CursorKey,
-) -> Result<(), NoRoom> {
+fn release_expired(cx: &mut Staging<'_>, key @ (partition, group): CursorKey) -> Result<(), NoRoom> {
     let cursor = cx
         .state
         .resident_cursor(key)
@@ -216,7 +205,7 @@ fn release_expired(
 
 /// Under `attempt: "optional"`, the worker of an expired lease may have run any of its messages. Call again after `NoRoom`.
 pub(in crate::broker) fn note_unannounced_runs(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     (partition, group): CursorKey,
     lease: &Lease,
 ) -> Result<(), NoRoom> {
@@ -246,7 +235,7 @@ fn was_freed_during(operation: &Operation, lease: &Lease) -> bool {
         && operation.times.effect > taken_at(lease.id)
 }
 
-fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+fn try_to_end_claims(cx: &mut Staging<'_>) -> Result<(), NoRoom> {
     let mut messages = 0;
     while let Some((ends, id)) = cx.state.ledger.next_claim()
         && messages < MESSAGES_PER_TURN
@@ -276,7 +265,7 @@ fn try_to_end_claims(cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
 
 /// The operation that an expired lease counts against, with the failure applied.
 fn charged_for_expiry(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     (partition, group): CursorKey,
     lease: &Lease,
 ) -> Option<Arc<Operation>> {

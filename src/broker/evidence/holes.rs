@@ -12,7 +12,7 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Order;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
@@ -25,7 +25,7 @@ pub(super) const PASSING_BYTES: u64 = 2 * DELTA_BYTES;
 
 /// Stages the acknowledgements that waited for changes of these operations, which were staged before. They change operations,
 /// too, and cursors, so nothing may be staged behind it that was decided on those.
-pub(in crate::broker) fn close_holes(cx: &mut Staging<'_, impl Journal>, operations: &[Arc<Operation>]) {
+pub(in crate::broker) fn close_holes(cx: &mut Staging<'_>, operations: &[Arc<Operation>]) {
     for operation in operations {
         for key in keys(operation) {
             close_hole(cx, key);
@@ -59,7 +59,7 @@ fn passage(state: &State, (partition, group): CursorKey, offset: Offset) -> Pass
 }
 
 /// Commits acknowledgements that waited for a message below them, as far as they can be now.
-pub(in crate::broker) fn close_hole(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+pub(in crate::broker) fn close_hole(cx: &mut Staging<'_>, key: CursorKey) {
     let (partition, group) = key;
     let Some(target) = cx.state.ledger.last_intended(group, partition) else { return };
     let Some(cursor) = cx.state.cursor(key) else { return };
@@ -77,7 +77,7 @@ pub(in crate::broker) fn close_hole(cx: &mut Staging<'_, impl Journal>, key: Cur
 }
 
 /// Ends a lease that is left with nothing but a message for the lane: its worker can do no more, and others wait.
-pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_>, key: CursorKey) {
     let (partition, group) = key;
     if cx.state.ledger.contract(group).is_none() {
         return;
@@ -97,7 +97,7 @@ pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_, impl Journal>, k
 
 /// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;
 /// whether the rest is to be decided again. Nothing else may go ahead: a failure would count twice.
-pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_, impl Journal>, operations: &Ahead) -> bool {
+pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_>, operations: &Ahead) -> bool {
     let known = &cx.state.ledger.operations;
     let is_evidence = |operation: &&Arc<Operation>| {
         let failures = known.get(&operation.id).map_or(0, |known| known.failures);

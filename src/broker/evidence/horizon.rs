@@ -6,7 +6,6 @@
 
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::counts::{Detail, Position};
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Group, Partition, Queue, State};
@@ -97,7 +96,7 @@ impl Backlogs {
     }
 
     /// Runs one slice of the scan if it is due.
-    pub(super) fn scan_some(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(super) fn scan_some(&mut self, cx: &mut Staging<'_>) {
         if self.next_scan > cx.now || self.scan_due(cx.view()).is_none() {
             return;
         }

@@ -19,7 +19,7 @@ use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::alike::{Batch, Member};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Evidence, Operation, Place};
@@ -30,7 +30,7 @@ impl EvidenceKeeper {
     /// Decides the acks if all of them confirm their operation and move the cursor.
     pub(super) fn judge_in_order<'a>(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         &Addressed { key: (partition, group), ref cursor, lease, is_alone }: &Addressed,
         items: &[Item<'_>],
         calls: &[&AckItem],
@@ -71,7 +71,7 @@ impl EvidenceKeeper {
     /// The operations of a span of messages, each with the evidence of its ack.
     fn confirm_each(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         (partition, group): CursorKey,
         span: Range<Offset>,
         calls: &[&AckItem],
@@ -95,7 +95,7 @@ impl EvidenceKeeper {
     /// takes the step. For the others, everything that the step reads of an ack is checked.
     fn confirm_batch(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         (partition, group): CursorKey,
         start: Offset,
         calls: &[&AckItem],
@@ -134,7 +134,7 @@ impl EvidenceKeeper {
 
 /// The operation with the ack's evidence, if it has only this message accepts the evidence and awaits no local commit.
 fn confirmed(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     tokens: &RecentTokens,
     known: &Operation,
     call: &AckItem,

@@ -17,7 +17,6 @@ use crate::broker::operation::unresolved::{self, Window};
 use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect, stale_commit};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::contract_options::ContractOptions;
 use crate::format::attribute::lost_interval::SINCE_FORMAT;
 use crate::format::contract::Contract;
@@ -60,18 +59,18 @@ fn options<'a>(state: &'a State, operation: &Operation) -> Option<&'a ContractOp
     state.ledger.version_of(operation).map(|def| state.contract_options(def))
 }
 
-pub(super) fn window(cx: &Staging<'_, impl Journal>, operation: &Operation) -> Window {
+pub(super) fn window(cx: &Staging<'_>, operation: &Operation) -> Window {
     Window::of(operation, contract_for(cx.state, operation), |began| cx.view().age_us(began))
 }
 
 /// Whether the broker allows another attempt at an indeterminate operation by itself.
-pub(super) fn retries_by_itself(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+pub(super) fn retries_by_itself(cx: &Staging<'_>, operation: &Operation) -> bool {
     options(cx.state, operation).is_some_and(|options| options.retry_within_provider_window)
         && unresolved::may_retry(operation, contract_for(cx.state, operation), window(cx, operation))
 }
 
 /// Under `attempt: "optional"`, the owner of an operation that is terminated may be causing the effect right now.
-pub(super) fn note_live_run(cx: &Staging<'_, impl Journal>, before: &Operation, terminated: &mut Operation) {
+pub(super) fn note_live_run(cx: &Staging<'_>, before: &Operation, terminated: &mut Operation) {
     let lease = before.owner.and_then(|owner| owner.lease);
     if cx.allows_format(note::WORKFLOW_FORMAT)
         && owner_lives(cx, before)
@@ -82,7 +81,7 @@ pub(super) fn note_live_run(cx: &Staging<'_, impl Journal>, before: &Operation, 
 }
 
 /// A client's event, with the time and the authenticated subject of its request.
-pub(super) fn stamped(cx: &Staging<'_, impl Journal>, event: &Event) -> Event {
+pub(super) fn stamped(cx: &Staging<'_>, event: &Event) -> Event {
     Event { at: cx.moment(), subject: cx.subject().unwrap_or_default().into(), ..event.clone() }
 }
 
@@ -90,7 +89,7 @@ impl EvidenceKeeper {
     /// Decides a step.
     pub(in crate::broker) fn take_step(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         operation: &Arc<Operation>,
         request: &AnyStep,
     ) -> Taken {
@@ -160,7 +159,7 @@ impl EvidenceKeeper {
     /// Takes a step of an operation in the present state.
     pub(super) fn judge_step(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         operation: &mut Arc<Operation>,
         step: &Taking,
         proved: Option<u64>,
@@ -172,7 +171,7 @@ impl EvidenceKeeper {
 
     pub(super) fn step_context<'a>(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         contract: &'a Contract,
         operation: &Operation,
         proved: Option<u64>,
@@ -188,13 +187,13 @@ impl EvidenceKeeper {
     }
 
     /// The lowest fence that an owner gets: above all that were given out before for operations that memory does not have.
-    fn fence_min(&self, cx: &Staging<'_, impl Journal>) -> u64 {
+    fn fence_min(&self, cx: &Staging<'_>) -> u64 {
         (cx.epoch().0 << 32).max(self.fence_left + 1)
     }
 }
 
 fn act(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     request: &AnyStep,
     context: &Context<'_>,
@@ -238,7 +237,7 @@ fn act(
 
 /// Takes a step of a worker or relay.
 fn advance(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     step: &Step,
     attempt_seconds: Option<u32>,
@@ -280,7 +279,7 @@ fn advance(
 
 /// Takes a `reconcile`, `reopen` or `terminate` step unless it is stale.
 fn decide(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     step: &Step,
     request: &AnyStep,

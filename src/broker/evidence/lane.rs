@@ -23,7 +23,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Route;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
@@ -36,7 +36,7 @@ impl EvidenceKeeper {
     /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
     pub(in crate::broker) fn park_message(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         key: CursorKey,
         offset: Offset,
     ) -> Result<(), Interrupt> {
@@ -54,11 +54,7 @@ impl EvidenceKeeper {
     }
 }
 
-fn try_to_park(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-    offset: Offset,
-) -> Result<Result<(), String>, Wait> {
+fn try_to_park(cx: &mut Staging<'_>, key: CursorKey, offset: Offset) -> Result<Result<(), String>, Wait> {
     let (partition, group) = key;
     // Of a lease that ran out the end comes first: nobody could tell later that an attempt was open under it.
     cx.room(DELTA_BYTES).map_err(|_| Wait::Room)?;
@@ -137,7 +133,7 @@ pub(super) fn is_bound_for_dead_letters(
 
 /// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for
 /// all of them, and a record for each would repeat the whole list.
-fn with_idle_messages_aside(cx: &Staging<'_, impl Journal>, mut operation: Arc<Operation>) -> Arc<Operation> {
+fn with_idle_messages_aside(cx: &Staging<'_>, mut operation: Arc<Operation>) -> Arc<Operation> {
     if is_wide(&operation) {
         let Operation { deliveries, lane, group, .. } = Arc::make_mut(&mut operation);
         let idle = deliveries.iter_mut().filter(|known| {
@@ -152,7 +148,7 @@ fn with_idle_messages_aside(cx: &Staging<'_, impl Journal>, mut operation: Arc<O
 
 /// Stages the lane of an operation with the copy of its message, and the operation.
 pub(in crate::broker) fn stage_lane(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     operation: &Operation,
     (partition, group): CursorKey,
     offset: Offset,

@@ -65,7 +65,6 @@ use self::lost_interval::{holding, runs};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::lost_interval::SINCE_FORMAT;
 use crate::types::{LogTime, WallTime};
 
@@ -90,7 +89,7 @@ impl Feature for EvidenceKeeper {
         }
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if self.is_run_unlisted {
             self.run.map_or(Ok(()), |run| runs::list_run(cx, run)).map_err(|_| NoRoom)?;
             self.is_run_unlisted = false;

@@ -10,7 +10,7 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::rules::retry::{Nack, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::format::ledger::Operation;
 use crate::types::Offset;
@@ -22,12 +22,7 @@ pub(super) const DELIVERY_BYTES: u64 = 48;
 const RETRY_MS: u32 = 1000;
 
 /// Whether the list of an operation may grow by this message.
-pub(super) fn can_list(
-    cx: &Staging<'_, impl Journal>,
-    operation: &Operation,
-    key: CursorKey,
-    offset: Offset,
-) -> bool {
+pub(super) fn can_list(cx: &Staging<'_>, operation: &Operation, key: CursorKey, offset: Offset) -> bool {
     let fits = |bytes| !matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. });
     let (record, messages) = (record_bytes(operation), operation.deliveries.len() as u64 + 1);
     // The first message of a batch has a higher limit: after a seek, all listed messages may be waiting for it.
@@ -36,11 +31,7 @@ pub(super) fn can_list(
 }
 
 /// Removes the messages from `offset` on from a cursor's lease. They count as not delivered.
-pub(super) fn end_batch_before(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-    offset: Offset,
-) -> Result<(), Wait> {
+pub(super) fn end_batch_before(cx: &mut Staging<'_>, key: CursorKey, offset: Offset) -> Result<(), Wait> {
     ledger_room(cx, 2 * DELTA_BYTES)?;
     let (partition, group) = key;
     let Some(mut state) = cx.state.cursor(key) else { return Ok(()) };

@@ -5,7 +5,6 @@ use std::sync::LazyLock;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Contract;
 use crate::format::ledger::{Operation, Place};
@@ -18,18 +17,14 @@ pub(super) fn contract_for<'a>(state: &'a State, operation: &Operation) -> &'a C
 }
 
 /// Whether the owner's hold is live: its lease may go on over other messages.
-pub(super) fn owner_lives(cx: &Staging<'_, impl Journal>, operation: &Operation) -> bool {
+pub(super) fn owner_lives(cx: &Staging<'_>, operation: &Operation) -> bool {
     let Some(owner) = operation.owner else { return false };
     let Some(lease) = owner.lease else { return owner.expires >= cx.now };
     is_delivered_under(cx, operation, lease)
 }
 
 /// Whether a message of an operation is under this lease, and the lease is live.
-pub(super) fn is_delivered_under(
-    cx: &Staging<'_, impl Journal>,
-    operation: &Operation,
-    lease: LeaseId,
-) -> bool {
+pub(super) fn is_delivered_under(cx: &Staging<'_>, operation: &Operation, lease: LeaseId) -> bool {
     if is_wide(operation) {
         // The lease covers fewer messages than the operation lists.
         let (ledger, mut held) = (&cx.state.ledger, cx.state.leases.get(&lease).into_iter().flatten());
@@ -48,14 +43,14 @@ pub(super) fn is_delivered_under(
 }
 
 /// Whether a cursor is held under this lease, and the lease is live.
-pub(super) fn holds(cx: &Staging<'_, impl Journal>, lease: LeaseId, key: CursorKey) -> bool {
+pub(super) fn holds(cx: &Staging<'_>, lease: LeaseId, key: CursorKey) -> bool {
     let cursor = cx.state.resident_cursor(key);
     let live = cursor.and_then(|cursor| live_lease(&cursor, cx.now));
     live.is_some_and(|live| live.id == lease) && cx.state.groups.contains_key(&key.1)
 }
 
 /// Records the end of a cursor's lease, if it ran out and something hung on it. Takes `DELTA_BYTES`.
-pub(super) fn end_lease(cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+pub(super) fn end_lease(cx: &mut Staging<'_>, key: CursorKey) {
     let lease = cx.state.resident_cursor(key).and_then(|cursor| cursor.lease);
     let Some(lease) = lease.filter(|lease| lease.expires < cx.now) else { return };
     if cx.state.ledger.ends_with(key, lease.id) {

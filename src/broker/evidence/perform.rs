@@ -29,7 +29,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::ledger::Operation;
 
@@ -56,11 +56,11 @@ tasks! {
 
 impl TakeSteps {
     /// `may_attempt` decides on each new attempt that is otherwise valid, and is not asked about a resent one.
-    pub(in crate::broker) fn take<J: Journal>(
+    pub(in crate::broker) fn take(
         &mut self,
-        cx: &mut Staging<'_, J>,
+        cx: &mut Staging<'_>,
         keeper: &EvidenceKeeper,
-        mut may_attempt: impl FnMut(&Staging<'_, J>, &Operation) -> Result<(), Rejection>,
+        mut may_attempt: impl FnMut(&Staging<'_>, &Operation) -> Result<(), Rejection>,
     ) -> Result<Vec<Outcome>, Interrupt> {
         let TakeSteps { steps, outcomes, is_fanning_out } = self;
         let mut messages = 0;
@@ -80,11 +80,11 @@ impl TakeSteps {
 
 impl EvidenceKeeper {
     /// Takes a step that somebody asks for.
-    fn perform<J: Journal>(
+    fn perform(
         &self,
-        cx: &mut Staging<'_, J>,
+        cx: &mut Staging<'_>,
         request: &AnyStep,
-        may_attempt: impl FnOnce(&Staging<'_, J>, &Operation) -> Result<(), Rejection>,
+        may_attempt: impl FnOnce(&Staging<'_>, &Operation) -> Result<(), Rejection>,
     ) -> Result<Outcome, Wait> {
         let Some(known) = self.recall_visible(cx, request.operation)? else {
             let verdict = StepVerdict { view: None, token: None, refusal: None };
@@ -129,7 +129,7 @@ impl EvidenceKeeper {
 }
 
 /// Lets the failure step run without waiting for the delay of an attempt that will not be made.
-fn end_delays(cx: &mut Staging<'_, impl Journal>, operation: &Operation) {
+fn end_delays(cx: &mut Staging<'_>, operation: &Operation) {
     for key @ (partition, group) in keys(operation) {
         let head = cx
             .state
@@ -158,7 +158,7 @@ fn takes_ownership(request: &AnyStep) -> bool {
 
 /// What is answered to a step that was taken.
 pub(in crate::broker) fn step_verdict(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &Arc<Operation>,
     request: &AnyStep,
 ) -> StepVerdict {
@@ -171,7 +171,7 @@ pub(in crate::broker) fn step_verdict(
 
 /// Waits for the fan-out of a step, then refreshes its verdict: the fan-out may have acknowledged the operation.
 fn finish_step(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     verdict: Option<&mut StepVerdict>,
     is_fanning_out: &mut bool,
 ) -> Result<(), Wait> {

@@ -10,14 +10,13 @@ use super::request::Action;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Standing, Step};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Effect, Operation, Settlement};
 use crate::format::note;
 use crate::types::WallTime;
 
 /// Whether this is a relay's step after the ack. `proved` is the fence of its token.
 pub(super) fn continues_handoff(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &Operation,
     action: &Action,
     proved: Option<u64>,
@@ -44,7 +43,7 @@ pub(super) fn continues_handoff(
 
 /// Takes such a step with `act`.
 pub(super) fn take(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     act: impl FnOnce(&mut Arc<Operation>) -> Result<(), Rejection>,
 ) -> Result<(), Rejection> {

@@ -14,7 +14,7 @@ use crate::broker::operation::steps::Step;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
 use crate::format::ledger::{Place, Settlement};
@@ -42,7 +42,7 @@ impl Release {
         Release { group, by, reason, next_row: 0, released: Released::default() }
     }
 
-    fn release_some(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
+    fn release_some(&mut self, cx: &mut Staging<'_>) -> Result<(), Wait> {
         let mut messages = 0;
         while messages < MESSAGES_PER_TURN {
             let Some((next_row, known)) = cx.state.ledger.operations.from(self.next_row).next() else {
@@ -72,11 +72,7 @@ impl Task for Release {
     type Output = Result<Released, Refusal>;
     type Uses<'a> = &'a mut EvidenceKeeper;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         keeper.finish_holding(cx)?;
         let contract = cx.state.ledger.contract(self.group).and_then(|bound| bound.current());
         let Some((def, group)) = contract.zip(cx.state.groups.get(&self.group)) else {

@@ -19,7 +19,7 @@ use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::places;
 use crate::format::alike::Stored;
 use crate::format::ledger::{Delivery, Operation, Place};
@@ -62,7 +62,7 @@ impl EvidenceKeeper {
     /// The operations of a dead letter that is about to be pushed as `moved`.
     pub(in crate::broker) fn operations_of(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         asked: &[AskedAgain],
         moved: &PushGroup,
         audience: Option<&str>,
@@ -101,7 +101,7 @@ impl EvidenceKeeper {
     /// The operation of a dead letter's message, which may itself be a replay that this group skipped.
     fn operation_of_letter(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         group: GroupId,
         message: &Admission,
     ) -> Result<Arc<Operation>, Wait> {
@@ -123,7 +123,7 @@ impl EvidenceKeeper {
 
 /// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
 pub(in crate::broker) fn stage_replayed(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     queue: &str,
     partition: &str,
     offset: Offset,
@@ -160,11 +160,7 @@ impl Task for GroupsOfLetter {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let state = &*cx.state;
         let queue = state.queue_named(&self.queue);
         let mut groups: Vec<GroupId> =

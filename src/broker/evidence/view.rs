@@ -9,7 +9,6 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::alike::{Batch, Stored};
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
@@ -52,7 +51,7 @@ pub struct LedgerCounts {
 }
 
 /// Counts what the ledger has in memory.
-pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerCounts {
+pub(in crate::broker) fn count_ledger(cx: &Staging<'_>) -> LedgerCounts {
     let ledger = &cx.state.ledger;
     let is_overdue = |(since, operation): &(WallTime, &Arc<Operation>)| {
         let limit_us = u64::from(contract_for(cx.state, operation).unknown_max_seconds) * 1_000_000;
@@ -70,10 +69,7 @@ pub(in crate::broker) fn count_ledger(cx: &Staging<'_, impl Journal>) -> LedgerC
 }
 
 /// An operation with what is known around it.
-pub(in crate::broker) fn view_of(
-    cx: &Staging<'_, impl Journal>,
-    operation: &Arc<Operation>,
-) -> OperationView {
+pub(in crate::broker) fn view_of(cx: &Staging<'_>, operation: &Arc<Operation>) -> OperationView {
     let owner = operation.owner;
     let lease = owner.and_then(|owner| owner.lease);
     let lease_ends = lease.and_then(|id| {
@@ -95,7 +91,7 @@ pub(in crate::broker) fn view_of(
 
 /// Goes on with a page: operations in memory.
 pub(in crate::broker) fn list_operations(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     query: &mut OperationQuery,
     page: &mut OperationPage,
     matches: impl Fn(&Operation) -> bool,
@@ -137,6 +133,6 @@ pub(in crate::broker) fn list_operations(
     Ok(())
 }
 
-pub(super) fn sees_operation(cx: &Staging<'_, impl Journal>, operation: &Arc<Operation>) -> bool {
+pub(super) fn sees_operation(cx: &Staging<'_>, operation: &Arc<Operation>) -> bool {
     cx.scope().is_none() || cx.sees(&view_of(cx, operation).queue)
 }

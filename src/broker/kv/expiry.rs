@@ -3,7 +3,6 @@
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::record_bytes;
 use crate::format::row::Space;
 use crate::types::LogTime;
@@ -36,7 +35,7 @@ impl Feature for KeyExpiry {
         Some(cx.next_row_deadline(Space::KeyValue)?.max(self.paused_until))
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if cx.now < self.paused_until {
             return Ok(());
         }

@@ -20,7 +20,6 @@ use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, namespace_of};
 use crate::format::row::Space;
 use crate::shards::{shard_in_key, tag};
@@ -59,12 +58,7 @@ pub(crate) fn live<'a>(state: &'a State, key: &Key, now: WallTime) -> Option<&'a
 }
 
 /// An entry with a new version.
-pub(crate) fn new_row(
-    cx: &mut Staging<'_, impl Journal>,
-    key: &Key,
-    json: &[u8],
-    ttl_seconds: Option<u64>,
-) -> Row {
+pub(crate) fn new_row(cx: &mut Staging<'_>, key: &Key, json: &[u8], ttl_seconds: Option<u64>) -> Row {
     let version = cx.stamp().0;
     Row::new(key.as_bytes(), json, version, expiry_of(cx.view(), version, ttl_seconds))
 }
@@ -266,7 +260,7 @@ impl Task for Batch {
     type Output = Result<Vec<Outcome>, Rejection>;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         cx.check_owner(|parts| list(&self.0, parts))?;
         let planned = plan(cx, &self.0);
         if let Ok(plan) = &planned {

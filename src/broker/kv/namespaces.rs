@@ -4,7 +4,6 @@ use super::LOCK_NAMESPACE;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Usage;
 use crate::format::row::Space;
 
@@ -28,7 +27,7 @@ impl Task for ListNamespaces {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let after = std::mem::take(&mut self.after);
         for (examined, (name, usage)) in cx.state.rows(Space::KeyValue).namespaces(&after).enumerate() {
             let text = String::from_utf8_lossy(name);

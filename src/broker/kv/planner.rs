@@ -6,7 +6,7 @@ use super::{Action, Entry, Increment, Op, Outcome, Precondition, Reason, Rejecti
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::Fit;
 use crate::broker::state::rows::{Row, RowTable, record_bytes};
 use crate::format::row::Space;
 
@@ -20,7 +20,7 @@ pub(crate) struct Plan {
 }
 
 /// Decides operations in order. Each key is written at most once.
-pub(crate) fn plan(cx: &Staging<'_, impl Journal>, ops: &[Op]) -> Result<Plan, Rejection> {
+pub(crate) fn plan(cx: &Staging<'_>, ops: &[Op]) -> Result<Plan, Rejection> {
     let (table, now) = (cx.state.rows(Space::KeyValue), cx.view().steady_now());
     let mut plan = Plan { outcomes: Vec::with_capacity(ops.len()), ..Plan::default() };
     let (mut budget, mut version) = (ReadBudget::default(), cx.moment().0);
@@ -142,7 +142,7 @@ impl Plan {
     }
 
     /// Checks that the plan fits the open commit, if nothing else is staged with it.
-    pub(crate) fn reserve(&self, cx: &Staging<'_, impl Journal>) -> Result<(), Interrupt> {
+    pub(crate) fn reserve(&self, cx: &Staging<'_>) -> Result<(), Interrupt> {
         match self.record_bytes() {
             0 => Ok(()),
             bytes if self.adds_data() => cx.reserve(bytes),
@@ -154,7 +154,7 @@ impl Plan {
     }
 
     /// Stages the effects and returns one outcome per operation.
-    pub(crate) fn stage(mut self, cx: &mut Staging<'_, impl Journal>) -> Vec<Outcome> {
+    pub(crate) fn stage(mut self, cx: &mut Staging<'_>) -> Vec<Outcome> {
         for (key, new) in self.outcomes.iter().filter_map(Outcome::effect) {
             match new {
                 Some(row) => cx.put_row(Space::KeyValue, row.clone()),

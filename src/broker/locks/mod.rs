@@ -7,7 +7,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
 use crate::sorted::SharedSort as _;
@@ -97,7 +97,7 @@ pub(crate) struct LockCall {
 }
 
 impl LockCall {
-    fn decide(&self, cx: &mut Staging<'_, impl Journal>, name: &str, action: &Action) -> Outcome {
+    fn decide(&self, cx: &mut Staging<'_>, name: &str, action: &Action) -> Outcome {
         let now = cx.view().steady_now();
         let key = |slot: u32| Key::new(NAMESPACE, &format!("{name}#{slot}"));
         let holder = |slot| kv::live(cx.state, &key(slot), now).map(|row| Permit { slot, row: row.clone() });
@@ -145,7 +145,7 @@ impl Task for LockCall {
     type Output = Result<Vec<Outcome>, TableFull>;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         cx.check_owner(|parts| self.operations.iter().for_each(|(name, _)| parts.lock(name)))?;
         let mut outcomes: Vec<_> =
             self.operations.iter().map(|(name, action)| self.decide(cx, name, action)).collect();
@@ -181,7 +181,7 @@ impl Task for LockCall {
     }
 }
 
-fn stage(cx: &mut Staging<'_, impl Journal>, outcome: &Outcome) {
+fn stage(cx: &mut Staging<'_>, outcome: &Outcome) {
     match outcome {
         Outcome::Acquired(permit) => {
             cx.put_row(Space::KeyValue, permit.row.clone());
@@ -209,7 +209,7 @@ pub(crate) struct ListPermits {
 }
 
 impl ListPermits {
-    fn read(&self, cx: &Staging<'_, impl Journal>) -> (Vec<Permit>, Option<String>) {
+    fn read(&self, cx: &Staging<'_>) -> (Vec<Permit>, Option<String>) {
         let prefix = Key::new(NAMESPACE, &self.prefix);
         let after = self.after.as_ref().map(|after| Key::new(NAMESPACE, after));
         let mut rows =

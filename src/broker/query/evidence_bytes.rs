@@ -9,7 +9,6 @@ use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::archive_shares::{ArchiveShares, Round};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::usage::Tally;
 use crate::types::{Offset, PartitionId, QueueId};
 
@@ -40,11 +39,7 @@ impl Task for MeasureEvidence {
     type Uses<'a> = &'a mut EvidenceShares;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        known: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, known: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let archives = self.archives.get_or_insert_with(|| {
             let queues = cx.state.ledger.archives.iter().filter_map(|id| cx.state.queues.get(id));
             let partitions = queues.filter_map(|queue| cx.state.loaded(queue.partitions.values().next()?));

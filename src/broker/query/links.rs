@@ -8,7 +8,6 @@ use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::report::{OperationReport, linked_deliveries};
 use crate::index::id_query::IdQuery;
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
@@ -26,11 +25,7 @@ pub(crate) struct Located {
     pub(crate) piece: Piece,
 }
 
-fn locate(
-    cx: &Staging<'_, impl Journal>,
-    id: PartitionId,
-    offset: Offset,
-) -> Result<Option<Located>, Interrupt> {
+fn locate(cx: &Staging<'_>, id: PartitionId, offset: Offset) -> Result<Option<Located>, Interrupt> {
     cx.state.need_letters_of(id, offset)?;
     let Some(partition) = cx.state.partition(id)? else { return Ok(None) };
     let piece = match cx.state.letters_of(id, offset).next() {
@@ -67,7 +62,7 @@ impl Task for Describe {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         for _ in 0..REPORTS_PER_STEP {
             let Some(view) = self.views.get(self.done.len()) else {
                 return Ok(std::mem::take(&mut self.done));
@@ -115,7 +110,7 @@ impl WithTransactionId {
     }
 
     /// Adds the candidates among the next partitions of a queue, and returns how many it checked.
-    fn check_filters(&mut self, cx: &Staging<'_, impl Journal>, id: QueueId) -> usize {
+    fn check_filters(&mut self, cx: &Staging<'_>, id: QueueId) -> usize {
         let queue = cx.state.queues.get(&id);
         let partitions: Vec<PartitionId> = queue
             .iter()
@@ -136,7 +131,7 @@ impl WithTransactionId {
         partitions.len()
     }
 
-    fn search(&self, cx: &Staging<'_, impl Journal>, id: PartitionId) -> Result<Vec<Located>, Interrupt> {
+    fn search(&self, cx: &Staging<'_>, id: PartitionId) -> Result<Vec<Located>, Interrupt> {
         let query = IdQuery { limit: Self::FOUND_MAX - self.found.len(), ..IdQuery::newest(id, self.hash) };
         let (mut asked, mut found) = (Vec::new(), Vec::new());
         let hits = cx.query_ids(&query, |_| false, &mut asked);
@@ -162,7 +157,7 @@ impl Task for WithTransactionId {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<Located>, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Vec<Located>, Interrupt> {
         let mut cost = 0;
         while self.found.len() < Self::FOUND_MAX {
             if cost >= PARTITIONS_PER_STEP {

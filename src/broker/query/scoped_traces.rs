@@ -7,7 +7,6 @@ use std::sync::Arc;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::journal::Journal;
 use crate::broker::traces::store::NameRow;
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceRow};
 use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
@@ -49,7 +48,7 @@ impl Task for ScanTraces {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<TracePage, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<TracePage, Interrupt> {
         let mut scanned_bytes = 0;
         for (time, trace) in cx.state.traces.after(self.scanned) {
             if scanned_bytes >= SCANNED_BYTES_PER_STEP {

@@ -29,7 +29,6 @@ use crate::broker::reclaim::retention::on_demand::first_kept;
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::StartPolicy;
@@ -274,7 +273,7 @@ impl SurveyWork {
 
 /// Carries a survey on.
 pub(in crate::broker) fn survey(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &EvidenceKeeper,
     retention: &Retention,
     work: &mut SurveyWork,
@@ -347,7 +346,7 @@ pub(in crate::broker) fn survey(
 
 /// The queues that match whatever is given, in the order of their creation.
 pub(super) fn queues_with(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     queue: Option<&str>,
     namespace: Option<&str>,
     task: Option<&str>,
@@ -435,7 +434,7 @@ fn pushed_at(state: &State, partition: &Partition, offset: Offset) -> Result<Opt
 
 /// Counts one partition; how much there was to look at. Nothing is counted if something has to be looked up first.
 fn count_partition(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     retention: &Retention,
     partition: &Partition,
@@ -562,7 +561,7 @@ fn count_partition(
 }
 
 /// Looks up the times of the rows that are shown, and those that nothing in memory told.
-fn finish_survey(cx: &Staging<'_, impl Journal>, work: &mut SurveyWork) -> Result<Box<Survey>, Interrupt> {
+fn finish_survey(cx: &Staging<'_>, work: &mut SurveyWork) -> Result<Box<Survey>, Interrupt> {
     let mut left = PAIRS_PER_STEP;
     let created = |id: PartitionId, offset: Offset| -> Result<Option<WallTime>, Lookup> {
         let Some(partition) = cx.state.resident(id) else { return Ok(None) };

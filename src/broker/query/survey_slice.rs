@@ -9,7 +9,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::journal::Journal;
 use crate::sorted::SortedMap;
 use crate::types::{QueueId, WallTime};
 
@@ -85,11 +84,7 @@ impl Task for SurveySlice {
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        uses: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, uses: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let began = *self.began.get_or_insert(cx.view().corrected(cx.moment()));
         let block = match self.work.step(cx, uses) {
             Err(Interrupt::Blocked(block)) => block,

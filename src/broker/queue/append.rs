@@ -9,13 +9,13 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::Fit;
 use crate::meters::Event;
 
 /// Stages all new messages or none, and returns the number of duplicates. The caller can then stage `record_bytes` of
 /// its own in the same commit. The batches must name different partitions.
 pub(in crate::broker) fn append_deferred(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     batches: &mut [PushGroup],

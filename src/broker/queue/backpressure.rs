@@ -13,7 +13,6 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::expiry::Cutoffs;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::policy::BacklogLimit;
 use crate::problems::Code;
 use crate::sorted::SortedMap;
@@ -57,16 +56,13 @@ fn raised(limit: BacklogLimit, allowed: Size) -> BacklogLimit {
     }
 }
 
-fn limit_of(cx: &Staging<'_, impl Journal>, name: &str) -> BacklogLimit {
+fn limit_of(cx: &Staging<'_>, name: &str) -> BacklogLimit {
     let stored = cx.state.queue_named(name).map(|queue| cx.state.policy(queue.id));
     stored.unwrap_or_else(|| options_on_use(cx, name).extensions).max_backlog
 }
 
 /// Rejects a message that exceeds its queue's limit by itself. As a timer, it would hold back all later ones.
-pub(in crate::broker) fn check_size(
-    cx: &Staging<'_, impl Journal>,
-    message: &PushGroup,
-) -> Result<(), RequestError> {
+pub(in crate::broker) fn check_size(cx: &Staging<'_>, message: &PushGroup) -> Result<(), RequestError> {
     let size = Size { messages: 1, bytes: message.entries.len() as u64 };
     let full = exceeded(&message.queue, limit_of(cx, &message.queue), Size::default(), size);
     full.map_or(Ok(()), |full| Err(RequestError::BacklogFull(Box::new(full))))
@@ -74,7 +70,7 @@ pub(in crate::broker) fn check_size(
 
 /// Checks all pushes of a request against `maxBacklog`. `moved` are the cursors that the same commit advances.
 pub(super) fn admit_pushes(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     pushes: &[PushGroup],
@@ -85,7 +81,7 @@ pub(super) fn admit_pushes(
 
 /// Like `admit_pushes`, for the messages of due timers, which get free capacity first.
 pub(super) fn admit_timers(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     pushes: &[PushGroup],
@@ -94,7 +90,7 @@ pub(super) fn admit_timers(
 }
 
 fn admit(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     pushes: &[PushGroup],
@@ -169,7 +165,7 @@ fn admit(
 
 /// Removes expired messages from some partitions of a full backlog, and yields if there were any.
 fn expire_backlog(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     queue: QueueId,
@@ -190,7 +186,7 @@ fn expire_backlog(
 }
 
 /// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.
-fn without_duplicates(cx: &Staging<'_, impl Journal>, pushes: &[&PushGroup]) -> Result<Size, Wait> {
+fn without_duplicates(cx: &Staging<'_>, pushes: &[&PushGroup]) -> Result<Size, Wait> {
     let (mut size, mut lookups) = (Size::default(), Vec::new());
     for push in pushes {
         let mut plan = plan_push(cx, push);

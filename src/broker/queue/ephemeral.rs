@@ -4,7 +4,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::ephemeral::{Declaration, Options, SubscriptionIdle};
 use crate::format::attribute::{Key, Owner};
@@ -30,7 +30,7 @@ impl Task for Declare {
     type Output = ();
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         cx.check_owner(|parts| parts.pinned(&self.queue, "an ephemeral queue"))?;
         let key = Declaration::key(&self.queue);
         if stored(cx.state, key).map(|stored| stored.options) == self.options {

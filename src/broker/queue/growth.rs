@@ -6,12 +6,11 @@ use super::push::plan_push;
 use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::memory::{PAIR_BYTES, partition_bytes, queue_bytes, run_bytes};
 
 /// Admits the pushes without a lookup, as if each created its queue and partition, if there is plenty of memory.
 #[inline]
-pub(super) fn admit_if_ample(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup]) -> Option<u64> {
+pub(super) fn admit_if_ample(cx: &Staging<'_>, pushes: &[PushGroup]) -> Option<u64> {
     cx.admit_if_ample(|groups| {
         let each = |push: &PushGroup| {
             queue_bytes(2 * push.queue.len())
@@ -25,7 +24,7 @@ pub(super) fn admit_if_ample(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup
 }
 
 /// Admits all pushes of a request or none, and returns the admitted bytes. The resend of a stored push always succeeds.
-pub(super) fn admit_growth(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup]) -> Result<u64, Interrupt> {
+pub(super) fn admit_growth(cx: &Staging<'_>, pushes: &[PushGroup]) -> Result<u64, Interrupt> {
     if let Some(bytes) = admit_if_ample(cx, pushes) {
         return Ok(bytes);
     }
@@ -58,6 +57,6 @@ pub(super) fn admit_growth(cx: &Staging<'_, impl Journal>, pushes: &[PushGroup])
 }
 
 /// What so many new partitions add to the reserve for growing the table.
-fn resize_bytes(cx: &Staging<'_, impl Journal>, partitions: usize) -> u64 {
+fn resize_bytes(cx: &Staging<'_>, partitions: usize) -> u64 {
     cx.state.resize_bytes(partitions) - cx.state.resize_bytes(0)
 }

@@ -9,7 +9,6 @@ use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::Journal;
 use crate::index::Ids;
 use crate::index::id_query::IdQuery;
 use crate::types::{IdHash, MessageId, Offset};
@@ -47,7 +46,7 @@ impl Import {
         Some(Import { queue, partition, id, hash, searched: Offset(0), push })
     }
 
-    fn stored_at(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<Offset>, Wait> {
+    fn stored_at(&mut self, cx: &Staging<'_>) -> Result<Option<Offset>, Wait> {
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let window = u64::from(queue.options.dedup_window_seconds);
         let partition = cx.state.partition_named(queue, &self.partition)?.map(|it| it.id);

@@ -4,25 +4,15 @@ use crate::broker::delivery::ack::AckGroup;
 use crate::broker::delivery::metering::count_acked;
 use crate::broker::protocol::{AckStatus, AckVerdict, PushGroup, PushVerdict};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::meters::Event;
 
 /// A push was carried out as far as there are verdicts.
-pub(super) fn count_push(
-    cx: &mut Staging<'_, impl Journal>,
-    groups: &[PushGroup],
-    verdicts: &[Vec<PushVerdict>],
-) {
+pub(super) fn count_push(cx: &mut Staging<'_>, groups: &[PushGroup], verdicts: &[Vec<PushVerdict>]) {
     cx.meters.begin(Event::PushRequests);
     count_pushed(cx, groups, verdicts, Event::PushRequests);
 }
 
-fn count_pushed(
-    cx: &mut Staging<'_, impl Journal>,
-    groups: &[PushGroup],
-    verdicts: &[Vec<PushVerdict>],
-    command: Event,
-) {
+fn count_pushed(cx: &mut Staging<'_>, groups: &[PushGroup], verdicts: &[Vec<PushVerdict>], command: Event) {
     for (group, verdicts) in groups.iter().zip(verdicts) {
         let queue = cx.state.queue_named(&group.queue).map(|queue| queue.id);
         let duplicates = verdicts.iter().filter(|verdict| verdict.duplicate).count() as u64;
@@ -34,7 +24,7 @@ fn count_pushed(
 
 /// A transaction was committed.
 pub(super) fn count_transaction<'a>(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     acks: (&[AckGroup], &[AckVerdict]),
     status: impl Fn(usize) -> Option<AckStatus>,
     pushes: (&'a [PushGroup], &'a [Vec<PushVerdict>]),

@@ -19,7 +19,7 @@ use crate::broker::rules::own_options::{Resolved, enable_retention, own_options}
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
 use crate::broker::staging::teams::Forcing;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::dispatch::{self, DispatchOptions};
 use crate::format::attribute::partitions::SINCE_FORMAT;
@@ -83,7 +83,7 @@ impl From<ConfigureReply> for QueueChange {
 
 /// Decides a configure request under some policies, without changing anything.
 pub(in crate::broker) fn plan_change(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     forcing: &Forcing<'_>,
     change: &Configure,
     policy: &PolicyPatch,
@@ -198,7 +198,7 @@ pub(in crate::broker) fn plan_change(
 
 /// Stages a planned change. The caller has room for [`QueueChange::bytes`].
 pub(in crate::broker) fn stage_change(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     name: &str,
     planned: &QueueChange,
     resolved: &Resolved,
@@ -220,7 +220,7 @@ pub(in crate::broker) fn stage_change(
 
 /// Creates a queue or changes one.
 pub(in crate::broker) fn configure(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     change: &Configure,
     policy: &PolicyPatch,
 ) -> Result<QueueChange, Interrupt> {
@@ -260,11 +260,11 @@ pub(in crate::broker) fn configure(
 
 /// Deletes a queue with everything in it. `force`: open operations of its groups are given up. `prepare` removes what
 /// refers to the queue by name, once nothing can refuse the deletion.
-pub(in crate::broker) fn delete_queue<J: Journal>(
-    cx: &mut Staging<'_, J>,
+pub(in crate::broker) fn delete_queue(
+    cx: &mut Staging<'_>,
     name: &str,
     force: bool,
-    prepare: impl FnOnce(&mut Staging<'_, J>) -> Result<(), Interrupt>,
+    prepare: impl FnOnce(&mut Staging<'_>) -> Result<(), Interrupt>,
 ) -> Result<bool, Interrupt> {
     let known = cx.state.queue_named(name);
     let mut groups: Vec<GroupId> = match known {

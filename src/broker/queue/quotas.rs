@@ -7,7 +7,6 @@ use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::teams::admission::{Demand, QuotaHold};
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::types::GroupId;
@@ -16,7 +15,7 @@ use crate::types::GroupId;
 /// or replays. A request that takes several steps keeps the result until it ends.
 #[inline]
 pub(super) fn admit_quotas(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     pushes: &[PushGroup],
     finished: impl IntoIterator<Item = GroupId>,
 ) -> Result<Vec<QuotaHold>, Interrupt> {
@@ -52,7 +51,7 @@ pub(super) fn admit_quotas(
 
 /// `growth` returns the bytes that a push stores, and whether it creates its partition.
 fn demand_of(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     pushes: &[PushGroup],
     mut growth: impl FnMut(&PushGroup) -> (u64, bool),
 ) -> Demand {

@@ -3,7 +3,6 @@
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::row_key;
@@ -28,7 +27,7 @@ impl Task for FindQueueUsers {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<QueueUsers, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<QueueUsers, Interrupt> {
         let name = self.0.as_str();
         let streams = cx.state.rows(Space::Streams).scan(QUERIES, None).filter(|row| {
             Query::decode(row.value())

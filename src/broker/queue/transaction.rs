@@ -45,7 +45,7 @@ use crate::broker::protocol::{
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors;
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::Fit;
 use crate::format::ledger::{Effect, Operation};
 use crate::sorted::SortedSet;
 use crate::types::{LeaseId, PartitionId};
@@ -165,7 +165,7 @@ struct Planned<'a> {
 }
 
 pub(in crate::broker) fn transaction(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
@@ -177,7 +177,7 @@ pub(in crate::broker) fn transaction(
 
 /// Runs a transaction and a rider as one unit.
 pub(in crate::broker) fn transaction_with<R: Rider>(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
@@ -291,7 +291,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
 
 /// Keeps the rejection of a transaction from counting against the messages that it acknowledges.
 fn excuse_deliveries(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     transaction: &Transaction,
     groups: &[AckGroup],
@@ -314,7 +314,7 @@ fn excuse_deliveries(
 }
 
 fn plan_transaction<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
     requests: &[AnyStep],
@@ -354,7 +354,7 @@ fn plan_transaction<'a>(
 
 /// Checks that the whole transaction fits the open commit.
 fn check_capacity(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     transaction: &Transaction,
     Planned { steps, acks, pushes }: &Planned<'_>,
     rider: &Footprint,
@@ -396,11 +396,7 @@ fn check_capacity(
 }
 
 /// Takes steps one on the other; operations as they leave them.
-fn plan_steps(
-    cx: &Staging<'_, impl Journal>,
-    keeper: &EvidenceKeeper,
-    requests: &[AnyStep],
-) -> Result<Ahead, Abort> {
+fn plan_steps(cx: &Staging<'_>, keeper: &EvidenceKeeper, requests: &[AnyStep]) -> Result<Ahead, Abort> {
     let mut ahead = Ahead::default();
     if !requests.is_empty() && is_holding(cx.state) {
         return Err(Wait::Yield.into());
@@ -423,7 +419,7 @@ fn plan_steps(
 
 /// Stages what steps made of operations; one verdict per step, and the operations.
 fn stage_steps(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     requests: &[AnyStep],
     steps: Ahead,
 ) -> (Vec<StepVerdict>, Vec<Arc<Operation>>) {
@@ -437,7 +433,7 @@ fn stage_steps(
     (verdicts, changed)
 }
 
-fn check_required(cx: &Staging<'_, impl Journal>, required: &[Reference<LeaseId>]) -> Result<(), Abort> {
+fn check_required(cx: &Staging<'_>, required: &[Reference<LeaseId>]) -> Result<(), Abort> {
     for lease in required {
         let live = match lease {
             Reference::Absent => true,
@@ -457,7 +453,7 @@ fn check_required(cx: &Staging<'_, impl Journal>, required: &[Reference<LeaseId>
 }
 
 /// Whether a lease holds any partition now.
-fn lease_is_live(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> bool {
+fn lease_is_live(cx: &Staging<'_>, lease: LeaseId) -> bool {
     cx.state.leases.get(&lease).is_some_and(|holders| {
         holders.iter().any(|holder| {
             if !cx.state.groups.contains_key(&holder.1) {
@@ -471,7 +467,7 @@ fn lease_is_live(cx: &Staging<'_, impl Journal>, lease: LeaseId) -> bool {
 }
 
 fn plan_acks<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
     groups: &[AckGroup],
@@ -537,7 +533,7 @@ impl<T: Into<Interrupt>> From<T> for Abort {
 /// Records the `completed` acks of a rolled-back transaction that carried no evidence at all: its handler ran regardless.
 /// Call again after a block.
 fn record_rolled_back_acks(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &EvidenceKeeper,
     transaction: &Transaction,
     groups: &[AckGroup],

@@ -13,7 +13,7 @@ use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::tasks;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::engine::commit::Engine;
 use crate::format::attribute::erasure::{DeletedAt, Erasure, SINCE_FORMAT};
 use crate::format::attribute::{Key, Owner};
@@ -110,11 +110,7 @@ impl Feature for Rounds {
     }
 
     #[inline]
-    fn maintain(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        retention: Self::Uses<'_>,
-    ) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, retention: Self::Uses<'_>) -> Result<(), NoRoom> {
         if self.due.map_or(self.within_seconds > 0, |due| due <= cx.now) {
             self.tend(cx, retention)
         } else {
@@ -124,7 +120,7 @@ impl Feature for Rounds {
 }
 
 impl Rounds {
-    fn request(&mut self, cx: &mut Staging<'_, impl Journal>, erase: bool) -> Result<u64, Interrupt> {
+    fn request(&mut self, cx: &mut Staging<'_>, erase: bool) -> Result<u64, Interrupt> {
         self.due = Some(cx.now);
         let (now, erasure) = (cx.wall_of(cx.now), stored(cx.state));
         if !erase {
@@ -144,7 +140,7 @@ impl Rounds {
     }
 
     /// Requests rounds by the schedule, and takes a pass up to its compaction.
-    fn tend(&mut self, cx: &mut Staging<'_, impl Journal>, retention: &mut Retention) -> Result<(), NoRoom> {
+    fn tend(&mut self, cx: &mut Staging<'_>, retention: &mut Retention) -> Result<(), NoRoom> {
         let (now, mut erasure, is_on) = (cx.wall_of(cx.now), stored(cx.state), self.within_seconds > 0);
         // Data that is deleted just after one round has begun leaves with the next, so two must fit in the deadline.
         let interval_us = self.within_seconds * 1_000_000 / if erasure.skipped > 0 { 8 } else { 2 };
@@ -286,10 +282,7 @@ impl Rounds {
 
 /// Removes some traces of partitions that no longer exist, from `next` on, and returns whether none is left. A partition
 /// with traces is never removed as idle, so each of these was deleted on request.
-fn remove_orphaned_traces(
-    cx: &mut Staging<'_, impl Journal>,
-    next: &mut PartitionId,
-) -> Result<bool, NoRoom> {
+fn remove_orphaned_traces(cx: &mut Staging<'_>, next: &mut PartitionId) -> Result<bool, NoRoom> {
     let mut left = TRACES_PER_STEP;
     while let Some(id) = cx.state.traces.first_partition(*next) {
         if left == 0 {

@@ -14,7 +14,6 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::Journal;
 use crate::broker::timers::Timers;
 use crate::broker::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
 use crate::types::{GroupId, QueueId};
@@ -115,7 +114,7 @@ impl<'a> Rider for Combined<'a> {
 
     fn plan(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, RiderRejection>, Interrupt> {
         let (moves, position_bytes) = match positions::plan(cx, self.positions, &footprint.cursors)? {
@@ -139,7 +138,7 @@ impl<'a> Rider for Combined<'a> {
         matches!(rejection, RiderRejection::Full(_))
     }
 
-    fn stage(self, cx: &mut Staging<'_, impl Journal>, (moves, kv, timers): Self::Plan) -> RiderResults {
+    fn stage(self, cx: &mut Staging<'_>, (moves, kv, timers): Self::Plan) -> RiderResults {
         *self.registered = positions::stage(cx, self.positions, moves);
         RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers) }
     }

@@ -8,7 +8,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::broker::staging::Staging;
 use crate::broker::state::Queue;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::dispatch::{EACH, FormerCounts, SINCE_FORMAT};
 use crate::format::attribute::{Key, Owner};
 use crate::format::entry::peek_transaction_id;
@@ -55,14 +54,14 @@ fn former_key(queue: QueueId, is_each: bool) -> Key {
 }
 
 /// A queue's former counts, or its former `"each"`, while messages that they placed can be in its deduplication window.
-fn former_counts(cx: &Staging<'_, impl Journal>, queue: &Queue, is_each: bool) -> Option<FormerCounts> {
+fn former_counts(cx: &Staging<'_>, queue: &Queue, is_each: bool) -> Option<FormerCounts> {
     let seconds = u64::from(queue.options.dedup_window_seconds) + SLACK_SECONDS;
     let former = cx.state.attributes.get::<FormerCounts>(former_key(queue.id, is_each));
     former.copied().filter(|former| former.replaced.plus_seconds(seconds) >= cx.now)
 }
 
 /// Records that messages were placed by `count`, unless the queue still has that value.
-pub(in crate::broker) fn remember_count(cx: &mut Staging<'_, impl Journal>, queue: QueueId, count: u32) {
+pub(in crate::broker) fn remember_count(cx: &mut Staging<'_>, queue: QueueId, count: u32) {
     if count == 0
         || count == cx.state.dispatch_options(queue).auto_partitions
         || !cx.allows_format(SINCE_FORMAT)
@@ -91,7 +90,7 @@ impl<'a> Siblings<'a> {
     /// `None` if the partition deduplicates by itself.
     #[inline]
     pub(in crate::broker) fn of(
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         queue: &'a Queue,
         partition: &'a str,
     ) -> Option<Siblings<'a>> {
@@ -125,7 +124,7 @@ impl<'a> Siblings<'a> {
     /// Like `find_named`, in those partitions. It also returns the partition's name.
     pub(in crate::broker) fn find(
         self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         (entry, hash): (&[u8], IdHash),
         since: LogTime,
         asked: &mut Vec<Lookup>,

@@ -2,7 +2,6 @@
 
 use super::own_options::Resolved;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{AllOptions, OwnOptions};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
@@ -16,18 +15,18 @@ pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
 }
 
 /// The options that a queue of this name gets if its first use creates it.
-pub(in crate::broker) fn options_on_use(cx: &Staging<'_, impl Journal>, name: &str) -> AllOptions {
+pub(in crate::broker) fn options_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
     cx.teams.forcing(name).over(own_on_use(cx, name))
 }
 
-fn own_on_use(cx: &Staging<'_, impl Journal>, name: &str) -> AllOptions {
+fn own_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
     let mut base = cx.defaults.over(QueueOptions::created_on_use());
     base.encryption_enabled |= cx.inherits_encryption(name);
     AllOptions { base, extensions: cx.defaults.policy }
 }
 
 /// A queue by name, created if there is none. At most `DELTA_BYTES` and three times the name in records.
-pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: &str) -> QueueId {
+pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_>, name: &str) -> QueueId {
     if let Some(queue) = cx.state.queue_named(name) {
         return queue.id;
     }
@@ -42,11 +41,7 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_, impl Journal>, name: 
 }
 
 /// A partition by name, created with its queue if there is none.
-pub(in crate::broker) fn partition_on_use(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: &str,
-    name: &str,
-) -> PartitionId {
+pub(in crate::broker) fn partition_on_use(cx: &mut Staging<'_>, queue: &str, name: &str) -> PartitionId {
     let queue = queue_on_use(cx, queue);
     let known = cx.state.queues.get(&queue).and_then(|queue| cx.state.loaded_named(queue, name));
     if let Some(partition) = known {

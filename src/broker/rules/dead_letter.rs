@@ -4,7 +4,6 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::messages::Copy;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::format::delta::{DeadLetterDef, Delta, PartitionDef};
 use crate::format::run::Packing;
 use crate::meters::Event;
@@ -28,7 +27,7 @@ pub(in crate::broker) fn group_of_letter(id: DeadLetterId, next_group: GroupId) 
 
 /// Stages a dead letter and the copy of its message. The caller moves the cursor.
 pub(in crate::broker) fn stage_dead_letter(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     key @ (_, group): CursorKey,
     offset: Offset,
     copy: &Copy,
@@ -59,7 +58,7 @@ pub(in crate::broker) fn stage_dead_letter(
 }
 
 /// The internal partition of a group's dead letters, created on first use.
-fn dead_letter_partition(cx: &mut Staging<'_, impl Journal>, (partition, group): CursorKey) -> PartitionId {
+fn dead_letter_partition(cx: &mut Staging<'_>, (partition, group): CursorKey) -> PartitionId {
     if let Some(known) = cx.state.groups.get(&group).and_then(|group| group.dead_letter_partition) {
         return known;
     }

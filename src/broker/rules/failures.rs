@@ -5,7 +5,7 @@ use crate::broker::operation::history::prefix;
 use crate::broker::protocol::AckStatus;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::policies::cursor_owner;
 use crate::format::attribute::controls::{FailureHistory, SINCE_FORMAT};
 use crate::format::attribute::excuse::Gate;
@@ -49,7 +49,7 @@ impl<'a> Failure<'a> {
     }
 
     /// Takes `HISTORY_BYTES`.
-    pub(in crate::broker) fn stage(self, cx: &mut Staging<'_, impl Journal>, key: CursorKey) {
+    pub(in crate::broker) fn stage(self, cx: &mut Staging<'_>, key: CursorKey) {
         update(cx, key, self.offset, |history| {
             history.failures = history.failures.saturating_add(self.is_counted.into());
             (history.last_expired, history.error) = (false, prefix(self.error, ERROR_BYTES).into());
@@ -58,11 +58,7 @@ impl<'a> Failure<'a> {
 }
 
 /// Records that the lease of this cursor has expired, unless a stream's gate intended that. Takes `HISTORY_BYTES`.
-pub(in crate::broker) fn stage_expiry(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-    cursor: &CursorState,
-) {
+pub(in crate::broker) fn stage_expiry(cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
     if cursor.lease.is_some_and(|lease| cursor.next <= lease.end) && cx.state.gate(key.1) != Gate::Present {
         let failing = cx.state.attributes.get::<FailureHistory>(cursor_owner(key));
         let offset = failing.map_or(cursor.next, |history| history.offset.max(cursor.next));
@@ -72,12 +68,7 @@ pub(in crate::broker) fn stage_expiry(
     }
 }
 
-fn update(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-    offset: Offset,
-    change: impl FnOnce(&mut FailureHistory),
-) {
+fn update(cx: &mut Staging<'_>, key: CursorKey, offset: Offset, change: impl FnOnce(&mut FailureHistory)) {
     let known = cx.state.attributes.get::<FailureHistory>(cursor_owner(key));
     if !cx.allows_format(SINCE_FORMAT)
         || (known.is_none()

@@ -11,12 +11,11 @@ use super::policy::{options_of, stage_policy};
 use crate::broker::staging::Staging;
 use crate::broker::staging::teams::Forcing;
 use crate::broker::state::Queue;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::Owner;
 use crate::format::attribute::team::{AllOptions, OwnOptions};
 use crate::types::QueueId;
 
-pub(in crate::broker) fn own_options(cx: &Staging<'_, impl Journal>, queue: &Queue) -> OwnOptions {
+pub(in crate::broker) fn own_options(cx: &Staging<'_>, queue: &Queue) -> OwnOptions {
     cx.state.attributes.get(Owner::Queue(queue.id)).cloned().unwrap_or_else(|| {
         let (stored, forcing) = (options_of(cx.state, queue), cx.teams.forcing(&queue.name));
         let forced = forcing.over(stored.clone());
@@ -44,7 +43,7 @@ pub(in crate::broker) struct Resolved {
 
 impl Resolved {
     pub(in crate::broker) fn new(
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         forcing: &Forcing<'_>,
         OwnOptions(own): &OwnOptions,
     ) -> Resolved {
@@ -64,12 +63,12 @@ impl Resolved {
     }
 
     /// Whether the queue has this attribute already.
-    pub(in crate::broker) fn has_own_stored(&self, cx: &Staging<'_, impl Journal>, queue: QueueId) -> bool {
+    pub(in crate::broker) fn has_own_stored(&self, cx: &Staging<'_>, queue: QueueId) -> bool {
         cx.state.attributes.get(Owner::Queue(queue)) == self.is_separate.then_some(&self.own)
     }
 
     /// Stages whatever changes besides the queue record, which the caller has staged.
-    pub(in crate::broker) fn stage(&self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
+    pub(in crate::broker) fn stage(&self, cx: &mut Staging<'_>, queue: QueueId) {
         stage_policy(cx, queue, self.effective.extensions);
         match self.is_separate {
             _ if self.has_own_stored(cx, queue) => {}

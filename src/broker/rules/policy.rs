@@ -6,7 +6,6 @@
 use super::auto_partitions::remember_count;
 use crate::broker::protocol::settings::QueueDefaults;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State, Touched};
 use crate::format::attribute::Owner;
 use crate::format::attribute::dispatch::DispatchOptions;
@@ -16,7 +15,7 @@ use crate::format::attribute::team::AllOptions;
 use crate::types::QueueId;
 
 /// Sets the options of new queues. Call it at startup.
-pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_, impl Journal>, defaults: QueueDefaults) {
+pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_>, defaults: QueueDefaults) {
     let stored = cx.state.attributes.range::<QueuePolicy>(..).map(|(_, policy)| policy);
     cx.backlogs.has_limits =
         stored.chain([&defaults.policy]).any(|policy| policy.max_backlog != BacklogLimit::default());
@@ -29,11 +28,7 @@ pub(in crate::broker) fn options_of(state: &State, queue: &Queue) -> AllOptions 
 
 /// Stages a queue's policy if it changes. The records are smaller than 150 bytes. Defaults that a member of the cluster
 /// cannot read are left out.
-pub(in crate::broker) fn stage_policy(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: QueueId,
-    policy: QueuePolicy,
-) {
+pub(in crate::broker) fn stage_policy(cx: &mut Staging<'_>, queue: QueueId, policy: QueuePolicy) {
     let before = cx.state.policy(queue);
     cx.backlogs.has_limits |= policy.max_backlog != BacklogLimit::default();
     match policy.partition_idle_seconds.filter(|_| cx.allows_format(SINCE_FORMAT)) {
@@ -59,12 +54,7 @@ pub(in crate::broker) fn stage_policy(
     }
 }
 
-fn stage_dispatch(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: QueueId,
-    before: DispatchOptions,
-    after: DispatchOptions,
-) {
+fn stage_dispatch(cx: &mut Staging<'_>, queue: QueueId, before: DispatchOptions, after: DispatchOptions) {
     if after == DispatchOptions::default() {
         cx.remove_attribute::<DispatchOptions>(Owner::Queue(queue));
     } else {

@@ -9,7 +9,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::policies::{attempts, cursor_owner};
 use crate::format::attribute::excuse::{self, Excused};
 use crate::format::attribute::policy::{Backoff, Isolation, QueuePolicy, Retries, RetryScope};
@@ -116,7 +116,7 @@ pub(in crate::broker) fn earlier_failures(state: &State, key: CursorKey, items: 
 }
 
 /// Records a nack after its cursor record was staged. Takes `Nack::bytes`.
-pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: CursorKey, nack: Nack) {
+pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: Nack) {
     let Some((cursor, group)) = cx.state.cursor(key).zip(cx.state.groups.get(&key.1)) else {
         return;
     };
@@ -161,10 +161,7 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_, impl Journal>, key: Cur
 }
 
 /// Returns whether there was a delay. The failure counts stay.
-pub(in crate::broker) fn end_backoff(
-    cx: &mut Staging<'_, impl Journal>,
-    key: CursorKey,
-) -> Result<bool, Interrupt> {
+pub(in crate::broker) fn end_backoff(cx: &mut Staging<'_>, key: CursorKey) -> Result<bool, Interrupt> {
     let retries =
         cx.state.attributes.get::<Retries>(cursor_owner(key)).filter(|retries| retries.delay_us > 0);
     let Some(retries) = retries.cloned() else { return Ok(false) };
@@ -176,7 +173,7 @@ pub(in crate::broker) fn end_backoff(
 /// Keeps the cursor's latest delivery, which had this lease, from counting towards `maxDeliveries`. Returns the number
 /// of excused deliveries if it grew. The record is smaller than 64 bytes.
 pub(in crate::broker) fn stage_excuse(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     key: CursorKey,
     cursor: &CursorState,
     lease: LeaseId,
@@ -201,7 +198,7 @@ pub(in crate::broker) fn stage_excuse(
 }
 
 /// A time by which a message will have expired, if its queue limits the age of messages.
-fn expired_by(cx: &Staging<'_, impl Journal>, id: PartitionId, offset: Offset) -> Option<LogTime> {
+fn expired_by(cx: &Staging<'_>, id: PartitionId, offset: Offset) -> Option<LogTime> {
     let partition = cx.state.loaded(id).filter(|partition| is_swept(partition))?;
     let max_age = Cutoffs::of(cx.state, cx.state.queues.get(&partition.queue)?, cx.now).max_age?;
     let run = cx.state.runs(partition, offset.max(partition.start)).next().and_then(Result::ok);

@@ -3,7 +3,7 @@
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::steady_clock::{RECORD_BYTES, SINCE_FORMAT};
 use crate::format::row::Space;
 use crate::types::LogTime;
@@ -27,7 +27,7 @@ fn has_deadlines(cx: View<'_>) -> bool {
 
 impl ClockWatch {
     /// Call it before the commands of a step, so that they compute no age across an unnoticed step.
-    pub(super) fn observe(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(super) fn observe(&mut self, cx: &mut Staging<'_>) {
         let ((step_us, ahead_us), meters) = (cx.observe_clocks(), &cx.meters.all.clock);
         if step_us.unsigned_abs() >= REPORTED_US {
             meters.jumps.add(1);
@@ -60,7 +60,7 @@ impl Feature for ClockWatch {
         has_deadlines(cx).then_some(self.next_check)
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if !self.has_observed {
             self.observe(cx);
         }

@@ -8,19 +8,13 @@ use hashbrown::HashMap;
 use super::compat::command::Reply;
 use super::compat::work::Work;
 use super::features::Features;
-use super::handle::polls::PopTask;
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::evidence::admit::AdmitVersioned;
 use crate::broker::evidence::catalog;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::Caller;
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::rules::policy::set_queue_defaults;
 use crate::broker::staging::metering::Metering;
 use crate::broker::staging::stamps::Stamps;
-use crate::broker::staging::task::{AnyTask, Call, ErasedJournal, Progress, Task};
+use crate::broker::staging::task::{AnyTask, Progress};
 use crate::broker::staging::{DiskReads, Shared, Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::age::AgeClock;
@@ -212,29 +206,9 @@ impl<J: Journal> Core<J> {
         self.shared.spawned.pop_front()
     }
 
-    /// Runs one step of a task. The tasks on the hot path call the journal without dynamic dispatch.
+    /// Runs one step of a task.
     pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Progress {
-        self.step_as::<PushWork>(task)
-            .or_else(|| self.step_as::<CombinedPush>(task))
-            .or_else(|| self.step_as::<PopTask>(task))
-            .or_else(|| self.step_as::<AckWork>(task))
-            .or_else(|| self.step_as::<TransactionWork>(task))
-            .or_else(|| self.step_as::<AdmitVersioned>(task))
-            .unwrap_or_else(|| self.step_erased(task))
-    }
-
-    fn step_as<T: Task>(&mut self, task: &mut AnyTask) -> Option<Progress> {
-        let call = Call::<T>::of(task)?;
-        Some(self.with(|cx, features| call.run(cx, &mut features.slots())))
-    }
-
-    fn step_erased(&mut self, task: &mut AnyTask) -> Progress {
-        let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
-        let (mut journal, reads) = (ErasedJournal(journal), DiskReads { loaded, finds, wanted });
-        let mut cx = Staging::new(state, &mut journal, settings, *now, reads, shared);
-        let result = task.step(&mut cx, &mut features.slots());
-        self.publish_signals();
-        result
+        self.with(|cx, features| task.step(cx, &mut features.slots()))
     }
 
     pub(in crate::broker) fn view(&self) -> View<'_> {
@@ -245,7 +219,7 @@ impl<J: Journal> Core<J> {
     /// Lends the staging context and the features to one step.
     pub(in crate::broker) fn with<T>(
         &mut self,
-        step: impl FnOnce(&mut Staging<'_, J>, &mut Features) -> T,
+        step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T,
     ) -> T {
         let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
         let reads = DiskReads { loaded, finds, wanted };

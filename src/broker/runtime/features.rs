@@ -15,7 +15,6 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::reclaim::rounds::Rounds;
 use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::broker::streams::races::Races;
 use crate::broker::streams::sweep::StreamSweep;
 use crate::broker::teams::upkeep::TeamUpkeep;
@@ -57,7 +56,7 @@ macro_rules! features {
                 first
             }
 
-            pub(super) fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+            pub(super) fn maintain(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
                 $(
                     let (feature, uses) = Uses::take(&mut self.slots());
                     <$feature as Feature>::maintain(feature, cx, uses)?;

@@ -9,7 +9,7 @@ use crate::broker::protocol::step::{Interrupt, NoRoom};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::tasks;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::traces::commands::{
     expire_traces, list_trace_names, list_traces, record_trace, traces_due,
 };
@@ -18,7 +18,7 @@ use crate::broker::traces::{Host, NamesPage, NamesWork, NewTrace, TracePage, Tra
 use crate::format::delta::Delta;
 use crate::types::{LogTime, PartitionId, WallTime};
 
-impl<J: Journal> Host for Staging<'_, J> {
+impl Host for Staging<'_> {
     fn traces(&self) -> &Traces {
         &self.state.traces
     }
@@ -83,7 +83,7 @@ impl Feature for TraceExpiry {
         traces_due(&cx.state.traces, cx.settings, cx.now)
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         expire_traces(cx)
     }
 }

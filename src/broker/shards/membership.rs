@@ -7,7 +7,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::shards::{
     Activity, HISTORY_SINCE_FORMAT, PeerAuthorities, PeerPosition, ShardHistory, StoredAssignment,
 };
@@ -95,7 +95,7 @@ impl Membership {
 
 /// Stages a changed history.
 pub(super) fn change_history(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     change: &dyn Fn(&mut ShardHistory),
     other_bytes: u64,
 ) -> Result<(), Interrupt> {
@@ -143,7 +143,7 @@ pub(crate) enum ChangeShard {
 }
 
 impl ChangeShard {
-    fn apply(&self, cx: &mut Staging<'_, impl Journal>, keeper: &EvidenceKeeper) -> Result<(), Interrupt> {
+    fn apply(&self, cx: &mut Staging<'_>, keeper: &EvidenceKeeper) -> Result<(), Interrupt> {
         if !Membership::of(cx.state).is_some_and(|own| own.takes_part()) {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::rows::namespace_of;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::ephemeral::Declaration;
@@ -60,7 +60,7 @@ tasks! {
 }
 
 impl Assign {
-    fn store(&self, cx: &mut Staging<'_, impl Journal>) -> Result<bool, Interrupt> {
+    fn store(&self, cx: &mut Staging<'_>) -> Result<bool, Interrupt> {
         cx.require_format(SINCE_FORMAT, "a shard map")?;
         let old = Membership::of(cx.state);
         self.check(cx.state, old.as_ref()).map_err(RequestError::MapRejected)?;

@@ -8,7 +8,7 @@ use crate::auth::QueueScope;
 use crate::broker::protocol::RequestError;
 use crate::types::{GroupId, PartitionId, QueueId};
 
-impl<J> Staging<'_, J> {
+impl Staging<'_> {
     /// The authenticated subject, for the ledger.
     pub(in crate::broker) fn subject(&self) -> Option<&str> {
         self.identity?.subject()

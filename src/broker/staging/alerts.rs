@@ -6,7 +6,6 @@ use super::Staging;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::unproven;
 use crate::broker::operation::verdict::result_ids;
-use crate::broker::state::journal::Journal;
 use crate::format::ledger::{Effect, Operation};
 use crate::format::note;
 use crate::meters::evidence::EvidenceEvent;
@@ -47,7 +46,7 @@ fn message(event: EvidenceEvent) -> &'static str {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Reports what changes when these operations replace their stored versions.
     pub(in crate::broker) fn alert_on_changes(&mut self, operations: &[Arc<Operation>]) {
         let unusual = operations.iter().filter(|after| {

@@ -4,14 +4,14 @@ use super::Staging;
 use super::task::Task;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::state::audiences::audience_key;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::policy::Audience;
 use crate::types::{Offset, PartitionId};
 
 /// Marks of expired messages that one step removes.
 const PRUNED_PER_STEP: usize = 256;
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Schedules the removal of the marks before a partition's new start.
     pub(super) fn watch_expired_audiences(&mut self, partition: PartitionId, start: Offset) {
         if self.state.audiences(partition, Offset(0)..start).next().is_some() {
@@ -26,7 +26,7 @@ impl Task for PruneAudiences {
     type Output = ();
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         let PruneAudiences(partition, start) = *self;
         for _ in 0..PRUNED_PER_STEP {
             let first = cx.state.audiences(partition, Offset(0)..start).next();

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::Staging;
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::state::Queue;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::key_ranges::change_at;
 use crate::encryption::{Encryption, KeyId, Mode};
 use crate::format::attribute::Owner;
@@ -21,7 +20,7 @@ use crate::types::{Offset, PartitionId, QueueId, QueueOptions};
 /// Maximum number of deleted queues whose encryption is remembered. The oldest deletion is forgotten first.
 pub(in crate::broker) const DELETED_QUEUES_MAX: usize = 10_000;
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Publishes the recovered queues and reports missing keys. It runs before the first request.
     pub(in crate::broker) fn open_encryption(&self) {
         let by_default = self.defaults.over(QueueOptions::created_on_use()).encryption_enabled;

@@ -4,7 +4,6 @@ use std::any::Any;
 
 use super::{Staging, View};
 use crate::broker::protocol::step::NoRoom;
-use crate::broker::state::journal::Journal;
 use crate::types::LogTime;
 
 /// The in-memory state of a feature. Register it in `runtime::features`.
@@ -22,7 +21,7 @@ pub(crate) trait Feature: Send + Sized + 'static {
 
     /// Does a bounded amount of timed work. It is called in every step, also before it is due. After `NoRoom`, all
     /// timed work waits for the next commit.
-    fn maintain(&mut self, _cx: &mut Staging<'_, impl Journal>, _uses: Self::Uses<'_>) -> Result<(), NoRoom> {
+    fn maintain(&mut self, _cx: &mut Staging<'_>, _uses: Self::Uses<'_>) -> Result<(), NoRoom> {
         Ok(())
     }
 

@@ -3,7 +3,6 @@
 use hashbrown::HashMap;
 
 use super::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::format::delta::Delta;
 use crate::meters::evidence::EvidenceEvents;
@@ -72,7 +71,7 @@ impl GroupMeters {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// A lease up to `last` has ended with the cursor at `next`. `deliveryAttempt` cannot be used instead, because it starts
     /// again at 1 after a partial ack.
     pub(in crate::broker) fn count_redeliveries(&mut self, group: GroupId, next: Offset, last: Offset) {

@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 
 use super::Staging;
 use crate::broker::state::Partition;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::index::id_query::IdQuery;
 use crate::index::{Found, IdHit, Ids, Lookup};
@@ -29,7 +28,7 @@ impl Slack for RepeatedIds {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// The first offset of a partition that was created at or after `time`, or the lookup that finds it.
     pub(in crate::broker) fn created_from(&self, of: &Partition, time: WallTime) -> Result<Offset, Lookup> {
         let first = self.state.index.first_created_from(of.id, &of.spans, time, of.next);

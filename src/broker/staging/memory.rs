@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Staging, View};
 use crate::broker::protocol::RequestError;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
 use crate::format::attribute::team::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
@@ -105,7 +105,7 @@ impl View<'_> {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// See [`View::memory_pressure`].
     pub(in crate::broker) fn memory_pressure(&self) -> bool {
         self.memory.pressure

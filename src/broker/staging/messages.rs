@@ -6,7 +6,6 @@ use super::Staging;
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::protocol::step::Wait;
 use crate::broker::state::Partition;
-use crate::broker::state::journal::Journal;
 use crate::format::entry::{self, Entry};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::index::runs::Run;
@@ -37,7 +36,7 @@ pub(in crate::broker) enum Fetched {
     Unreadable(String),
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// The stored bytes of one message.
     pub(in crate::broker) fn fetch(&self, partition: &Partition, offset: Offset) -> Fetched {
         if offset < partition.start {

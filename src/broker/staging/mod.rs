@@ -144,10 +144,10 @@ impl Slack for Shared {
 }
 
 /// What a feature receives for one step.
-pub(crate) struct Staging<'a, J> {
+pub(crate) struct Staging<'a> {
     /// Durable state changes only through `stage`, `stage_run` and the attribute methods.
     pub(super) state: &'a mut State,
-    pub(super) journal: &'a mut J,
+    pub(super) journal: &'a mut dyn Journal,
     pub(super) settings: &'a CoreSettings,
     /// Log time of this step.
     pub(super) now: LogTime,
@@ -179,15 +179,15 @@ pub(crate) struct Staging<'a, J> {
     inflated: &'a InflatedRuns,
 }
 
-impl<'a, J: Journal> Staging<'a, J> {
+impl<'a> Staging<'a> {
     pub(super) fn new(
         state: &'a mut State,
-        journal: &'a mut J,
+        journal: &'a mut dyn Journal,
         settings: &'a CoreSettings,
         now: LogTime,
         DiskReads { loaded, finds, wanted }: DiskReads<'a>,
         shared: &'a mut Shared,
-    ) -> Staging<'a, J> {
+    ) -> Staging<'a> {
         let Shared {
             caller,
             identity,

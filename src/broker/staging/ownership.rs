@@ -10,7 +10,7 @@ use super::Staging;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{AckItem, PushGroup, Reference, RequestError, WrongShard};
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::shards::UnroutedIds;
 use crate::format::entry::{self, peek_transaction_text};
@@ -383,7 +383,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Rejects a request unless this shard owns the parts that `list` names.
     #[inline]
     pub(in crate::broker) fn check_owner(

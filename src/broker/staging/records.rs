@@ -7,7 +7,7 @@ use crate::broker::operation::steps;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
@@ -19,7 +19,7 @@ use crate::format::ledger::LedgerDelta;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId};
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Stages a record and applies it. Under a contract a cursor does not move alone.
     pub(in crate::broker) fn stage(&mut self, delta: &Delta<'_>) {
         match delta {

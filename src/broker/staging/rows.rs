@@ -2,7 +2,6 @@
 
 use super::{Staging, View};
 use crate::broker::protocol::RequestError;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, RowLimits};
 use crate::engine::machine::Machine;
 use crate::format::row::{RowRecord, Space};
@@ -32,7 +31,7 @@ impl View<'_> {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     pub(in crate::broker) fn set_row_limits(&mut self, limits: RowLimits) {
         self.state.row_tables.limits = limits;
         for space in Space::ALL {

@@ -6,7 +6,6 @@ use smallvec::SmallVec;
 
 use super::Staging;
 use crate::broker::protocol::pop::Piece;
-use crate::broker::state::journal::Journal;
 use crate::index::Lookup;
 use crate::index::runs::Run;
 use crate::types::{Offset, PartitionId};
@@ -98,7 +97,7 @@ impl Span {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Where the messages of a span are to be had.
     pub(in crate::broker) fn pieces(&self, partition: PartitionId, span: &Span) -> Vec<Piece> {
         span.parts.iter().map(|(run, first, last)| self.piece(partition, run, *first, *last)).collect()

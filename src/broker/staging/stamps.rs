@@ -5,7 +5,6 @@ use std::cell::Cell;
 use super::steady::{SteadyClock, TOLERANCE_US};
 use super::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::attribute::Owner;
 use crate::format::attribute::steady_clock::SINCE_FORMAT;
@@ -77,7 +76,7 @@ impl View<'_> {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// The number of this start of the daemon.
     pub(in crate::broker) fn epoch(&self) -> Epoch {
         self.stamps.epoch

@@ -10,16 +10,7 @@ use tokio::sync::oneshot;
 use super::Staging;
 use super::feature::{Slots, Uses};
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::pop::Source;
 use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::state::journal::{Fit, Journal};
-use crate::format::alike::Batch;
-use crate::format::attribute::AttributeRecord;
-use crate::format::delta::Delta;
-use crate::format::row::RowRecord;
-use crate::format::run::RunHeader;
-use crate::index::runs::{Place, Run};
-use crate::types::PartitionId;
 
 /// Work for the storage thread.
 pub(crate) trait Task: Send + 'static {
@@ -33,11 +24,7 @@ pub(crate) trait Task: Send + 'static {
     const READ_ONLY: bool = false;
 
     /// Does a bounded amount of work. After `Interrupt::Blocked` it is called again, and the state may have changed.
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        uses: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt>;
+    fn step(&mut self, cx: &mut Staging<'_>, uses: Self::Uses<'_>) -> Result<Self::Output, Interrupt>;
 
     /// Ends `Interrupt::Parked` with the value given to `Staging::wake`. `Wait::Yield` schedules another step.
     fn wake(&mut self, _wakeup: Wakeup) -> Result<Self::Output, Interrupt> {
@@ -89,7 +76,7 @@ macro_rules! tasks {
 
             fn step(
                 &mut self,
-                $cx: &mut $crate::broker::staging::Staging<'_, impl $crate::broker::state::journal::Journal>,
+                $cx: &mut $crate::broker::staging::Staging<'_>,
                 ($($name),*): Self::Uses<'_>,
             ) -> Result<$output, $crate::broker::protocol::step::Interrupt> {
                 let $this = self;
@@ -179,22 +166,6 @@ impl<T: Task> Call<T> {
     pub(in crate::broker) fn take(&mut self) -> Option<(T, Option<Responder<T::Output>>)> {
         Some((self.task.take()?, self.caller.take()))
     }
-
-    /// Runs one step.
-    pub(in crate::broker) fn run(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        slots: &mut Slots<'_>,
-    ) -> Progress {
-        let is_cancelled = T::READ_ONLY && self.caller.as_ref().is_none_or(oneshot::Sender::is_closed);
-        let (Some(task), false) = (&mut self.task, is_cancelled) else {
-            return Progress::Done(Release::Never);
-        };
-        #[cfg(feature = "sim")]
-        STEPPED.with_borrow_mut(|names| names.as_mut().map(|names| names.insert(std::any::type_name::<T>())));
-        let outcome = task.step(cx, Uses::take(slots));
-        Progress::of(outcome, self.caller.is_some(), T::release, &mut self.result)
-    }
 }
 
 #[cfg(feature = "sim")]
@@ -209,7 +180,7 @@ pub(in crate::broker) type AnyTask = Box<dyn ErasedCall>;
 
 /// A [`Call`] without its types.
 pub(in crate::broker) trait ErasedCall: Any + Send {
-    fn step(&mut self, cx: &mut Staging<'_, ErasedJournal<'_>>, slots: &mut Slots<'_>) -> Progress;
+    fn step(&mut self, cx: &mut Staging<'_>, slots: &mut Slots<'_>) -> Progress;
     fn wake(&mut self, wakeup: Wakeup) -> Progress;
     /// Replaces the result, if there is one.
     fn fail(&mut self, error: RequestError) -> Progress;
@@ -231,8 +202,15 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
 }
 
 impl<T: Task> ErasedCall for Call<T> {
-    fn step(&mut self, cx: &mut Staging<'_, ErasedJournal<'_>>, slots: &mut Slots<'_>) -> Progress {
-        self.run(cx, slots)
+    fn step(&mut self, cx: &mut Staging<'_>, slots: &mut Slots<'_>) -> Progress {
+        let is_cancelled = T::READ_ONLY && self.caller.as_ref().is_none_or(oneshot::Sender::is_closed);
+        let (Some(task), false) = (&mut self.task, is_cancelled) else {
+            return Progress::Done(Release::Never);
+        };
+        #[cfg(feature = "sim")]
+        STEPPED.with_borrow_mut(|names| names.as_mut().map(|names| names.insert(std::any::type_name::<T>())));
+        let outcome = task.step(cx, Uses::take(slots));
+        Progress::of(outcome, self.caller.is_some(), T::release, &mut self.result)
     }
 
     fn wake(&mut self, wakeup: Wakeup) -> Progress {
@@ -273,42 +251,5 @@ impl<T: Task> ErasedCall for Call<T> {
         if let Some(task) = &mut self.task {
             task.recycle();
         }
-    }
-}
-
-/// Any journal. A method of a trait object cannot be generic over it.
-pub(in crate::broker) struct ErasedJournal<'a>(pub(in crate::broker) &'a mut dyn Journal);
-
-impl Journal for ErasedJournal<'_> {
-    fn fits(&self, run_bytes: u64, delta_bytes: u64) -> Fit {
-        self.0.fits(run_bytes, delta_bytes)
-    }
-
-    fn stage(&mut self, delta: &Delta<'_>) {
-        self.0.stage(delta);
-    }
-
-    fn stage_batch(&mut self, batch: &Batch) {
-        self.0.stage_batch(batch);
-    }
-
-    fn stage_attribute(&mut self, record: &AttributeRecord) {
-        self.0.stage_attribute(record);
-    }
-
-    fn stage_row(&mut self, record: &RowRecord<'_>) {
-        self.0.stage_row(record);
-    }
-
-    fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place {
-        self.0.stage_run(run, entries)
-    }
-
-    fn note_cold_run(&mut self) {
-        self.0.note_cold_run();
-    }
-
-    fn source(&self, partition: PartitionId, run: &Run) -> Source {
-        self.0.source(partition, run)
     }
 }

@@ -4,7 +4,7 @@
 //! to its former ids, and replace its cursors. They are index entries themselves, so they need no table in memory.
 
 use super::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Partition, Queue, State};
 use crate::engine::machine::Machine;
 use crate::format::attribute::partitions::{Predecessors, Tombstone, TombstonesUntil};
@@ -64,7 +64,7 @@ impl Tombstones {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Tombstones and the ids of removed partitions are needed if they were logged at or after this time.
     pub(in crate::broker) fn tombstones_since(&self) -> Option<LogTime> {
         let mut horizons = self.state.attributes.of::<TombstonesUntil>(Owner::Log);

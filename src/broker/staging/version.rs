@@ -2,10 +2,9 @@
 
 use super::Staging;
 use crate::broker::protocol::RequestError;
-use crate::broker::state::journal::Journal;
 use crate::engine::machine::Machine;
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Whether records of this format version may be staged. It is always true on a single node, and never becomes
     /// false again. Code that only has the state calls `State::allows_format`.
     pub(in crate::broker) fn allows_format(&self, version: u16) -> bool {

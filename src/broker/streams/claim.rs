@@ -10,7 +10,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::types::{LeaseId, Offset, PartitionId, WallTime};
 
@@ -57,7 +57,7 @@ impl Task for ClaimIdle {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         dispatcher: Self::Uses<'_>,
     ) -> Result<Option<Claims>, Interrupt> {
         let Some(stream) = Stream::with_id(cx, self.query) else { return Ok(None) };
@@ -84,7 +84,7 @@ impl Task for ClaimIdle {
 
 /// `None` unless the partition and the group belong to the queue.
 fn claim(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     (queue, group): (&str, &str),
     id: PartitionId,

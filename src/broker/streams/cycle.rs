@@ -22,7 +22,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::attribute::excuse::Gate;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
@@ -116,7 +116,7 @@ struct Resolved {
 impl SourceAck {
     fn resolve(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         keeper: &EvidenceKeeper,
         partition: PartitionId,
         group: &str,
@@ -202,7 +202,7 @@ impl Task for Cycle {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (dispatcher, keeper, retention, races): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         cx.serve_consumer();
@@ -294,7 +294,7 @@ impl Rider for StateWrite<'_> {
 
     fn plan(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         footprint: &mut Footprint,
     ) -> Result<Result<Vec<Write>, Rejection>, Interrupt> {
         if self.is_lease_lost {
@@ -335,7 +335,7 @@ impl Rider for StateWrite<'_> {
         matches!(rejection, Rejection::StateChanged { .. } | Rejection::TableFull(_))
     }
 
-    fn stage(self, cx: &mut Staging<'_, impl Journal>, writes: Vec<Write>) {
+    fn stage(self, cx: &mut Staging<'_>, writes: Vec<Write>) {
         if let Some(gate) = self.gate {
             gate.stage(cx);
         }

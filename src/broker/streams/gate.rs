@@ -5,7 +5,7 @@
 use super::queries::Stream;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::excuse::{Gate, SINCE_FORMAT, StreamGate};
 use crate::format::stream::StateId;
@@ -17,12 +17,7 @@ pub(super) struct GateChange(GroupId, StreamGate);
 
 impl GateChange {
     /// The change, if any, after seeing a sign of this kind of gate. Nothing is recorded without `maxDeliveries`.
-    pub(super) fn after(
-        cx: &Staging<'_, impl Journal>,
-        group: GroupId,
-        state: StateId,
-        gate: Gate,
-    ) -> Option<GateChange> {
+    pub(super) fn after(cx: &Staging<'_>, group: GroupId, state: StateId, gate: Gate) -> Option<GateChange> {
         cx.state.max_deliveries(cx.state.groups.get(&group)?).filter(|_| cx.allows_format(SINCE_FORMAT))?;
         let known = cx.state.attributes.get::<StreamGate>(Owner::Group(group));
         let is_news = match known.filter(|known| known.state == state).map(|known| known.gate) {
@@ -35,13 +30,13 @@ impl GateChange {
     }
 
     /// Takes `DELTA_BYTES`.
-    pub(super) fn stage(self, cx: &mut Staging<'_, impl Journal>) {
+    pub(super) fn stage(self, cx: &mut Staging<'_>) {
         cx.set_attribute(Owner::Group(self.0), self.1);
     }
 }
 
 /// Notes a read of a partition's whole state. Under a lease of the query's default group, it may be a gate's.
-pub(super) fn note_whole_read(cx: &mut Staging<'_, impl Journal>, stream: &Stream, partition: PartitionId) {
+pub(super) fn note_whole_read(cx: &mut Staging<'_>, stream: &Stream, partition: PartitionId) {
     let state = stream.query().state;
     if cx.state.has_policies()
         && let Some((group, _)) = super::lease_of(cx, partition, &stream.group())

@@ -6,7 +6,6 @@ use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query, StateId, name_key, query_key};
@@ -19,15 +18,15 @@ pub(crate) const QUERIES_MAX: usize = 10_000;
 pub(crate) struct Stream(Row);
 
 impl Stream {
-    fn of<J>(cx: &Staging<'_, J>, row: &Row) -> Option<Stream> {
+    fn of(cx: &Staging<'_>, row: &Row) -> Option<Stream> {
         cx.sees(Query::decode(row.value()).ok()?.source).then(|| Stream(row.clone()))
     }
 
-    fn named<J>(cx: &Staging<'_, J>, name: &[u8]) -> Option<Stream> {
+    fn named(cx: &Staging<'_>, name: &[u8]) -> Option<Stream> {
         Stream::of(cx, cx.state.rows(Space::Streams).get(&query_key(name))?)
     }
 
-    pub(super) fn with_id<J>(cx: &Staging<'_, J>, id: u128) -> Option<Stream> {
+    pub(super) fn with_id(cx: &Staging<'_>, id: u128) -> Option<Stream> {
         Stream::named(cx, cx.state.rows(Space::Streams).get(&name_key(id))?.value())
     }
 
@@ -75,11 +74,7 @@ impl Task for Register {
     type Output = Registration;
     type Uses<'a> = &'a mut StreamSweep;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        sweep: Self::Uses<'_>,
-    ) -> Result<Registration, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, sweep: Self::Uses<'_>) -> Result<Registration, Interrupt> {
         cx.check_owner(|parts| {
             parts.transaction(std::iter::empty(), false);
             let queues = [&self.source, &self.sink].into_iter().filter(|queue| !queue.is_empty());
@@ -141,7 +136,7 @@ impl Task for LimitsStream {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<bool, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<bool, Interrupt> {
         let policy = cx
             .state
             .queue_named(&self.0)
@@ -159,7 +154,7 @@ impl Task for DeleteStream {
     type Output = bool;
     type Uses<'a> = &'a mut StreamSweep;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, sweep: Self::Uses<'_>) -> Result<bool, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, sweep: Self::Uses<'_>) -> Result<bool, Interrupt> {
         let Some(stream) = Stream::named(cx, self.0.as_bytes()) else { return Ok(false) };
         cx.room(2 * stream.0.record_bytes())?;
         cx.remove_row(Space::Streams, &name_key(stream.query().state.query));
@@ -181,7 +176,7 @@ impl Task for ListStreams {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<Stream>, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Vec<Stream>, Interrupt> {
         let prefix = query_key(self.prefix.as_bytes());
         let after = self.after.as_ref().map(|name| query_key(name.as_bytes()));
         let rows = cx.state.rows(Space::Streams).scan(&prefix, after.as_deref());

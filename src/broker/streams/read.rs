@@ -7,7 +7,6 @@ use super::{ROWS_PER_STEP, source};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::stream::StateId;
@@ -45,7 +44,7 @@ impl ReadState {
 }
 
 /// The state of a query, unless it was reset or deleted after the first slice.
-fn pinned<J>(cx: &Staging<'_, J>, query: u128, first: &mut Option<StateId>) -> Option<StateId> {
+fn pinned(cx: &Staging<'_>, query: u128, first: &mut Option<StateId>) -> Option<StateId> {
     let current = Stream::with_id(cx, query)?.query().state;
     (*first.get_or_insert(current) == current).then_some(current)
 }
@@ -55,7 +54,7 @@ impl Task for ReadState {
     type Uses<'a> = &'a mut Races;
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, races: &mut Races) -> Result<Vec<Row>, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, races: &mut Races) -> Result<Vec<Row>, Interrupt> {
         let Selection { query, partition, ref mut keys, ref prefix, ref after, limit, is_flush } =
             self.selection;
         cx.state.need([partition])?;
@@ -128,7 +127,7 @@ impl Task for ListPartitions {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let Some(state) = pinned(cx, self.query, &mut self.state) else { return Ok(Vec::new()) };
         let after = self.last_row.as_ref().map(|row| row.key().to_vec());
         let (prefix, after) = (state.prefix(), after.or_else(|| self.after.map(|id| state.end_of(id))));

@@ -6,7 +6,6 @@ use crate::broker::protocol::step::NoRoom;
 use crate::broker::reclaim::rounds::Rounds;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::record_bytes;
 use crate::format::row::Space;
 use crate::format::stream::{STATE, StateId};
@@ -42,7 +41,7 @@ impl Feature for StreamSweep {
         (!cx.state.rows(Space::Streams).is_empty()).then_some(due)
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, rounds: Self::Uses<'_>) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, rounds: Self::Uses<'_>) -> Result<(), NoRoom> {
         if self.position.is_none() && (rounds.begin_stream_sweep() || self.next_pass <= cx.now) {
             self.position = Some(STATE.to_vec());
             self.next_pass = cx.now.plus_seconds(INTERVAL_SECONDS);

@@ -18,7 +18,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::staging::teams::{Forcing, Rule};
 use crate::broker::state::Queue;
 use crate::broker::state::expiry::is_limited;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::attribute::Owner;
 use crate::format::attribute::team::{AllOptions, OwnOptions, TeamPolicy};
 use crate::sorted::SortedMap;
@@ -47,13 +47,7 @@ pub(crate) struct PolicyEffect {
 }
 
 impl PolicyEffect {
-    fn add(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        queue: &Queue,
-        forcing: &Forcing<'_>,
-        new: &AllOptions,
-    ) {
+    fn add(&mut self, cx: &Staging<'_>, queue: &Queue, forcing: &Forcing<'_>, new: &AllOptions) {
         let retention = |AllOptions { base, .. }: &AllOptions| {
             let limits = (base.retention_seconds, base.completed_retention_seconds);
             let hold = (base.retention_sink_hold.clone(), base.retention_sink_hold_max_seconds);
@@ -105,7 +99,7 @@ impl ChangePolicies {
     }
 
     /// All policies after the change.
-    fn rules(&self, cx: &Staging<'_, impl Journal>) -> Result<Vec<Rule>, RequestError> {
+    fn rules(&self, cx: &Staging<'_>) -> Result<Vec<Rule>, RequestError> {
         let unchanged = cx.teams.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name));
         let rules: Vec<_> = unchanged.chain(self.policies.values().flatten()).cloned().collect();
         if rules.len() > POLICIES_MAX {
@@ -128,11 +122,7 @@ impl ChangePolicies {
 
     /// Finds the effect on the queues that the request does not list. It also saves their own options, because only
     /// the old policies show which stored values are a queue's own.
-    fn examine_queues(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        rules: &[Rule],
-    ) -> Result<(), Interrupt> {
+    fn examine_queues(&mut self, cx: &mut Staging<'_>, rules: &[Rule]) -> Result<(), Interrupt> {
         let saves = !self.is_dry_run && cx.allows_format(OwnOptions::SINCE_FORMAT);
         let rest = self.unexamined.get_or_insert_with(|| cx.state.queues.keys().rev().copied().collect());
         for _ in 0..QUEUES_PER_STEP {
@@ -152,7 +142,7 @@ impl ChangePolicies {
         Err(Wait::Yield.into())
     }
 
-    fn stage(&mut self, cx: &mut Staging<'_, impl Journal>, rules: &[Rule]) -> Result<(), Interrupt> {
+    fn stage(&mut self, cx: &mut Staging<'_>, rules: &[Rule]) -> Result<(), Interrupt> {
         let patterns = self.policies.values().flatten().flat_map(|rule| &rule.policy.patterns);
         let mut bytes = 2 * DELTA_BYTES * self.policies.len() as u64
             + patterns.map(|pattern| 2 + pattern.len() as u64).sum::<u64>();
@@ -192,11 +182,7 @@ impl Task for ChangePolicies {
     type Output = PolicyEffect;
     type Uses<'a> = &'a mut TeamUpkeep;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        upkeep: Self::Uses<'_>,
-    ) -> Result<PolicyEffect, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, upkeep: Self::Uses<'_>) -> Result<PolicyEffect, Interrupt> {
         if !self.is_staged {
             let rules = self.rules(cx)?;
             self.examine_queues(cx, &rules)?;

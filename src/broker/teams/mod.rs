@@ -9,14 +9,14 @@ use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::quotas::TeamReport;
 
 const QUEUES_PER_STEP: usize = 128;
 
 /// Gives some queues their effective options. Returns whether all have them now.
-fn enforce(cx: &mut Staging<'_, impl Journal>) -> Result<bool, NoRoom> {
+fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
     for _ in 0..QUEUES_PER_STEP {
         let Some(&id) = cx.teams.unenforced.first() else { return Ok(true) };
         if let Some(queue) = cx.state.queues.get(&id) {

@@ -8,7 +8,6 @@ use crate::broker::rules::own_options::own_options;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::teams::{Forcing, Rule};
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::team::{AllOptions, Quota, TeamPolicy};
 use crate::sorted::SortedMap;
@@ -45,7 +44,7 @@ impl CheckPartitionQuotas {
         CheckPartitionQuotas { policies, queues, ..CheckPartitionQuotas::default() }
     }
 
-    fn begin(&mut self, cx: &Staging<'_, impl Journal>) {
+    fn begin(&mut self, cx: &Staging<'_>) {
         let unchanged =
             cx.teams.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name)).cloned();
         let rules = unchanged.chain(self.policies.values().flatten().cloned().map(Rule::new));
@@ -63,7 +62,7 @@ impl CheckPartitionQuotas {
             .collect();
     }
 
-    fn examine(&mut self, cx: &Staging<'_, impl Journal>, name: &str, is_pattern: bool) {
+    fn examine(&mut self, cx: &Staging<'_>, name: &str, is_pattern: bool) {
         let (queue, rules) = (cx.state.queue_named(name), || self.rules.iter().map(|(rule, _)| rule));
         let count = self.queues.get(name).copied().unwrap_or_else(|| {
             let defaults = || AllOptions { base: QueueOptions::configured(), extensions: cx.defaults.policy };
@@ -90,7 +89,7 @@ impl Task for CheckPartitionQuotas {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Vec<String>, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Vec<String>, Interrupt> {
         if self.unexamined.is_empty() {
             self.begin(cx);
         }

@@ -11,7 +11,6 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{OwnOptions, TeamPolicy};
 use crate::meters::quotas::TeamReport;
 use crate::types::LogTime;
@@ -32,7 +31,7 @@ impl TeamUpkeep {
         self.due = Some(now);
     }
 
-    pub(super) fn publish(&mut self, cx: &Staging<'_, impl Journal>) {
+    pub(super) fn publish(&mut self, cx: &Staging<'_>) {
         let reports = Arc::new(cx.teams.reports(cx.state, cx.now));
         cx.meters.all.policies.teams.publish(&reports);
         self.published = reports;
@@ -52,7 +51,7 @@ impl Feature for TeamUpkeep {
         self.due
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if self.due.is_none_or(|due| cx.now < due) {
             return Ok(());
         }
@@ -84,7 +83,7 @@ impl Task for MeasureTeams {
     type Output = ();
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, uses: Self::Uses<'_>) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, uses: Self::Uses<'_>) -> Result<(), Interrupt> {
         self.steps += 1;
         if self.survey.is_none() {
             let Some(id) = cx.teams.begin_measurement() else { return Ok(()) };

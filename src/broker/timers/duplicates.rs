@@ -11,7 +11,6 @@ use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::entry::{self, Entry};
 use crate::format::headers::split_headers;
@@ -37,14 +36,14 @@ pub(super) fn identity(timer: &Timer<'_>) -> u64 {
     names.iter().fold(id_of(timer).0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
 }
 
-fn window_seconds(cx: &Staging<'_, impl Journal>, queue: &str) -> u64 {
+fn window_seconds(cx: &Staging<'_>, queue: &str) -> u64 {
     let stored = cx.state.queue_named(queue).map(|queue| queue.options.dedup_window_seconds);
     stored.unwrap_or_else(|| options_on_use(cx, queue).base.dedup_window_seconds).into()
 }
 
 /// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.
 pub(super) fn stored_copy(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     message: &PushGroup,
     delay_us: u64,
     asked: &mut Vec<Lookup>,
@@ -63,7 +62,7 @@ pub(super) fn stored_copy(
 /// Whether a timer redelivers the message that has its id: its transaction moves a cursor past that message, or it
 /// replaces such a timer. If this adds lookups to `asked`, the result is incomplete.
 pub(super) fn repeats_id(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     message: &PushGroup,
     replaced: Option<&Row>,
     moved: &[(CursorKey, Offset)],
@@ -83,7 +82,7 @@ pub(super) fn repeats_id(
 }
 
 /// Under a contract, rejects a delayed push whose id is pending with other data, in the table or earlier in `ops`.
-pub(super) fn check_payloads(cx: &Staging<'_, impl Journal>, ops: &[TimerOp]) -> Result<(), RequestError> {
+pub(super) fn check_payloads(cx: &Staging<'_>, ops: &[TimerOp]) -> Result<(), RequestError> {
     let has_contract = |op: &&TimerOp| {
         let mut groups = cx.state.queue_named(&op.queue).into_iter().flat_map(|queue| queue.groups.values());
         op.by_id && groups.any(|group| cx.state.ledger.contract(*group).is_some())
@@ -118,7 +117,7 @@ pub(super) fn check_payloads(cx: &Staging<'_, impl Journal>, ops: &[TimerOp]) ->
 
 /// The collision of a timer that was just staged. `repeats_id` has made the lookups in this step.
 pub(super) fn collision(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     agenda: &Agenda,
     row: &Row,
     message: &PushGroup,

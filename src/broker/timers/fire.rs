@@ -16,7 +16,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
 use crate::format::attribute::team::Quota;
@@ -50,7 +50,7 @@ impl Task for Fire {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (timers, keeper, retention): Self::Uses<'_>,
     ) -> Result<(), Interrupt> {
         let now_us = cx.stamps.steady.timer_us();
@@ -189,7 +189,7 @@ impl Batch {
     /// Stages all messages, leaving capacity for the removals, or returns why the queue takes none.
     pub(super) fn append(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
     ) -> Result<Result<(), String>, Wait> {

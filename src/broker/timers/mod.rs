@@ -26,7 +26,6 @@ use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::timer::Timer;
@@ -55,27 +54,27 @@ fn timer_of(row: &Row) -> Option<Timer<'_>> {
 
 impl Timers {
     /// Keeps the backlog capacity that a queue's due timers need from other pushes, until they have fired.
-    fn reserve_capacity(&self, cx: &mut Staging<'_, impl Journal>, queue: &str) {
+    fn reserve_capacity(&self, cx: &mut Staging<'_>, queue: &str) {
         let size = self.agenda.queue(queue).and_then(|timers| timers.due_size(cx.stamps.steady.timer_us()));
         cx.backlogs.set_due_timers(queue, size);
     }
 
     /// Adjusts a reservation after the queue's timers have changed.
-    fn update_reservation(&self, cx: &mut Staging<'_, impl Journal>, queue: &str) {
+    fn update_reservation(&self, cx: &mut Staging<'_>, queue: &str) {
         if cx.backlogs.due_timers(queue).is_some() {
             self.reserve_capacity(cx, queue);
         }
     }
 
     /// Checks a change against `timers.memory_bytes`, which covers the agenda too.
-    fn check_memory(&self, cx: &Staging<'_, impl Journal>, added: u64, freed: u64) -> Result<(), TableFull> {
+    fn check_memory(&self, cx: &Staging<'_>, added: u64, freed: u64) -> Result<(), TableFull> {
         let index_bytes = if added > freed { self.agenda.memory_bytes() } else { 0 };
         let checked = cx.check_row_memory(Space::Timers, added + index_bytes, freed);
         checked.map_err(|full| TableFull { used: full.used + index_bytes, ..full })
     }
 
     /// Takes the delayed pushes that plain pushes have removed off the agenda.
-    fn forget_overtaken(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    fn forget_overtaken(&mut self, cx: &mut Staging<'_>) {
         for row in std::mem::take(cx.overtaken_timers) {
             self.agenda.remove(&row);
             cx.meters.all.timers.fired.add(1);
@@ -85,7 +84,7 @@ impl Timers {
     }
 
     /// A row, and why it has not fired although it is due, or why it skips occurrences.
-    fn pending(&self, cx: &Staging<'_, impl Journal>, row: &Row) -> Pending {
+    fn pending(&self, cx: &Staging<'_>, row: &Row) -> Pending {
         let due = timer_of(row).filter(|timer| timer.due_us <= cx.stamps.steady.timer_us());
         let failure = due.and_then(|timer| self.agenda.queue(timer.queue)).and_then(QueueTimers::failure);
         let is_postponed =
@@ -140,7 +139,7 @@ impl Feature for Timers {
         firing.into_iter().chain(self.agenda.needs_report().then_some(self.next_report)).min()
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         self.forget_overtaken(cx);
         self.report_schedules(cx);
         self.follow_clock(cx)?;

@@ -6,7 +6,6 @@ use super::Timers;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::timer::row_key;
@@ -39,11 +38,7 @@ impl Task for ListTimers {
     type Uses<'a> = &'a mut Timers;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        timers: Self::Uses<'_>,
-    ) -> Result<Vec<Pending>, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Vec<Pending>, Interrupt> {
         let prefix = row_key(&self.queue, &self.prefix);
         let after = self.after.as_ref().map(|after| row_key(&self.queue, after));
         let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_deref()).take(self.limit);
@@ -69,7 +64,7 @@ impl Task for CountTimers {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<usize, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<usize, Interrupt> {
         let rows = cx.state.rows(Space::Timers).scan(&self.prefix, self.last.as_ref().map(Row::key));
         let last = rows.inspect(|_| self.count += 1).nth(STEP_ROWS).cloned();
         self.last = last;
@@ -95,11 +90,7 @@ impl Task for ListTimerQueues {
     type Uses<'a> = &'a mut Timers;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        timers: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         for (visited, (name, queue)) in timers.agenda.queues_after(&self.after).enumerate() {
             if self.found.len() == self.limit {
                 break;

@@ -5,7 +5,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::row::Space;
 use crate::format::timer::{Timer, is_schedule, schedule_key};
@@ -27,7 +26,7 @@ impl PartitionTimers {
     /// Returns how many there are. Call it again after a wait.
     pub(in crate::broker) fn find(
         &mut self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         queue: &str,
         partition: &str,
     ) -> Result<u64, Wait> {
@@ -54,7 +53,7 @@ impl PartitionTimers {
     /// Cancels those that have neither fired nor been replaced since, and returns their number.
     pub(in crate::broker) fn cancel(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         timers: &mut Timers,
         queue: &str,
     ) -> Result<u64, Interrupt> {

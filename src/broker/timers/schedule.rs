@@ -15,7 +15,7 @@ use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::rows::{self, Row};
 use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
 use crate::format::row::Space;
@@ -76,7 +76,7 @@ pub(in crate::broker) struct TimerRider<'a> {
 
 impl<'a> TimerRider<'a> {
     pub(in crate::broker) fn new(
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         timers: &'a mut Timers,
         ops: &'a mut [TimerOp],
     ) -> Result<TimerRider<'a>, RequestError> {
@@ -103,7 +103,7 @@ impl Rider for TimerRider<'_> {
 
     fn plan(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
         need_partitions(cx, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
@@ -161,7 +161,7 @@ impl Rider for TimerRider<'_> {
         Ok(checked.and_then(|()| self.timers.check_memory(cx, added, freed)).map(|()| plan))
     }
 
-    fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Vec<TimerOutcome> {
+    fn stage(self, cx: &mut Staging<'_>, plan: Self::Plan) -> Vec<TimerOutcome> {
         let agenda = &mut self.timers.agenda;
         if self.ops.iter().any(|op| op.schedule.is_some()) {
             cx.anchor_timer_clock();
@@ -221,7 +221,7 @@ impl Rider for TimerRider<'_> {
 }
 
 /// Rejects a message that would fit no commit when it fires, even if its queue is encrypted by then.
-fn check_appendable(cx: &Staging<'_, impl Journal>, message: &PushGroup) -> Result<(), BrokerError> {
+fn check_appendable(cx: &Staging<'_>, message: &PushGroup) -> Result<(), BrokerError> {
     let bytes = (RUN_HEADER_BYTES + HEADER_BYTES + TAG_BYTES + message.entries.len()) as u64;
     match cx.journal.fits(bytes, 0) {
         Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }),
@@ -236,11 +236,7 @@ impl Task for ChangeTimers {
     type Output = Result<Vec<TimerOutcome>, TableFull>;
     type Uses<'a> = &'a mut Timers;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        timers: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let (rider, mut footprint) = (TimerRider::new(cx, timers, &mut self.0)?, Footprint::default());
         cx.admit_owned(|parts| rider.list(parts))?;
         let plan = rider.plan(cx, &mut footprint)?;

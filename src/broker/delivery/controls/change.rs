@@ -8,7 +8,7 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::{GroupControls, Limits, Pause, RateUsed, SINCE_FORMAT};
 use crate::types::{QueueId, WallTime};
@@ -40,11 +40,7 @@ impl Task for ChangeControls {
     type Output = Option<GroupStatus>;
     type Uses<'a> = &'a mut Dispatcher;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, dispatcher: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(None) };
         let (key, group) =
             (GroupControls::key(queue.id, &self.group), queue.groups.get(&*self.group).copied());
@@ -102,7 +98,7 @@ pub(in crate::broker::delivery) fn rename_bytes(state: &State, queue: QueueId, f
 
 /// Moves the controls of a renamed group to its new name.
 pub(in crate::broker::delivery) fn rename_controls(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     queue: QueueId,
     from: &str,
     to: &str,

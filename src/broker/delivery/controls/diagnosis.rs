@@ -11,7 +11,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::policies::attempts;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::format::attribute::Owner;
@@ -111,7 +110,7 @@ pub(super) fn head_of(
 }
 
 pub(super) fn is_stuck(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     partition: &Partition,
     group: &Group,
     history: &FailureHistory,
@@ -130,12 +129,7 @@ pub(super) fn is_stuck(
 }
 
 impl Dispatcher {
-    fn diagnose(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        id: PartitionId,
-        name: &str,
-    ) -> Result<Diagnosis, Lookup> {
+    fn diagnose(&mut self, cx: &Staging<'_>, id: PartitionId, name: &str) -> Result<Diagnosis, Lookup> {
         let state = &*cx.state;
         let known = state.resident(id).filter(|partition| cx.sees_queue(partition.queue));
         let Some((partition, queue)) = known.and_then(|known| Some((known, state.queues.get(&known.queue)?)))
@@ -203,7 +197,7 @@ impl Dispatcher {
     /// The messages that wait in `Default` while one worker holds it and others are idle, if `autoPartitions` would help.
     pub(in crate::broker) fn serialized_backlog(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         queue: &Queue,
         group: &Group,
     ) -> Option<u64> {
@@ -225,7 +219,7 @@ impl Dispatcher {
         .then_some(backlog)
     }
 
-    fn why_unclaimed(&mut self, cx: &Staging<'_, impl Journal>, queue: &Queue, group: &Group) -> Reason {
+    fn why_unclaimed(&mut self, cx: &Staging<'_>, queue: &Queue, group: &Group) -> Reason {
         let is_closed = self.controls.check_of.contains_key(&group.id);
         let has_workers = self.parked.others(queue, &group.name) > 0
             || self.last_open_pop(group.id).is_some_and(|time| {
@@ -262,11 +256,7 @@ impl Task for Diagnose {
     type Uses<'a> = &'a mut Dispatcher;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, dispatcher: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         for _ in 0..ROWS_PER_STEP {
             let Some((partition, group)) = self.cursors.get(self.results.len()) else {
                 return Ok(std::mem::take(&mut self.results));

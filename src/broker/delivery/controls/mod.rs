@@ -24,7 +24,6 @@ use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::format::attribute::controls::GroupControls;
 use crate::sorted::{SortedMap, SortedSet};
@@ -43,7 +42,7 @@ struct Activity {
 
 impl Activity {
     /// Reads the group's stored controls.
-    fn load(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) {
+    fn load(&mut self, cx: &Staging<'_>, group: GroupId) {
         let stored = cx.state.groups.get(&group).and_then(|group| {
             Some((
                 group,
@@ -79,7 +78,7 @@ fn has_controls(state: &State) -> bool {
 }
 
 impl Controls {
-    fn activity(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> &mut Activity {
+    fn activity(&mut self, cx: &Staging<'_>, group: GroupId) -> &mut Activity {
         self.groups.entry(group).or_insert_with(|| {
             let mut activity = Activity::default();
             activity.load(cx, group);
@@ -87,7 +86,7 @@ impl Controls {
         })
     }
 
-    fn throttle(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> Option<&mut Throttle> {
+    fn throttle(&mut self, cx: &Staging<'_>, group: GroupId) -> Option<&mut Throttle> {
         if has_controls(cx.state) { self.activity(cx, group).throttle.as_deref_mut() } else { None }
     }
 
@@ -114,7 +113,7 @@ impl Controls {
         self.groups.remove(&group);
     }
 
-    pub(super) fn note_pop(&mut self, cx: &Staging<'_, impl Journal>, pop: &Pop, groups: &Groups) {
+    pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &Groups) {
         for (_, group) in groups {
             let activity = self.activity(cx, *group);
             activity.last_pop = Some(cx.now);
@@ -125,7 +124,7 @@ impl Controls {
     }
 
     /// Follows the start, extension or end of a lease.
-    pub(super) fn cursor_changed(&mut self, cx: &Staging<'_, impl Journal>, (partition, group): CursorKey) {
+    pub(super) fn cursor_changed(&mut self, cx: &Staging<'_>, (partition, group): CursorKey) {
         if has_controls(cx.state)
             && let Some(Activity { throttle: Some(throttle), last_hold, .. }) = self.groups.get_mut(&group)
         {
@@ -137,12 +136,7 @@ impl Controls {
     }
 
     /// Counts a claim that was just staged. It stages at most one small record.
-    pub(super) fn spend(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        (partition, group): CursorKey,
-        messages: u32,
-    ) {
+    pub(super) fn spend(&mut self, cx: &mut Staging<'_>, (partition, group): CursorKey, messages: u32) {
         if let Some(throttle) = self.throttle(cx, group) {
             throttle.follow(cx.state, partition, group);
             throttle.spend(cx, group, messages);
@@ -150,14 +144,14 @@ impl Controls {
     }
 
     /// How many more partitions the group may lease.
-    pub(super) fn free_leases(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> usize {
+    pub(super) fn free_leases(&mut self, cx: &Staging<'_>, group: GroupId) -> usize {
         self.throttle(cx, group).map_or(usize::MAX, |throttle| throttle.free_leases(cx.now))
     }
 }
 
 impl Dispatcher {
     /// The maximum number of messages in the group's next claim. `None` denies the claim and closes the ready list.
-    pub(super) fn allowance(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> Option<u32> {
+    pub(super) fn allowance(&mut self, cx: &Staging<'_>, group: GroupId) -> Option<u32> {
         match self.controls.throttle(cx, group).map_or(Ok(u32::MAX), |throttle| throttle.allow(cx)) {
             Ok(messages) => Some(messages),
             Err((hold, check)) => {
@@ -170,11 +164,11 @@ impl Dispatcher {
     }
 
     /// Calls `stage` if the controls allow a lease without messages. The error says when to ask again.
-    pub(in crate::broker) fn lease_if_allowed<J: Journal>(
+    pub(in crate::broker) fn lease_if_allowed(
         &mut self,
-        cx: &mut Staging<'_, J>,
+        cx: &mut Staging<'_>,
         key: CursorKey,
-        stage: impl FnOnce(&mut Staging<'_, J>),
+        stage: impl FnOnce(&mut Staging<'_>),
     ) -> Result<(), LogTime> {
         if let Some(throttle) = self.controls.throttle(cx, key.1) {
             throttle.allow_lease(cx).map_err(|(_, retry)| retry)?;
@@ -185,7 +179,7 @@ impl Dispatcher {
     }
 
     /// Reopens the lists whose controls allow a claim again.
-    pub(super) fn reopen_lists(&mut self, cx: &Staging<'_, impl Journal>) {
+    pub(super) fn reopen_lists(&mut self, cx: &Staging<'_>) {
         for _ in 0..SLICE {
             let Some(&(_, group)) = self.controls.checks.first().filter(|(time, _)| *time <= cx.now) else {
                 return;

@@ -9,7 +9,7 @@ use crate::broker::rules::retry::{end_backoff, stage_excuse};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::policies::cursor_owner;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
@@ -62,7 +62,7 @@ impl Task for ControlPartition {
     type Output = Result<Outcome, Rejection>;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(Rejection::NoQueue)) };
         let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(Rejection::NoGroup)) };
         let Some(partition) = cx.state.partition_named(queue, &self.partition)?.map(|it| it.id) else {
@@ -116,7 +116,7 @@ impl Task for ControlPartition {
 /// Ends a lease in one partition without counting a failure. Its worker may be running, so under a contract its work
 /// is in doubt, as after an expiry.
 fn release(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     key: CursorKey,
     cursor: &CursorState,
     lease: &Lease,

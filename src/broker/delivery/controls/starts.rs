@@ -14,7 +14,6 @@ use crate::broker::operation::steps::Step;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::Journal;
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LeaseId, OperationId};
 
@@ -35,12 +34,12 @@ tasks! {
 }
 
 impl Dispatcher {
-    fn start(&mut self, cx: &Staging<'_, impl Journal>, group: GroupId) -> Result<bool, Rejection> {
+    fn start(&mut self, cx: &Staging<'_>, group: GroupId) -> Result<bool, Rejection> {
         self.controls.throttle(cx, group).map_or(Ok(false), |throttle| throttle.start(cx))
     }
 
     /// Returns whether a rate limit applies. A lease that spans several queues needs the permit of each.
-    fn take_permit(&mut self, cx: &Staging<'_, impl Journal>, lease: LeaseId) -> Result<bool, Rejection> {
+    fn take_permit(&mut self, cx: &Staging<'_>, lease: LeaseId) -> Result<bool, Rejection> {
         let mut groups: Vec<GroupId> = held_by(cx, lease).iter().map(|(key, ..)| key.1).collect();
         if groups.is_empty() {
             return Err(Refusal::NotDelivered.into());
@@ -54,7 +53,7 @@ impl Dispatcher {
     /// lose evidence. A relay has no message to return, and the expiry of its claim would count as a failure.
     fn take_controlled(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &EvidenceKeeper,
         work: &mut TakeSteps,
     ) -> Result<Vec<Outcome>, Interrupt> {

@@ -8,7 +8,6 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::controls::{FailureHistory, GroupControls};
 use crate::format::attribute::{Attribute, Key, Owner};
@@ -33,7 +32,7 @@ pub(crate) struct GroupStatus {
 }
 
 /// The controls that are in effect now.
-pub(super) fn stored_controls(cx: &Staging<'_, impl Journal>, queue: QueueId, group: &str) -> GroupControls {
+pub(super) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
     let stored = cx.state.attributes.get::<GroupControls>(GroupControls::key(queue, group));
     stored.map(|controls| controls.clone().at(cx.wall_of(cx.now))).unwrap_or_default()
 }
@@ -45,12 +44,7 @@ impl Dispatcher {
         own.max(self.ready.views.last_pop(group))
     }
 
-    pub(super) fn group_status(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        queue: &Queue,
-        name: &str,
-    ) -> GroupStatus {
+    pub(super) fn group_status(&self, cx: &Staging<'_>, queue: &Queue, name: &str) -> GroupStatus {
         let group = queue.groups.get(name).copied();
         let last_pop = group.and_then(|group| self.controls.groups.get(&group)?.last_pop);
         let last_pop = last_pop.max(group.and_then(|group| self.last_open_pop(group)));
@@ -88,11 +82,7 @@ impl Task for ReadStatuses {
     type Uses<'a> = &'a mut Dispatcher;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, dispatcher: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         for (queue, group) in self.groups.iter().skip(self.statuses.len()).take(ROWS_PER_STEP) {
             let queue = cx.state.queue_named(queue).filter(|queue| cx.sees(&queue.name));
             self.statuses.push(queue.map(|queue| dispatcher.group_status(cx, queue, group)));
@@ -137,12 +127,7 @@ impl ListControlled {
         ListControlled { queue, ..ListControlled::default() }
     }
 
-    fn add(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        queue: QueueId,
-        group: Arc<str>,
-    ) -> Option<&mut Holdups> {
+    fn add(&mut self, cx: &Staging<'_>, queue: QueueId, group: Arc<str>) -> Option<&mut Holdups> {
         let name = &cx.state.queues.get(&queue)?.name;
         let is_listed = cx.sees(name) && self.queue.as_deref().is_none_or(|only| *only == **name);
         is_listed.then(|| self.groups.entry((Arc::clone(name), group)).or_default())
@@ -154,7 +139,7 @@ impl Task for ListControlled {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         // Without these, the problem would clear as soon as the partitions in memory were dealt with.
         cx.state.need(cx.state.stored_failing())?;
         let controls = slice_after::<GroupControls>(cx.state, &mut self.last_controls);

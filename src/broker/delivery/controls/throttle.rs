@@ -3,7 +3,6 @@
 use super::rate::RateLimit;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::{GroupControls, RateUsed};
@@ -33,12 +32,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn configure(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        group: &Group,
-        controls: &GroupControls,
-    ) {
+    pub(super) fn configure(&mut self, cx: &Staging<'_>, group: &Group, controls: &GroupControls) {
         let before = std::mem::replace(&mut self.controls, controls.clone()).limits;
         for limit in [&mut self.rate, &mut self.start_rate] {
             match (controls.limits.millirate, &mut *limit) {
@@ -83,13 +77,13 @@ impl Throttle {
         limit.map_or(usize::MAX, |limit| (limit.get() as usize).saturating_sub(self.leases.len()))
     }
 
-    fn pause_left_us(&self, cx: &Staging<'_, impl Journal>) -> u64 {
+    fn pause_left_us(&self, cx: &Staging<'_>) -> u64 {
         let Some(pause) = &self.controls.pause else { return 0 };
         pause.until.map_or(u64::MAX, |until| until.0.saturating_sub(cx.wall_of(cx.now).0))
     }
 
     /// Counts the start of one delivered message if it is allowed. Returns whether the group has a rate limit.
-    pub(super) fn start(&mut self, cx: &Staging<'_, impl Journal>) -> Result<bool, Rejection> {
+    pub(super) fn start(&mut self, cx: &Staging<'_>) -> Result<bool, Rejection> {
         if self.pause_left_us(cx) > 0 {
             return Err(Rejection::GroupPaused);
         }
@@ -102,7 +96,7 @@ impl Throttle {
     }
 
     /// Whether a partition may be leased. The error says when to ask again.
-    pub(super) fn allow_lease(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), (Hold, LogTime)> {
+    pub(super) fn allow_lease(&mut self, cx: &Staging<'_>) -> Result<(), (Hold, LogTime)> {
         if let left_us @ 1.. = self.pause_left_us(cx) {
             return Err((Hold::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
         }
@@ -113,14 +107,14 @@ impl Throttle {
     }
 
     /// How many messages of one partition may be delivered.
-    pub(super) fn allow(&mut self, cx: &Staging<'_, impl Journal>) -> Result<u32, (Hold, LogTime)> {
+    pub(super) fn allow(&mut self, cx: &Staging<'_>) -> Result<u32, (Hold, LogTime)> {
         self.allow_lease(cx)?;
         let Some(rate) = &mut self.rate else { return Ok(u32::MAX) };
         rate.available(cx.now).map_err(|retry| (Hold::Rate, retry))
     }
 
     /// Counts delivered messages. It stages at most one small record.
-    pub(super) fn spend(&mut self, cx: &mut Staging<'_, impl Journal>, group: GroupId, messages: u32) {
+    pub(super) fn spend(&mut self, cx: &mut Staging<'_>, group: GroupId, messages: u32) {
         if let Some(until) = self.rate.as_mut().and_then(|rate| rate.spend(messages, cx.now)) {
             cx.set_attribute(Owner::Group(group), RateUsed(until));
         }

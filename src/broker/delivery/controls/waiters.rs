@@ -12,7 +12,6 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, PartitionId};
@@ -28,7 +27,7 @@ fn names(state: &State, group: GroupId) -> Option<(&Queue, &str)> {
 impl Dispatcher {
     pub(in crate::broker::delivery) fn serve_reopened(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
     ) -> Result<(), NoRoom> {

@@ -18,7 +18,6 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::RETRY_US;
 use crate::broker::state::{Partition, State};
 use crate::format::table::ids::IdSet;
@@ -174,7 +173,7 @@ impl Dispatcher {
     /// ahead and the next partition, if there is one.
     pub(super) fn refill(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         group: GroupId,
         target: usize,
@@ -212,7 +211,7 @@ impl Dispatcher {
     /// Lists the cold partitions that a pop would claim. It waits for them once, so that it gets the oldest.
     pub(in crate::broker::delivery) fn refill_for(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
         has_waited: bool,

@@ -20,7 +20,6 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::format::table::ids::IdSet;
 use crate::sorted::SortedMap;
 use crate::types::{GroupId, PartitionId, QueueId};
@@ -214,7 +213,7 @@ impl Dispatcher {
     /// Advances the scan of a group; returns whether none remains.
     pub(super) fn advance_scan(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         group: GroupId,
         units: &mut usize,
@@ -246,7 +245,7 @@ impl Dispatcher {
     /// Evaluates the queue's changes up to entry `end` for a group; returns whether none remains.
     fn apply_changes(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         group: GroupId,
@@ -275,7 +274,7 @@ impl Dispatcher {
 
     fn advance_fan_out(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         units: &mut usize,
@@ -311,7 +310,7 @@ impl Dispatcher {
     /// Brings the list of one group up to date, as far as `units` allow.
     pub(in crate::broker::delivery) fn refresh(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         group: GroupId,
@@ -342,7 +341,7 @@ impl Dispatcher {
     /// Lists the oldest cold partition. If it has to be loaded, a pop that yields waits for that.
     fn refresh_cold(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         group: GroupId,
     ) -> Freshness {
@@ -378,7 +377,7 @@ impl Dispatcher {
     /// Runs one slice of each kind of deferred work.
     pub(in crate::broker::delivery) fn advance_deferred(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
     ) {
         if self.may_refill(cx.view()) {

@@ -35,7 +35,6 @@ use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{State, Touched};
 use crate::index::Lookup;
@@ -312,11 +311,7 @@ impl Dispatcher {
     }
 
     /// Starts building every list and timer from the state; large queues are scanned while requests are served.
-    pub(in crate::broker) fn rebuild_ready(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-    ) {
+    pub(in crate::broker) fn rebuild_ready(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) {
         self.ready = Ready::default();
         let mut queues: Vec<QueueId> = cx.state.queues.keys().copied().collect();
         queues.sort_unstable(); // one order of partitions at every start from the same log
@@ -329,7 +324,7 @@ impl Dispatcher {
     /// Looks at one pair again.
     pub(super) fn look_at(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         group: GroupId,
@@ -356,7 +351,7 @@ impl Dispatcher {
     /// Rows of a partition arrived: whoever waits for it may be served now.
     pub(in crate::broker) fn rows_arrived(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         retention: &mut Retention,
         partition: PartitionId,
     ) {
@@ -378,7 +373,7 @@ impl Dispatcher {
     /// long poll needs, so polls are woken even if the partition was already claimable.
     fn look_at_change(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         group: GroupId,
@@ -392,7 +387,7 @@ impl Dispatcher {
     /// Evaluates every partition of a queue for a group: the first few now, the rest in slices.
     pub(super) fn look_at_group(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         group: GroupId,
@@ -404,7 +399,7 @@ impl Dispatcher {
     /// Starts a scan for every group of a queue and runs them as far as `units` allow.
     fn scan_queue(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         units: &mut usize,
@@ -423,7 +418,7 @@ impl Dispatcher {
     /// Looks again at whatever the state says was touched.
     pub(super) fn follow_touched(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         fetches: &mut Waiting,
@@ -473,7 +468,7 @@ impl Dispatcher {
     /// `fanned_out`.
     fn look_at_partition(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         units: &mut usize,
@@ -510,7 +505,7 @@ impl Dispatcher {
 
     fn fire_timer(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         group: GroupId,
@@ -523,12 +518,7 @@ impl Dispatcher {
     }
 
     /// Fires up to `limit` due timers, the earliest first.
-    pub(super) fn fire_timers(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-        limit: usize,
-    ) {
+    pub(super) fn fire_timers(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper, limit: usize) {
         for _ in 0..limit {
             let Some((_, group)) = self.ready.timers.first().copied() else { return };
             let Some(partition) = self.ready.due_timer(group, cx.now) else { return };

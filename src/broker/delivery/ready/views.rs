@@ -21,7 +21,6 @@ use crate::broker::delivery::pop::Groups;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Queue};
 use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, QueueId};
@@ -267,7 +266,7 @@ impl Dispatcher {
     /// Registers the pop's group in the matching queues and adds them to its view; returns whether that is complete.
     pub(in crate::broker::delivery) fn build_view(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         filter: &Labels,
         pop: &Pop,
@@ -311,7 +310,7 @@ impl Dispatcher {
     /// Brings the lists of all members up to date, as far as `units` allow.
     pub(in crate::broker::delivery) fn refresh_view(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
         units: &mut usize,
@@ -334,11 +333,7 @@ impl Dispatcher {
 
     /// The members that determine the response to a pop: those with the oldest claimable partitions, those that wait
     /// for lookups, and one example of each policy (conflating or not, under a contract).
-    pub(in crate::broker::delivery) fn view_groups(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        pop: &Pop,
-    ) -> Groups {
+    pub(in crate::broker::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> Groups {
         let views = &self.ready.views;
         let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else { return Groups::new() };
         let oldest = view.fronts.iter().take(partitions_wanted(cx, pop)).map(|(_, group)| group);

@@ -8,7 +8,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Key;
 use crate::format::attribute::delivery::Subscriber;
 use crate::sorted::SortedMap;
@@ -68,7 +68,7 @@ impl Task for CountSubscriptions {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let (selected, more) = self.selection.slice(cx.state);
         for entry in selected {
             let (usage, last_used) = self.groups.entry(entry.group).or_default();
@@ -97,7 +97,7 @@ impl Task for DeleteSubscriptions {
     type Output = u64;
     type Uses<'a> = ();
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<u64, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<u64, Interrupt> {
         let (selected, more) = self.selection.slice(cx.state);
         if !selected.is_empty() {
             cx.backlogs.measure_again();

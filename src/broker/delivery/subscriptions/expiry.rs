@@ -10,7 +10,7 @@ use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Key;
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::subscription::Subscription;
@@ -84,7 +84,7 @@ impl Feature for SubscriptionExpiry {
         if self.pass.is_some() { Some(cx.now) } else { is_crowded(cx.state).then_some(self.next_pass) }
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if self.pass.is_none() && self.next_pass <= cx.now {
             self.next_pass = cx.now.plus_seconds(INTERVAL_SECONDS);
             self.pass = is_crowded(cx.state).then(|| Pass {

@@ -26,7 +26,7 @@ use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, StartPolicy};
@@ -74,7 +74,7 @@ impl Dispatcher {
     /// Deletes a group from a queue in which it is only subscribed, or from a deleted queue.
     pub(super) fn unsubscribe_from(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         group: &str,
         queue: &str,
@@ -101,7 +101,7 @@ impl Dispatcher {
 }
 
 /// Remembers what a pop asks for that may not be there yet.
-pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop) -> Result<(), Stop> {
+pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(), Stop> {
     let wanted = match &pop.target {
         PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => Wanted::Queue(queue),
         PopTarget::Discovery { namespace, task } => {
@@ -144,7 +144,7 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_, impl Journal>, pop: &Pop)
 }
 
 /// Subscribes a group to a queue that it does not read yet, so that a message replayed to it alone is kept and delivered.
-pub(in crate::broker) fn subscribe_recipient(cx: &mut Staging<'_, impl Journal>, group: &str, queue: &str) {
+pub(in crate::broker) fn subscribe_recipient(cx: &mut Staging<'_>, group: &str, queue: &str) {
     let subscription = Subscription::new(cx.state.log(), group, Wanted::Queue(queue));
     let is_consumer = match cx.state.queue_named(queue) {
         Some(known) => known.groups.contains_key(group) || cx.state.subscribed_since(group, known).is_some(),
@@ -156,12 +156,7 @@ pub(in crate::broker) fn subscribe_recipient(cx: &mut Staging<'_, impl Journal>,
     }
 }
 
-fn stage_subscription(
-    cx: &mut Staging<'_, impl Journal>,
-    subscription: Subscription,
-    group: &str,
-    since: WallTime,
-) {
+fn stage_subscription(cx: &mut Staging<'_>, subscription: Subscription, group: &str, since: WallTime) {
     cx.stage(&Delta::Subscribed { subscription, since });
     cx.set_attribute(
         Subscriber::key(subscription),
@@ -170,7 +165,7 @@ fn stage_subscription(
 }
 
 /// Gives a subscription to another group, unless that has it already. At most three records.
-pub(super) fn move_subscription(cx: &mut Staging<'_, impl Journal>, old: Subscription, group: &str) {
+pub(super) fn move_subscription(cx: &mut Staging<'_>, old: Subscription, group: &str) {
     let Some(last_used) =
         cx.state.attributes.get::<Subscriber>(Subscriber::key(old)).map(|known| known.last_used)
     else {
@@ -188,10 +183,7 @@ pub(super) fn move_subscription(cx: &mut Staging<'_, impl Journal>, old: Subscri
 
 /// Subscribes the groups of a queue that is about to be deleted to its name. Continues where an earlier call stopped.
 /// A deletion must always succeed, so groups that exceed the limit are not subscribed.
-pub(in crate::broker) fn remember_groups(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: QueueId,
-) -> Result<(), Wait> {
+pub(in crate::broker) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<(), Wait> {
     let Some(queue) = cx.state.queues.get(&queue) else { return Ok(()) };
     let key =
         |group: &str| Subscriber::key(Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name)));
@@ -228,7 +220,7 @@ pub(in crate::broker) fn remember_groups(
 }
 
 /// Where the group of a pop begins in a queue that it is registered in now.
-pub(super) fn start_in(cx: &mut Staging<'_, impl Journal>, queue: QueueId, pop: &Pop) -> StartPolicy {
+pub(super) fn start_in(cx: &mut Staging<'_>, queue: QueueId, pop: &Pop) -> StartPolicy {
     match pop.start {
         StartRequest::All => StartPolicy::All,
         StartRequest::From(time) => StartPolicy::From(time),
@@ -246,7 +238,7 @@ pub(super) fn start_in(cx: &mut Staging<'_, impl Journal>, queue: QueueId, pop: 
 }
 
 /// A group is forgotten in every queue, and so is what it asked for. At most one record.
-pub(super) fn unsubscribe(cx: &mut Staging<'_, impl Journal>, group: &str) {
+pub(super) fn unsubscribe(cx: &mut Staging<'_>, group: &str) {
     let group = group_hash(cx.state.log(), group);
     if cx.state.is_subscribed(group) {
         let until = cx.stamp();
@@ -255,7 +247,7 @@ pub(super) fn unsubscribe(cx: &mut Staging<'_, impl Journal>, group: &str) {
 }
 
 /// A group was forgotten in one queue. It begins anew there, whatever it asked for before. At most two records.
-pub(super) fn subscribe_anew(cx: &mut Staging<'_, impl Journal>, group: &str, queue: QueueId) {
+pub(super) fn subscribe_anew(cx: &mut Staging<'_>, group: &str, queue: QueueId) {
     let Some(queue) = cx.state.queues.get(&queue) else { return };
     if cx.state.subscribed_since(group, queue).is_some() {
         let subscription = Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name));
@@ -266,7 +258,7 @@ pub(super) fn subscribe_anew(cx: &mut Staging<'_, impl Journal>, group: &str, qu
 
 /// The subscription of a discovery pop with a scoped token. Its key includes the scope, so it matches no queue by
 /// itself: the group neither shows up in other queues nor delays their retention.
-fn scoped_subscription(cx: &Staging<'_, impl Journal>, pop: &Pop) -> Option<Subscription> {
+fn scoped_subscription(cx: &Staging<'_>, pop: &Pop) -> Option<Subscription> {
     let (PopTarget::Discovery { namespace, task }, Some(scope)) = (&pop.target, &pop.presence.scope) else {
         return None;
     };

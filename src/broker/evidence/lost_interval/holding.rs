@@ -15,7 +15,7 @@ use crate::broker::operation::{held, stale_commit, unresolved};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{
     LookupPeriod, LossCause, LostInterval, PeriodPhase, Undelivered,
@@ -39,7 +39,7 @@ pub(in crate::broker::evidence) fn has_uncounted_marks(state: &State) -> bool {
 }
 
 /// Counts those messages. The expired period records that this is done.
-pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
+pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_>) -> Result<(), Wait> {
     if !has_uncounted_marks(cx.state) {
         return Ok(());
     }
@@ -75,7 +75,7 @@ pub(super) fn has_failure_step(state: &State, group: GroupId) -> bool {
 impl EvidenceKeeper {
     /// Does one slice of the work. `Ok` means that none is left.
     #[inline]
-    pub(in crate::broker) fn finish_holding(&self, cx: &mut Staging<'_, impl Journal>) -> Result<(), Wait> {
+    pub(in crate::broker) fn finish_holding(&self, cx: &mut Staging<'_>) -> Result<(), Wait> {
         match period::latest(cx.state).filter(|period| period.phase.is_unfinished()) {
             Some(period) => self.hold_some(cx, period),
             None => Ok(()),
@@ -83,7 +83,7 @@ impl EvidenceKeeper {
     }
 
     #[cold]
-    fn hold_some(&self, cx: &mut Staging<'_, impl Journal>, mut period: LookupPeriod) -> Result<(), Wait> {
+    fn hold_some(&self, cx: &mut Staging<'_>, mut period: LookupPeriod) -> Result<(), Wait> {
         let mut progress = self.holding.get();
         if period.phase == PeriodPhase::Recorded {
             (period, progress) = (period::begin(cx, self, period)?, HoldProgress::default());
@@ -98,11 +98,7 @@ impl EvidenceKeeper {
     }
 }
 
-fn mark_groups(
-    cx: &mut Staging<'_, impl Journal>,
-    period: &LookupPeriod,
-    progress: &mut HoldProgress,
-) -> Result<(), Wait> {
+fn mark_groups(cx: &mut Staging<'_>, period: &LookupPeriod, progress: &mut HoldProgress) -> Result<(), Wait> {
     let contracted = cx.state.ledger.contracts.keys().copied();
     let mut groups: Vec<u64> = contracted.map(|id| id.0).filter(|id| *id >= progress.next_group).collect();
     groups.shared_sort();
@@ -117,7 +113,7 @@ fn mark_groups(
 }
 
 fn hold_operations(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     period: &LookupPeriod,
     progress: &mut HoldProgress,
 ) -> Result<(), Wait> {

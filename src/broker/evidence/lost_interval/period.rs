@@ -10,7 +10,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 pub(crate) use crate::format::attribute::lost_interval::LossCause;
 use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase, RUNS_BYTES, SINCE_FORMAT};
@@ -107,7 +107,7 @@ pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> Lookup
 
 /// Begins a recorded period. `downtime_us` is the time between the last record of the previous run and this run.
 pub(super) fn begin(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &EvidenceKeeper,
     period: LookupPeriod,
 ) -> Result<LookupPeriod, Wait> {
@@ -144,7 +144,7 @@ pub(super) fn begin(
 }
 
 /// An expired period for the work that an older release has held without one.
-pub(super) fn of_older_release(cx: &Staging<'_, impl Journal>) -> LookupPeriod {
+pub(super) fn of_older_release(cx: &Staging<'_>) -> LookupPeriod {
     LookupPeriod {
         phase: PeriodPhase::Ended,
         began: cx.now,
@@ -157,7 +157,7 @@ pub(super) fn of_older_release(cx: &Staging<'_, impl Journal>) -> LookupPeriod {
 ///
 /// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
 /// that was.
-pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_, impl Journal>) {
+pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_>) {
     let period = latest(cx.state).unwrap_or_else(|| of_older_release(cx));
     if period.phase.is_unfinished() || !cx.allows_format(SINCE_FORMAT) {
         return;
@@ -223,11 +223,7 @@ impl ReportLoss {
         }) || (self.loss.cause != LossCause::Declared && period.is_certain && is_recent)
     }
 
-    pub(super) fn run(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &EvidenceKeeper,
-    ) -> Result<bool, Interrupt> {
+    pub(super) fn run(&mut self, cx: &mut Staging<'_>, keeper: &EvidenceKeeper) -> Result<bool, Interrupt> {
         cx.require_format(SINCE_FORMAT, "the lookup period")?;
         keeper.finish_holding(cx)?;
         if !self.is_recorded {
@@ -262,11 +258,7 @@ impl Task for EndPeriod {
     type Output = bool;
     type Uses<'a> = &'a mut EvidenceKeeper;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<bool, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<bool, Interrupt> {
         cx.require_format(SINCE_FORMAT, "the lookup period")?;
         keeper.finish_holding(cx)?;
         let was_running = current(cx.view()).is_some();

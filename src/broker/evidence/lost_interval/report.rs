@@ -11,7 +11,6 @@ use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::lost_interval::{LostInterval, PeriodPhase};
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, OperationId, WallTime};
@@ -66,7 +65,7 @@ impl ShowLoss {
     }
 }
 
-fn held_groups(cx: &Staging<'_, impl Journal>, query: &ContractQuery) -> Vec<HeldGroup> {
+fn held_groups(cx: &Staging<'_>, query: &ContractQuery) -> Vec<HeldGroup> {
     let state = &*cx.state;
     // A released group has held work again if some was pushed again.
     let latest = period::latest(state).map(|period| period.since);
@@ -101,11 +100,7 @@ impl Task for ShowLoss {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<LossReport, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<LossReport, Interrupt> {
         let LossReport { period, was_ended, groups } = &mut self.report;
         if let Some(query) = self.query.take() {
             *groups = held_groups(cx, &query);

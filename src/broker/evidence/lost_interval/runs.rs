@@ -14,7 +14,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{Position, RUNS_BYTES, Run, Runs, SINCE_FORMAT};
 use crate::types::{Seq, WallTime};
@@ -25,10 +25,7 @@ pub(in crate::broker::evidence) fn are_listed(state: &State) -> bool {
 }
 
 /// Adds this run to the list, unless it is there.
-pub(in crate::broker::evidence) fn list_run(
-    cx: &mut Staging<'_, impl Journal>,
-    run: Run,
-) -> Result<(), Wait> {
+pub(in crate::broker::evidence) fn list_run(cx: &mut Staging<'_>, run: Run) -> Result<(), Wait> {
     let mut runs = cx.state.attributes.get::<Runs>(Owner::Log).cloned().unwrap_or_default();
     if runs.list.last() != Some(&run) {
         ledger_room(cx, RUNS_BYTES)?;
@@ -39,7 +36,7 @@ pub(in crate::broker::evidence) fn list_run(
 }
 
 /// Ignores the positions of earlier runs from now on, because their loss has been handled. Takes `RUNS_BYTES`.
-pub(super) fn forget_earlier_runs(cx: &mut Staging<'_, impl Journal>, keeper: &EvidenceKeeper) {
+pub(super) fn forget_earlier_runs(cx: &mut Staging<'_>, keeper: &EvidenceKeeper) {
     cx.set_attribute(Owner::Log, Runs { forgotten: cx.moment(), list: Vec::from_iter(keeper.run) });
 }
 
@@ -63,11 +60,7 @@ impl Task for CheckPosition {
     type Output = Option<WallTime>;
     type Uses<'a> = &'a mut EvidenceKeeper;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         let Some(run) = keeper.run.filter(|_| cx.allows_format(SINCE_FORMAT)) else { return Ok(None) };
         keeper.finish_holding(cx)?;
         list_run(cx, run)?;

@@ -16,7 +16,7 @@ use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
@@ -34,7 +34,7 @@ use crate::types::{GroupId, Offset, PartitionId, WallTime};
 pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 
 /// Puts the messages of a group that were created up to `since` in doubt, and counts them.
-pub(super) fn mark_group(cx: &mut Staging<'_, impl Journal>, id: GroupId, since: WallTime) {
+pub(super) fn mark_group(cx: &mut Staging<'_>, id: GroupId, since: WallTime) {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return };
     let messages = without_operation(cx.state, &group, since);
     if lost_since(cx.state, id) != Some(since) {
@@ -51,7 +51,7 @@ fn without_operation(state: &mut State, group: &Group, since: WallTime) -> u64 {
     backlog(state, group).saturating_sub(delivered) + timers
 }
 
-fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Undelivered) {
+fn set_undelivered(cx: &mut Staging<'_>, group: GroupId, count: Undelivered) {
     match count.messages {
         0 if cx.state.attributes.get::<Undelivered>(Owner::Group(group)).is_none() => {}
         0 => cx.remove_attribute::<Undelivered>(Owner::Group(group)),
@@ -60,7 +60,7 @@ fn set_undelivered(cx: &mut Staging<'_, impl Journal>, group: GroupId, count: Un
 }
 
 /// Whether the period holds the earlier work of a group under its present contract.
-pub(in crate::broker) fn is_covered(cx: &Staging<'_, impl Journal>, group: GroupId) -> bool {
+pub(in crate::broker) fn is_covered(cx: &Staging<'_>, group: GroupId) -> bool {
     period::unexpired(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
 }
 
@@ -77,11 +77,7 @@ pub(in crate::broker) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper)
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
 ///
 /// `held_until` is given for a group that began at `start_after_loss`. If it is really new, the messages until then are not its work.
-pub(in crate::broker) fn mark_new_contract(
-    cx: &mut Staging<'_, impl Journal>,
-    id: GroupId,
-    held_until: Option<WallTime>,
-) {
+pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, held_until: Option<WallTime>) {
     if let Some(time) = held_until {
         return mark_group(cx, id, time);
     }
@@ -169,11 +165,7 @@ pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<W
 /// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
 ///
 /// This includes newer pushes before a timer's message, because admission relies on the doubt covering a prefix.
-pub(in crate::broker) fn doubt_fired_timers(
-    cx: &mut Staging<'_, impl Journal>,
-    queue: &str,
-    partition: &str,
-) {
+pub(in crate::broker) fn doubt_fired_timers(cx: &mut Staging<'_>, queue: &str, partition: &str) {
     let id = cx.state.queue_named(queue).and_then(|queue| cx.state.loaded_named(queue, partition));
     if let Some(id) = id
         && let Some(end) = cx.state.loaded(id).map(|partition| partition.next)
@@ -208,11 +200,7 @@ pub(in crate::broker::evidence) fn is_counted(
 }
 
 /// Subtracts counted messages that now have operations. Takes `DELTA_BYTES`.
-pub(in crate::broker::evidence) fn note_delivered(
-    cx: &mut Staging<'_, impl Journal>,
-    group: GroupId,
-    messages: u64,
-) {
+pub(in crate::broker::evidence) fn note_delivered(cx: &mut Staging<'_>, group: GroupId, messages: u64) {
     if let Some(count) = cx.state.attributes.get::<Undelivered>(Owner::Group(group)).copied() {
         set_undelivered(
             cx,
@@ -224,7 +212,7 @@ pub(in crate::broker::evidence) fn note_delivered(
 
 /// Holds an operation if this message was waiting during a lost interval, or may repeat one from it. Returns whether it did.
 pub(in crate::broker::evidence) fn doubt_if_restored(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     message: &Admission,
     pushed_again: Option<PushedAgain>,
@@ -269,7 +257,7 @@ pub(in crate::broker::evidence) fn outlives_period(
 
 /// An operation that was given up before a lost interval may have been reopened and run during it.
 pub(in crate::broker::evidence) fn doubt_reopened(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     operation: &mut Operation,
     given_up: WallTime,
 ) {

@@ -12,7 +12,6 @@ use crate::broker::query::dead_letters::reasons::Reasons;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::rules::create::dotted;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, Partition, Queue, State};
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
@@ -91,7 +90,7 @@ pub(super) fn newest_letter(
 
 /// Carries the search for a message on.
 pub(in crate::broker) fn read_message(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &mut MessageWork,
 ) -> Result<Option<Box<Message>>, Interrupt> {
     let none = || Ok(None);
@@ -109,7 +108,7 @@ pub(in crate::broker) fn read_message(
 }
 
 fn find_message(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &mut MessageWork,
     queue: &Queue,
     partition: &Partition,

@@ -29,7 +29,6 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::index::Lookup;
@@ -197,10 +196,7 @@ pub(crate) fn end_of_minute(time: WallTime) -> WallTime {
 }
 
 /// Carries a page on.
-pub(in crate::broker) fn browse(
-    cx: &Staging<'_, impl Journal>,
-    work: &mut BrowseWork,
-) -> Result<MessagePage, Interrupt> {
+pub(in crate::broker) fn browse(cx: &Staging<'_>, work: &mut BrowseWork) -> Result<MessagePage, Interrupt> {
     if work.queues.is_none() {
         // A clock that was set back does not hide what was pushed before.
         let now = cx.wall_of(cx.now).max(cx.state.last_stamp);
@@ -230,7 +226,7 @@ pub(in crate::broker) fn browse(
     Err(Wait::Yield.into())
 }
 
-fn check_cost(cx: &Staging<'_, impl Journal>, lookups: u64) -> Result<(), BrokerError> {
+fn check_cost(cx: &Staging<'_>, lookups: u64) -> Result<(), BrokerError> {
     let limit = cx.settings.pages.lookups;
     if lookups > limit { Err(BrokerError::PageTooCostly { limit }) } else { Ok(()) }
 }
@@ -243,7 +239,7 @@ fn finish_page(work: &mut BrowseWork) -> MessagePage {
 }
 
 /// Looks at one partition, or opens a queue; what it cost.
-fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<usize, Wait> {
+fn collect_one(cx: &Staging<'_>, work: &mut BrowseWork) -> Result<usize, Wait> {
     let Some(open) = &mut work.open else {
         let next = work.queues.as_ref().and_then(|queues| cx.state.queues.get(queues.last()?));
         cx.state.need_named(next.map(|queue| &*queue.name).zip(work.query.partition.as_deref()))?;
@@ -273,7 +269,7 @@ fn collect_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<
     Ok(collect_partition(cx, work))
 }
 
-fn collect_partition(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> usize {
+fn collect_partition(cx: &Staging<'_>, work: &mut BrowseWork) -> usize {
     let Some(open) = &mut work.open else { return 1 };
     let queue = cx.state.queues.get(&open.queue);
     let Some((queue, id)) = queue.and_then(|queue| Some((queue, open.partitions.advance()?))) else {
@@ -330,7 +326,7 @@ fn open_queue(state: &State, id: QueueId, partition: Option<&str>) -> Option<Ope
 ///
 /// # Errors
 /// What has to be looked up first.
-fn merge_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<bool, Vec<Lookup>> {
+fn merge_one(cx: &Staging<'_>, work: &mut BrowseWork) -> Result<bool, Vec<Lookup>> {
     let Some(head) = work.merge.pop() else { return Ok(true) };
     let after = match merge_head(cx, work, &head) {
         Ok(after) => after,
@@ -347,11 +343,7 @@ fn merge_one(cx: &Staging<'_, impl Journal>, work: &mut BrowseWork) -> Result<bo
 }
 
 /// Goes on with one partition, whose head is the newest; its next head, if there may be more.
-fn merge_head(
-    cx: &Staging<'_, impl Journal>,
-    work: &mut BrowseWork,
-    head: &Head,
-) -> Result<Option<Head>, Lookup> {
+fn merge_head(cx: &Staging<'_>, work: &mut BrowseWork, head: &Head) -> Result<Option<Head>, Lookup> {
     let Some(partition) = cx.state.loaded(head.partition) else { return Ok(None) };
     let Some(queue) = cx.state.queues.get(&partition.queue) else { return Ok(None) };
     let Some(next) = next_messages(cx, work, queue, partition, head)? else { return Ok(None) };
@@ -373,7 +365,7 @@ fn merge_head(
 
 /// Takes messages of a run into the page, or passes over them.
 fn take_slice(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &mut BrowseWork,
     queue: &Queue,
     partition: &Partition,
@@ -413,7 +405,7 @@ fn take_slice(
 
 /// The newest messages of a partition that are left and have the wanted status; nothing if there are none.
 fn next_messages(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &BrowseWork,
     queue: &Queue,
     partition: &Partition,
@@ -475,7 +467,7 @@ fn stretch_with(
 }
 
 fn standing_in(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &BrowseWork,
     queue: &Queue,
     partition: &Partition,
@@ -487,7 +479,7 @@ fn standing_in(
 }
 
 /// What the next partitions need to have looked up as well, so that not each of them waits for itself.
-fn others_asked(cx: &Staging<'_, impl Journal>, work: &BrowseWork, lookup: Lookup) -> Vec<Lookup> {
+fn others_asked(cx: &Staging<'_>, work: &BrowseWork, lookup: Lookup) -> Vec<Lookup> {
     let most = usize::try_from(work.wanted()).unwrap_or(usize::MAX).min(LOOKED_UP_AT_ONCE);
     let others = work.merge.iter().take(most).filter_map(|head| {
         let partition = cx.state.resident(head.partition)?;

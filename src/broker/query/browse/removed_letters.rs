@@ -6,7 +6,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::dead_letter::group_of_letter;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Group, Partition, State};
 use crate::engine::machine::Machine;
 use crate::index::id_query::IdQuery;
@@ -68,7 +67,7 @@ impl Task for RemovedLetters {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         let (state, mut removed, mut asked) = (&*cx.state, Vec::new(), Vec::new());
         let ids = state.queue_named(&self.queue).into_iter().flat_map(|queue| queue.groups.values());
         for group in

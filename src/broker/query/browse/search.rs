@@ -11,7 +11,6 @@ use crate::broker::query::reads::times::first_from;
 use crate::broker::query::survey::queues_with;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::index::Lookup;
 use crate::index::id_query::IdQuery;
 use crate::sorted::SortedSet;
@@ -88,7 +87,7 @@ impl SearchStage {
         SearchStage { only_replays: true, ..SearchStage::new(query, None, at) }
     }
 
-    fn find_letters(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Wait> {
+    fn find_letters(&mut self, cx: &Staging<'_>) -> Result<(), Wait> {
         let first = (self.at.queue, self.at.partition, self.at.offset);
         for letter in walk_letters(cx, &mut self.letters)?.iter().filter_map(|key| cx.state.letter(key)) {
             let place = cx
@@ -105,7 +104,7 @@ impl SearchStage {
     }
 
     /// The first partition of a queue at or after the position.
-    fn next_partition(&self, cx: &Staging<'_, impl Journal>) -> Option<PartitionId> {
+    fn next_partition(&self, cx: &Staging<'_>) -> Option<PartitionId> {
         let (queue, from) = (cx.state.queues.get(&self.at.queue)?, self.at.partition);
         match &self.query.partition {
             Some(name) => cx.state.loaded_named(queue, name).filter(|id| *id >= from),
@@ -114,7 +113,7 @@ impl SearchStage {
     }
 
     /// Loads the current partition, and some that follow it.
-    fn load(&self, cx: &Staging<'_, impl Journal>) -> Result<(), Wait> {
+    fn load(&self, cx: &Staging<'_>) -> Result<(), Wait> {
         let following = cx
             .state
             .queues
@@ -125,7 +124,7 @@ impl SearchStage {
     }
 
     /// The next message with the id in the current partition.
-    fn probe(&self, cx: &Staging<'_, impl Journal>, hash: IdHash) -> Result<Option<Offset>, Wait> {
+    fn probe(&self, cx: &Staging<'_>, hash: IdHash) -> Result<Option<Offset>, Wait> {
         let Position { queue, partition: id, offset } = self.at;
         let dead =
             self.dead.range((queue, id, offset)..=(queue, id, Offset(u64::MAX))).next().map(|place| place.2);
@@ -149,7 +148,7 @@ impl SearchStage {
     }
 
     /// The next messages to read in the current partition, and their first offset.
-    fn next_piece(&mut self, cx: &Staging<'_, impl Journal>) -> Result<Option<(Offset, Piece)>, Interrupt> {
+    fn next_piece(&mut self, cx: &Staging<'_>) -> Result<Option<(Offset, Piece)>, Interrupt> {
         let (state, id) = (&*cx.state, self.at.partition);
         let Some(partition) = state.loaded(id) else { return Ok(None) };
         if let Some(offset) = state.first_dead(id, self.at.offset..partition.start)
@@ -175,7 +174,7 @@ impl SearchStage {
     }
 
     /// Takes the next candidate of the current partition, or moves past that partition.
-    fn advance(&mut self, cx: &Staging<'_, impl Journal>) -> Result<(), Interrupt> {
+    fn advance(&mut self, cx: &Staging<'_>) -> Result<(), Interrupt> {
         let found = match self.hash {
             Some(hash) => self.probe(cx, hash)?.map(|offset| (offset, None)),
             None => {
@@ -202,7 +201,7 @@ impl Task for SearchStage {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Stage, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Stage, Interrupt> {
         if self.only_replays
             && self.queues.is_none()
             && !cx.state.groups.values().any(|group| has_removed_letters(cx.state, group))

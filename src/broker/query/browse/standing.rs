@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::ledger::unresolved::Unresolved;
 use crate::broker::state::{Partition, Queue};
 use crate::index::Lookup;
@@ -143,7 +142,7 @@ impl Standing {
 /// # Errors
 /// What has to be looked up first.
 pub(super) fn standing_of(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     queue: &Queue,
     partition: &Partition,
 ) -> Result<Standing, Lookup> {

@@ -7,7 +7,6 @@ use hashbrown::HashMap;
 use super::{LetterFilter, Walk, origin, walk_letters};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::{Staging, task::Task};
-use crate::broker::state::journal::Journal;
 use crate::format::reason;
 use crate::types::WallTime;
 
@@ -52,7 +51,7 @@ impl Task for CountByError {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<ErrorCounts, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<ErrorCounts, Interrupt> {
         // The limit also ends a search that reads one batch of reasons after another without a match.
         let keys = if self.walk.units < MAX_UNITS { walk_letters(cx, &mut self.walk)? } else { Vec::new() };
         for letter in keys.iter().filter_map(|key| cx.state.letter(key)) {

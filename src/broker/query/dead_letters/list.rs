@@ -12,7 +12,6 @@ use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::DeadLetter;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
 use crate::index::Lookup;
 use crate::types::{DeadLetterId, Offset, PartitionId, WallTime};
@@ -102,7 +101,7 @@ impl ListWork {
 
 /// Carries a list on.
 pub(in crate::broker) fn dead_letters(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     work: &mut ListWork,
 ) -> Result<DeadLetterPage, Interrupt> {
     let end = work.offset.saturating_add(work.limit);
@@ -166,7 +165,7 @@ pub(in crate::broker) fn dead_letters(
 
 /// A row with the part of the reason that is in memory; nothing if the letter is gone by now. Call `need_letter` first.
 pub(in crate::broker) fn letter_row(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     key: LetterKey,
 ) -> Result<Option<DeadLetterRow>, Lookup> {
     let Some(letter) = cx.state.letter(&key) else { return Ok(None) };
@@ -189,7 +188,7 @@ pub(in crate::broker) fn letter_row(
 
 /// Where the copy of a letter is.
 pub(in crate::broker::query) fn copy_of(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     letter: &DeadLetter,
 ) -> Result<Option<Piece>, Lookup> {
     let Some(copies) = cx.state.loaded(letter.copy_partition) else { return Ok(None) };

@@ -18,7 +18,6 @@ use smol_str::SmolStr;
 use self::reasons::Reasons;
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, Group, Queue, State};
 use crate::format::table::letters::{END, RowKey};
@@ -93,10 +92,7 @@ impl Walk {
 }
 
 /// The next dead letters that match, newest first. There may be more even if there are none in this step.
-pub(in crate::broker) fn walk_letters(
-    cx: &Staging<'_, impl Journal>,
-    walk: &mut Walk,
-) -> Result<Vec<LetterKey>, Wait> {
+pub(in crate::broker) fn walk_letters(cx: &Staging<'_>, walk: &mut Walk) -> Result<Vec<LetterKey>, Wait> {
     let Some(below) = walk.below else {
         cx.state.need_letter_ids(walk.filter.id)?;
         cx.state.need(walk.filter.place)?;
@@ -175,7 +171,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
 
 /// Looks for copies with the transaction id: they carry it for as long as they are there, the messages that they
 /// are copies of may be gone.
-fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), Wait> {
+fn search_copies(cx: &Staging<'_>, walk: &mut Walk) -> Result<(), Wait> {
     let Some(hash) = walk.filter.transaction else { return Ok(()) };
     let (mut left, named) = (UNITS_PER_STEP, walk.named.get_or_insert_default());
     for _ in 0..SEARCHED_PER_STEP {
@@ -205,7 +201,7 @@ fn search_copies(cx: &Staging<'_, impl Journal>, walk: &mut Walk) -> Result<(), 
 }
 
 /// Whether a dead letter matches the names in a filter, and the caller may see it.
-fn is_meant(cx: &Staging<'_, impl Journal>, letter: &DeadLetter, filter: &LetterFilter) -> bool {
+fn is_meant(cx: &Staging<'_>, letter: &DeadLetter, filter: &LetterFilter) -> bool {
     let Some((queue, partition, group)) = origin(cx.state, letter) else { return false };
     let fits = |asked: &Option<String>, known: &str| asked.as_deref().is_none_or(|asked| asked == known);
     fits(&filter.queue, &queue.name)

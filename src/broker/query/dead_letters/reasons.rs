@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{DeadLetter, State};
 use crate::engine::reasons::read::ReasonRead;
 use crate::format::reason;
@@ -39,7 +38,7 @@ impl Reasons {
     /// Requests the reasons of the first of these dead letters, as many as fit a batch.
     pub(in crate::broker) fn read<'a>(
         &mut self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         letters: impl IntoIterator<Item = &'a DeadLetter>,
     ) -> Wait {
         let stored = letters.into_iter().filter_map(|letter| cx.state.reasons.get(letter.id));

@@ -18,7 +18,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::FirstOffset;
 use crate::index::Lookup;
@@ -146,7 +146,7 @@ impl Waiting {
     /// Runs a fetch, which parks to wait for messages. `parked_pops` count towards the limit on long polls.
     pub(in crate::broker) fn fetch_messages(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         work: &mut FetchWork,
@@ -200,7 +200,7 @@ impl Waiting {
 }
 
 /// Records that a queue has a reader by offset. A read must not wait for disk space, so a later fetch may have to store it.
-fn mark_fetched(cx: &mut Staging<'_, impl Journal>, id: QueueId) {
+fn mark_fetched(cx: &mut Staging<'_>, id: QueueId) {
     if let Some(queue) = cx.state.queues.get_mut(&id) {
         queue.is_read_by_offset = true;
     }
@@ -214,7 +214,7 @@ fn mark_fetched(cx: &mut Staging<'_, impl Journal>, id: QueueId) {
 
 /// Reads an entry, from where `open` stands if it was begun. `taken`: what the entries before it took.
 fn fetch_entry(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     entry: &FetchEntry,
     fetch: &Fetch,
     taken: Taken,

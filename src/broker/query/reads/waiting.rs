@@ -21,7 +21,6 @@ use crate::broker::protocol::pop::PopTicket;
 use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::Journal;
 use crate::sorted::SortedSet;
 use crate::types::{LogTime, Offset, PartitionId, QueueId};
 
@@ -113,7 +112,7 @@ impl Waiting {
     /// Puts a fetch aside that read everything there was.
     pub(super) fn wait(
         &mut self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         caller: Caller,
         work: &mut FetchWork,
         ends: LogTime,
@@ -146,11 +145,7 @@ impl Waiting {
     }
 
     /// Messages came or went in a partition.
-    pub(in crate::broker) fn wake_readers(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        partition: PartitionId,
-    ) {
+    pub(in crate::broker) fn wake_readers(&mut self, cx: &mut Staging<'_>, partition: PartitionId) {
         if self.queues.is_empty() {
             return;
         }
@@ -161,7 +156,7 @@ impl Waiting {
     }
 
     /// Wakes who waits for partitions of a queue, if it is gone.
-    pub(in crate::broker) fn wake_readers_of(&mut self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
+    pub(in crate::broker) fn wake_readers_of(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
         if !cx.state.queues.contains_key(&queue)
             && let Some(names) = self.queues.get(&queue)
         {
@@ -171,7 +166,7 @@ impl Waiting {
     }
 
     /// Goes on with fetches whose time has come.
-    pub(in crate::broker) fn end_fetches(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(in crate::broker) fn end_fetches(&mut self, cx: &mut Staging<'_>) {
         while let Some((due, ticket)) = self.due.first().copied()
             && due <= cx.now
         {
@@ -180,7 +175,7 @@ impl Waiting {
     }
 
     /// Ends all of them: the daemon stops.
-    pub(in crate::broker) fn end_all_fetches(&mut self, cx: &mut Staging<'_, impl Journal>) {
+    pub(in crate::broker) fn end_all_fetches(&mut self, cx: &mut Staging<'_>) {
         while let Some((_, ticket)) = self.due.first().copied() {
             if let Some(waiter) = self.fetches.get_mut(&ticket) {
                 waiter.work.ends = Some(LogTime(0));
@@ -190,13 +185,13 @@ impl Waiting {
     }
 
     /// The client of a fetch left. Whoever keeps the other end of its answer learns that it can let go of it.
-    pub(in crate::broker) fn forget_fetch(&mut self, cx: &mut Staging<'_, impl Journal>, ticket: PopTicket) {
+    pub(in crate::broker) fn forget_fetch(&mut self, cx: &mut Staging<'_>, ticket: PopTicket) {
         if let Some(waiter) = self.remove(ticket) {
             cx.wake(waiter.caller, ());
         }
     }
 
-    fn resume(&mut self, cx: &mut Staging<'_, impl Journal>, ticket: PopTicket, woken: bool) {
+    fn resume(&mut self, cx: &mut Staging<'_>, ticket: PopTicket, woken: bool) {
         let Some(Waiter { caller, mut work, .. }) = self.remove(ticket) else { return };
         work.woken = woken;
         cx.wake(caller, work);

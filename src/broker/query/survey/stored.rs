@@ -3,13 +3,12 @@
 use super::{Open, SurveyQuery};
 use crate::broker::staging::Staging;
 use crate::broker::state::expiry::Cutoffs;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::counts::{Detail, Position};
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::types::WallTime;
 
 /// Adds the sums of the summary, and starts the walk over the partitions that they leave out.
-pub(super) fn begin(cx: &mut Staging<'_, impl Journal>, query: &SurveyQuery, open: &mut Open) {
+pub(super) fn begin(cx: &mut Staging<'_>, query: &SurveyQuery, open: &mut Open) {
     let (id, consumers) = (open.row.id, open.groups.keys().copied());
     let Some(queue) = cx.state.queues.get(&id).filter(|_| cx.state.store.is_used()) else {
         return open.partitions = PartitionWalk::descending(cx.state.uncounted(id));

@@ -13,7 +13,6 @@ use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::letters::LetterKey;
 
 /// Maximum dead letters, and approximate maximum payload bytes, that are moved at a time.
@@ -63,7 +62,7 @@ impl Task for SelectLetters {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         for key in walk_letters(cx, &mut self.walk)? {
             if let Some(hash) = self.error_hash
                 && cx.state.letter(&key).is_none_or(|letter| cx.state.reasons.hash(letter) != hash)
@@ -102,7 +101,7 @@ impl Task for LocateLetters {
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         for _ in self.rows.len()..BATCH_LETTERS {
             let Some(key) = self.keys.front().filter(|_| self.bytes < BATCH_BYTES) else { break };
             cx.state.need_letter(key)?;
@@ -136,7 +135,7 @@ impl Task for ReplayLetters {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         if self.results.is_empty() {

@@ -18,7 +18,7 @@ use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::letters::LetterKey;
 use crate::format::delta::Delta;
 use crate::types::DeadLetterId;
@@ -70,7 +70,7 @@ pub enum Replayed {
 
 /// Carries a removal on.
 pub(in crate::broker) fn remove_letters(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     work: &mut RemovalWork,
 ) -> Result<u64, Interrupt> {
     let (mut steps, mut looked) = (REMOVED_PER_STEP, false);
@@ -97,7 +97,7 @@ pub(in crate::broker) fn remove_letters(
 
 /// Stages the end of a dead letter, and of its group if that was deleted and this was its last one. Whether it was
 /// still there.
-fn end_letter(cx: &mut Staging<'_, impl Journal>, id: DeadLetterId) -> bool {
+fn end_letter(cx: &mut Staging<'_>, id: DeadLetterId) -> bool {
     let letter = cx.state.letter_with_id(id);
     let Some((_, _, group)) = letter.and_then(|letter| origin(cx.state, letter)) else { return false };
     let group = group.id;
@@ -110,7 +110,7 @@ fn end_letter(cx: &mut Staging<'_, impl Journal>, id: DeadLetterId) -> bool {
 
 /// Moves a dead letter.
 pub(in crate::broker) fn replay_letter(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     replay: &mut Replay,

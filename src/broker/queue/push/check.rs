@@ -7,7 +7,6 @@ use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::types::DEFAULT_PARTITION;
 
 /// The options that apply to a batch. A queue that does not exist has those that a push would give it.
@@ -18,7 +17,7 @@ pub(crate) struct Handling {
 }
 
 impl Handling {
-    fn of(cx: &Staging<'_, impl Journal>, batch: &PushGroup) -> Handling {
+    fn of(cx: &Staging<'_>, batch: &PushGroup) -> Handling {
         let window = match cx.state.queue_named(&batch.queue) {
             Some(queue) => queue.options.dedup_window_seconds,
             None => options_on_use(cx, &batch.queue).base.dedup_window_seconds,
@@ -47,7 +46,7 @@ impl Task for CheckPush {
 
     const READ_ONLY: bool = true;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, (): ()) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         cx.check_owner(|parts| self.batches.iter().for_each(|batch| parts.messages(batch)))?;
         if self.handling.is_empty() {
             self.handling = self.batches.iter().map(|batch| Handling::of(cx, batch)).collect();

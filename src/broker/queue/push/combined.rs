@@ -16,7 +16,6 @@ use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Notice, Task};
-use crate::broker::state::journal::Journal;
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
 #[derive(Debug, Default)]
@@ -49,7 +48,7 @@ impl Task for CombinedPush {
     /// Fails only with `StorageFull`, and only if no push has a verdict.
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results, untouched } = self;

@@ -6,7 +6,6 @@ use super::routing::auto_partitions;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::entry::peek_transaction_text;
 use crate::format::row::Space;
@@ -16,14 +15,14 @@ use crate::types::DEFAULT_PARTITION;
 /// The delayed pushes that have the id and the partition of a new message of this batch.
 #[inline]
 pub(in crate::broker::queue) fn overtaken(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     batch: &PushGroup,
     verdicts: &[PushVerdict],
 ) -> Vec<Row> {
     if cx.state.rows(Space::Timers).is_empty() { Vec::new() } else { search(cx, batch, verdicts) }
 }
 
-fn search(cx: &Staging<'_, impl Journal>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<Row> {
+fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<Row> {
     let (table, mut found) = (cx.state.rows(Space::Timers), Vec::new());
     if table.scan(&row_key(&batch.queue, DELAYED_PREFIX), None).next().is_none() {
         return found;
@@ -57,7 +56,7 @@ pub(in crate::broker::queue) fn removal_bytes(rows: &[Row]) -> u64 {
 
 /// Removes the result of `overtaken` after the batch has been staged, unless its queue does not deduplicate.
 #[inline]
-pub(in crate::broker::queue) fn remove(cx: &mut Staging<'_, impl Journal>, queue: &str, rows: Vec<Row>) {
+pub(in crate::broker::queue) fn remove(cx: &mut Staging<'_>, queue: &str, rows: Vec<Row>) {
     if rows.is_empty()
         || cx.state.queue_named(queue).is_none_or(|queue| queue.options.dedup_window_seconds == 0)
     {

@@ -5,7 +5,6 @@
 use crate::broker::protocol::PushGroup;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::Owner;
 use crate::format::attribute::id_times::{IdTimes, seconds};
 use crate::format::entry::id_seconds;
@@ -35,7 +34,7 @@ pub(super) fn earliest<'a>(
 
 /// Call before these entries are staged. The record is small enough for the space that a push reserves.
 #[inline]
-pub(super) fn record(cx: &mut Staging<'_, impl Journal>, entries: &[&[u8]]) {
+pub(super) fn record(cx: &mut Staging<'_>, entries: &[&[u8]]) {
     let (ids, now) = (entries.iter().filter_map(|entry| id_seconds(entry)), seconds(cx.now.0));
     let stored = cx.state.attributes.get::<IdTimes>(Owner::Log);
     if stored.is_some_and(|stored| ids.clone().max().is_none_or(|newest| stored.is_usual(newest, now)))

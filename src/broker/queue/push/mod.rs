@@ -38,7 +38,7 @@ use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::staging::memory::Promise;
 use crate::broker::staging::teams::admission::QuotaHold;
 use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
@@ -154,7 +154,7 @@ fn cost(group: &PushGroup, entries: u64) -> (u64, u64) {
 }
 
 pub(in crate::broker) fn push(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     work: &mut PushWork,
@@ -225,7 +225,7 @@ pub(in crate::broker) fn push(
 /// Suspends the task until the partitions of these pushes, and their siblings, are in memory or known to be new.
 #[inline]
 pub(in crate::broker) fn need_partitions<'a>(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     pushes: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<(), Wait> {
     let mut others = SortedSet::new();
@@ -248,7 +248,7 @@ pub(in crate::broker) fn need_partitions<'a>(
 
 /// Checks a whole request against all limits. Returns its share of the quotas and backlogs, and the memory that it adds.
 fn admit(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
     groups: &[PushGroup],
@@ -265,11 +265,7 @@ fn admit(
 
 /// Stages a plan that needs no lookup, if it fits the open commit.
 #[inline]
-fn store(
-    cx: &mut Staging<'_, impl Journal>,
-    group: &PushGroup,
-    plan: PushPlan,
-) -> Result<Vec<PushVerdict>, Interrupt> {
+fn store(cx: &mut Staging<'_>, group: &PushGroup, plan: PushPlan) -> Result<Vec<PushVerdict>, Interrupt> {
     let (bytes, delta_bytes) = plan.cost(group);
     let overtaken = delayed::overtaken(cx, group, &plan.verdicts);
     let delta_bytes = delta_bytes + delayed::removal_bytes(&overtaken);
@@ -287,7 +283,7 @@ fn store(
 
 /// Bytes free, if there is no space for all the groups together: then none is stored, so that the answer is true of
 /// the whole request. Room that is lost while the push waits between two groups can still split it.
-fn no_space_for(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<u64> {
+fn no_space_for(cx: &Staging<'_>, groups: &[PushGroup]) -> Option<u64> {
     let full = |run_bytes: u64| {
         let asked = match cx.journal.fits(run_bytes, 0) {
             Fit::TooLarge { limit } => cx.journal.fits(limit, 0),
@@ -306,7 +302,7 @@ fn no_space_for(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<
 }
 
 /// What speaks against a push whatever the state of its partitions.
-fn refuse_push(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<BrokerError> {
+fn refuse_push(cx: &Staging<'_>, groups: &[PushGroup]) -> Option<BrokerError> {
     refuse_names(cx, groups).or_else(|| {
         groups.iter().find_map(|group| {
             let (bytes, delta_bytes) = cost(group, group.entries.len() as u64);
@@ -319,7 +315,7 @@ fn refuse_push(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<B
 }
 
 /// The error for the first group whose names are too long.
-pub(super) fn refuse_names(cx: &Staging<'_, impl Journal>, groups: &[PushGroup]) -> Option<BrokerError> {
+pub(super) fn refuse_names(cx: &Staging<'_>, groups: &[PushGroup]) -> Option<BrokerError> {
     let limit = cx.settings.name_bytes;
     groups.iter().find_map(|group| {
         let bytes = name_bytes(&group.queue, &group.partition, "");
@@ -351,7 +347,7 @@ fn plan_unseen(state: &State, group: &PushGroup, Unseen { partition, next }: Uns
 }
 
 /// Tells new messages from duplicates.
-pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> PushPlan {
+pub(super) fn plan_push(cx: &Staging<'_>, group: &PushGroup) -> PushPlan {
     let queue = cx.state.queue_named(&group.queue);
     let partition = queue
         .and_then(|queue| cx.state.loaded_named(queue, &group.partition))
@@ -428,11 +424,7 @@ pub(super) fn plan_push(cx: &Staging<'_, impl Journal>, group: &PushGroup) -> Pu
 }
 
 /// Stages the new messages of a plan and answers the verdicts.
-pub(super) fn stage_push(
-    cx: &mut Staging<'_, impl Journal>,
-    group: &PushGroup,
-    plan: PushPlan,
-) -> Vec<PushVerdict> {
+pub(super) fn stage_push(cx: &mut Staging<'_>, group: &PushGroup, plan: PushPlan) -> Vec<PushVerdict> {
     let packed = plan.packed(group);
     let verdicts = plan.verdicts;
     if plan.fresh == 0 {

@@ -7,7 +7,6 @@ use super::id_times;
 use crate::broker::protocol::PushGroup;
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::names::NAMES_TOGETHER;
 use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
@@ -23,7 +22,7 @@ pub(super) struct Unseen {
 
 /// Probes the first batches, as far as they belong to one queue. `None` means that a batch needs the full check. The
 /// result is empty if there is nothing to gain.
-pub(super) fn probe(cx: &Staging<'_, impl Journal>, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
+pub(super) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
     let (state, now) = (&*cx.state, cx.now);
     let batches = batches.get(..NAMES_TOGETHER).unwrap_or(batches);
     let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()

@@ -9,14 +9,13 @@ use crate::broker::protocol::{PushGroup, PushItem, PushVerdict};
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::dispatch::DispatchOptions;
 use crate::sorted::SortedMap;
 use crate::types::{DEFAULT_PARTITION, IdHash};
 
 /// The `autoPartitions` that a queue has, or gets when a push creates it.
 #[inline]
-pub(in crate::broker) fn auto_partitions(cx: &Staging<'_, impl Journal>, queue: &str) -> u32 {
+pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
     let is_unused = cx.state.attributes.count::<DispatchOptions>() == 0
         && cx.defaults.policy.dispatch.auto_partitions == 0
         && cx.teams.is_empty();
@@ -30,7 +29,7 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_, impl Journal>, queue: 
 
 /// Routes a push of one message.
 #[inline]
-pub(super) fn route_single(cx: &Staging<'_, impl Journal>, push: &mut PushGroup) {
+pub(super) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
     if push.partition == DEFAULT_PARTITION
         && let count @ 1.. = auto_partitions(cx, &push.queue)
     {
@@ -73,7 +72,7 @@ impl Routes {
 
     /// Regroups the batches, unless an earlier step has done so. Afterwards they still name different partitions.
     #[inline]
-    pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_, impl Journal>, batches: &mut Vec<PushGroup>) {
+    pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_>, batches: &mut Vec<PushGroup>) {
         let is_routed =
             |batch: &PushGroup| batch.partition == DEFAULT_PARTITION && auto_partitions(cx, &batch.queue) > 0;
         if self.0.is_empty() && batches.iter().any(is_routed) {

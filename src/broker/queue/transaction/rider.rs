@@ -7,7 +7,6 @@ use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Journal;
 use crate::types::Offset;
 
 /// A part of a transaction besides its steps, acks and pushes. It is decided after them, and staged after them.
@@ -29,7 +28,7 @@ pub(in crate::broker) trait Rider {
     /// Decides against the state before the transaction, and adds its needs to `footprint`.
     fn plan(
         &self,
-        cx: &Staging<'_, impl Journal>,
+        cx: &Staging<'_>,
         footprint: &mut Footprint,
     ) -> Result<Result<Self::Plan, Self::Rejection>, Interrupt>;
 
@@ -39,7 +38,7 @@ pub(in crate::broker) trait Rider {
     }
 
     /// Stages a plan that was made in this step. The commit has capacity for its footprint.
-    fn stage(self, cx: &mut Staging<'_, impl Journal>, plan: Self::Plan) -> Self::Output;
+    fn stage(self, cx: &mut Staging<'_>, plan: Self::Plan) -> Self::Output;
 }
 
 /// The transaction's reply, with the rider's output if it committed; or the rider's rejection.
@@ -61,13 +60,9 @@ impl Rider for () {
     type Output = ();
     type Rejection = Infallible;
 
-    fn plan(
-        &self,
-        _: &Staging<'_, impl Journal>,
-        _: &mut Footprint,
-    ) -> Result<Result<(), Infallible>, Interrupt> {
+    fn plan(&self, _: &Staging<'_>, _: &mut Footprint) -> Result<Result<(), Infallible>, Interrupt> {
         Ok(Ok(()))
     }
 
-    fn stage(self, _: &mut Staging<'_, impl Journal>, (): ()) {}
+    fn stage(self, _: &mut Staging<'_>, (): ()) {}
 }

@@ -10,7 +10,6 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, QueueId, QueueOptions};
@@ -42,11 +41,7 @@ impl CountExpiring {
     }
 
     /// Counts the next partition of the current queue. Returns its cost, or `None` at the end of the queue.
-    fn count_next(
-        &mut self,
-        cx: &Staging<'_, impl Journal>,
-        keeper: &EvidenceKeeper,
-    ) -> Result<Option<usize>, Interrupt> {
+    fn count_next(&mut self, cx: &Staging<'_>, keeper: &EvidenceKeeper) -> Result<Option<usize>, Interrupt> {
         let state = &*cx.state;
         let current = self.queues.last().and_then(|(id, options)| Some((state.queues.get(id)?, options)));
         let Some((queue, options)) = current else { return Ok(None) };
@@ -89,11 +84,7 @@ impl Task for CountExpiring {
     type Uses<'a> = &'a mut EvidenceKeeper;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: Self::Uses<'_>,
-    ) -> Result<Forecast, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Forecast, Interrupt> {
         let deadline = *self.deadline.get_or_insert(cx.now.plus_seconds(SECONDS_MAX));
         let mut units = 0;
         while !self.queues.is_empty() && cx.now < deadline {

@@ -8,7 +8,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::tombstones::{PREDECESSORS_MAX, Tombstones};
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::expiry::is_swept;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::dispatch::EACH;
@@ -65,7 +65,7 @@ fn has_known_ids(queue: &Queue, partition: &Partition, now: LogTime) -> bool {
 }
 
 /// Whether removing an empty partition would lose state that tombstones do not preserve.
-fn is_held(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition, units: &mut usize) -> bool {
+fn is_held(cx: &Staging<'_>, queue: &Queue, partition: &Partition, units: &mut usize) -> bool {
     let (state, id) = (&*cx.state, partition.id);
     let has_ids = has_known_ids(queue, partition, cx.now);
     let is_early = cx.now <= deadlines(state, queue, partition).0;
@@ -104,7 +104,7 @@ fn empty(state: &State, id: PartitionId) -> Option<(&Queue, &Partition)> {
 }
 
 /// Drops a partition's list of predecessors when their ids have left the deduplication window.
-pub(super) fn forget_predecessors(cx: &mut Staging<'_, impl Journal>, id: PartitionId) -> Result<(), NoRoom> {
+pub(super) fn forget_predecessors(cx: &mut Staging<'_>, id: PartitionId) -> Result<(), NoRoom> {
     let Some(known) = cx.state.attributes.get::<Predecessors>(Owner::Partition(id)) else { return Ok(()) };
     let queue = cx.state.loaded(id).and_then(|partition| cx.state.queues.get(&partition.queue));
     let horizon = queue.map_or(0, |queue| queue.options.id_horizon_seconds());
@@ -117,7 +117,7 @@ pub(super) fn forget_predecessors(cx: &mut Staging<'_, impl Journal>, id: Partit
 
 impl Retention {
     /// Removes a deleted partition now, or has the sweeps remove it once nothing holds it.
-    pub(in crate::broker) fn remove_deleted(&mut self, cx: &mut Staging<'_, impl Journal>, id: PartitionId) {
+    pub(in crate::broker) fn remove_deleted(&mut self, cx: &mut Staging<'_>, id: PartitionId) {
         if cx.state.resident(id).is_some_and(is_swept) {
             let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
             self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
@@ -128,7 +128,7 @@ impl Retention {
     }
 
     /// Adds a partition to `self.idle` if it can be removed now. Otherwise, if it is empty, schedules the next check.
-    pub(super) fn check_idle(&mut self, cx: &Staging<'_, impl Journal>, id: PartitionId, units: &mut usize) {
+    pub(super) fn check_idle(&mut self, cx: &Staging<'_>, id: PartitionId, units: &mut usize) {
         let Some((queue, partition)) = empty(cx.state, id) else { return };
         let (regular, hurried) = deadlines(cx.state, queue, partition);
         if cx.now <= if cx.memory_pressure() { hurried } else { regular } {
@@ -145,7 +145,7 @@ impl Retention {
 
     /// Removes the partitions in `self.idle`. Those that find no room go back to the sweep, because requests may use them
     /// before the next step.
-    pub(super) fn remove_idle(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+    pub(super) fn remove_idle(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
         let mut idle = std::mem::take(&mut self.idle);
         idle.sort_unstable();
         idle.dedup();
@@ -177,12 +177,7 @@ impl Retention {
         Ok(())
     }
 
-    fn stage_removal(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        ids: &[PartitionId],
-        tombstones: Tombstones,
-    ) {
+    fn stage_removal(&mut self, cx: &mut Staging<'_>, ids: &[PartitionId], tombstones: Tombstones) {
         cx.stage_tombstones(tombstones);
         for id in ids {
             let Some((queue, partition)) = empty(cx.state, *id) else { continue };

@@ -32,7 +32,7 @@ use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::expiry::{Cutoffs, depends_on_age, is_limited, is_swept};
-use crate::broker::state::journal::{Fit, Journal};
+use crate::broker::state::journal::Fit;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::attribute::Owner;
@@ -159,7 +159,7 @@ impl Feature for Retention {
         self.sweep_due(cx)
     }
 
-    fn maintain(&mut self, cx: &mut Staging<'_, impl Journal>, keeper: Self::Uses<'_>) -> Result<(), NoRoom> {
+    fn maintain(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<(), NoRoom> {
         self.sweep(cx, keeper)
     }
 
@@ -306,11 +306,7 @@ fn find(state: &State, partition: &Partition, queue: &Queue, expired: Offset, no
 
 impl Retention {
     /// Goes on with the sweep of retention, if it is on its way or due. Call `settle` afterwards.
-    fn sweep(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        keeper: &mut EvidenceKeeper,
-    ) -> Result<(), NoRoom> {
+    fn sweep(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) -> Result<(), NoRoom> {
         save_downtime(cx);
         if self.walk.is_none() && self.next_sweep(cx.view()).is_some_and(|due| due <= cx.now) {
             (self.walk, self.begun) = (Some(PartitionId(0)), cx.now);
@@ -357,12 +353,12 @@ impl Retention {
 
     /// Has the next sweep begin after so many microseconds.
     #[cfg(test)]
-    pub(in crate::broker) fn sweep_in(&mut self, cx: &Staging<'_, impl Journal>, us: u64) {
+    pub(in crate::broker) fn sweep_in(&mut self, cx: &Staging<'_>, us: u64) {
         self.due = Some(cx.now.plus_us(us));
     }
 
     /// A queue was created, deleted or changed: it may have limits now, or none.
-    pub(in crate::broker) fn note_limits(&mut self, cx: &mut Staging<'_, impl Journal>, queue: QueueId) {
+    pub(in crate::broker) fn note_limits(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
         cx.state.age.is_used |= cx.state.queues.get(&queue).is_some_and(depends_on_age);
         let known = cx.state.queues.get(&queue);
         let has_limit = known.is_some_and(|known| is_limited(&known.options));
@@ -394,7 +390,7 @@ impl Retention {
     /// Returns whether the walk has reached its end.
     fn sweep_step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         units: &mut usize,
     ) -> Result<bool, NoRoom> {
@@ -427,7 +423,7 @@ impl Retention {
     /// Does everything that a sweep does to one partition.
     fn visit(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         units: &mut usize,
@@ -490,7 +486,7 @@ impl Retention {
     /// Messages below `expired` are known to be too old.
     fn look_for_expired(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         expired: Offset,
@@ -582,7 +578,7 @@ fn unknown_position(state: &State, queue: &Queue, partition: &Partition, start: 
 }
 
 /// Lists a problem for each group that has not consumed the messages before `start`. Returns their sum over the groups.
-fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Partition, start: Offset) -> u64 {
+fn report_unread(cx: &Staging<'_>, queue: &Queue, partition: &Partition, start: Offset) -> u64 {
     let report = |group: Option<&str>, count: u64| {
         let (name, mut problem) = (&queue.name, Code::ExpiredUnread.generic().queue(&queue.name));
         problem.affected.group = group.map(str::to_owned);
@@ -618,7 +614,7 @@ fn report_unread(cx: &Staging<'_, impl Journal>, queue: &Queue, partition: &Part
 /// Messages that a contract still needs stay. Those that may not, by the word of their contract, go to the lane first: they are
 /// returned, and what is behind them goes with a later sweep.
 fn keep_evidence(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     partition: &Partition,
     queue: &Queue,
@@ -636,7 +632,7 @@ fn keep_evidence(
 }
 
 /// Writes this start's clock readings once they matter. Without capacity, a later step tries again.
-fn save_downtime(cx: &mut Staging<'_, impl Journal>) {
+fn save_downtime(cx: &mut Staging<'_>) {
     if cx.state.age.unsaved_bytes().is_some_and(|bytes| cx.journal.fits(0, bytes) == Fit::Now) {
         let downtime = cx.state.age.save();
         cx.set_attribute(Owner::Log, downtime);

@@ -5,7 +5,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::index::Lookup;
@@ -14,18 +14,14 @@ use crate::types::{GroupId, LogTime, Offset, PartitionId};
 
 impl Retention {
     /// Messages of the partition that were logged before this time have expired, whether consumed or not.
-    fn expiry_cutoff(&self, cx: &Staging<'_, impl Journal>, partition: &Partition) -> Option<LogTime> {
+    fn expiry_cutoff(&self, cx: &Staging<'_>, partition: &Partition) -> Option<LogTime> {
         let is_limited = self.limited.contains(&partition.queue) && is_swept(partition);
         let queue = is_limited.then(|| cx.state.queues.get(&partition.queue))??;
         Cutoffs::of(cx.state, queue, cx.now).all
     }
 
     /// The first offset that has not expired, as far as the index in memory shows.
-    pub(in crate::broker) fn first_unexpired(
-        &self,
-        cx: &Staging<'_, impl Journal>,
-        partition: &Partition,
-    ) -> Offset {
+    pub(in crate::broker) fn first_unexpired(&self, cx: &Staging<'_>, partition: &Partition) -> Offset {
         let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return partition.start };
         let end = expired_from(cx.state, partition, partition.start, cutoff).unwrap_or(partition.start);
         if end > partition.start {
@@ -40,7 +36,7 @@ impl Retention {
     /// Removes the expired messages of a partition before a read from `offset`.
     pub(in crate::broker) fn expire_before_read(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         offset: Offset,
@@ -60,7 +56,7 @@ impl Retention {
     /// Disposes of expired messages at a group's cursor. Returns whether the partition has to be evaluated again.
     pub(in crate::broker) fn expire_before_claim(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         id: PartitionId,
         group: GroupId,
@@ -121,7 +117,7 @@ fn expired_from(
 
 /// The first offset that a sweep would keep now, given `first_unexpired`: contracts can hold expired messages.
 pub(in crate::broker) fn first_kept(
-    cx: &Staging<'_, impl Journal>,
+    cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     queue: &Queue,
     partition: &Partition,

@@ -13,7 +13,7 @@
 use super::Retention;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::types::{LogTime, Offset};
 
@@ -45,11 +45,7 @@ impl Retention {
     }
 
     /// Walks on over the cursors that know more than a number.
-    pub(super) fn forget_settled(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        units: &mut usize,
-    ) -> Result<(), NoRoom> {
+    pub(super) fn forget_settled(&mut self, cx: &mut Staging<'_>, units: &mut usize) -> Result<(), NoRoom> {
         let mut at = match self.settled.below {
             Some(below) => below,
             None if self.settled.due > cx.now => return Ok(()),
@@ -76,7 +72,7 @@ impl Retention {
 }
 
 /// The cursor at this position without what nobody asks for, if there is nothing else to it.
-fn forgotten(cx: &Staging<'_, impl Journal>, position: usize, units: &mut usize) -> Option<CursorDelta> {
+fn forgotten(cx: &Staging<'_>, position: usize, units: &mut usize) -> Option<CursorDelta> {
     *units -= 1;
     let ((partition, group), cursor) = cx.state.cursors.full_at(position)?;
     let state = CursorState { next: cursor.next, ..CursorState::default() };

@@ -6,7 +6,6 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::expiry::Cutoffs;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::store::walk::PartitionWalk;
 use crate::format::table::summary::Ages;
 use crate::types::{LogTime, PartitionId, QueueId};
@@ -76,7 +75,7 @@ impl Retention {
 
     pub(super) fn sweep_stored(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         mut units: usize,
     ) -> Result<(), NoRoom> {

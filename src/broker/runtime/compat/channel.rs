@@ -168,7 +168,7 @@ impl CommandCall {
 }
 
 impl ErasedCall for CommandCall {
-    fn step(&mut self, cx: &mut Staging<'_, ErasedJournal<'_>>, slots: &mut Slots<'_>) -> Progress {
+    fn step(&mut self, cx: &mut Staging<'_>, slots: &mut Slots<'_>) -> Progress {
         let is_cancelled = self.is_read_only() && self.slot.as_ref().is_none_or(ReplySlot::is_closed);
         let outcome = if is_cancelled { Ok(None) } else { dispatch::execute(cx, slots, &mut self.work) };
         self.progress(outcome)

@@ -77,7 +77,7 @@ fn take<'a, U: Uses<'a>>(slots: &mut Slots<'a>) -> U {
 
 /// Runs one step. Some commands have no reply.
 pub(super) fn execute(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     slots: &mut Slots<'_>,
     work: &mut Work,
 ) -> Result<Option<Reply>, Interrupt> {
@@ -131,7 +131,7 @@ pub(super) fn execute(
 }
 
 fn call_ledger(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     (dispatcher, keeper): (&mut Dispatcher, &mut EvidenceKeeper),
     LedgerWork { call, admitted, steps, page }: &mut LedgerWork,
 ) -> Result<LedgerReply, Interrupt> {

@@ -42,11 +42,7 @@ impl Task for Pop {
     type Output = PopReply;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper, &'a mut Retention, &'a mut Waiting);
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        uses: Self::Uses<'_>,
-    ) -> Result<PopReply, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, uses: Self::Uses<'_>) -> Result<PopReply, Interrupt> {
         deliver(self, |task| task.step(cx, uses))
     }
 

@@ -13,7 +13,6 @@ use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::runtime::completions::{Barrier, Completions};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Call, Progress, Release, Task};
-use crate::broker::state::journal::Journal;
 use crate::broker::tests::bench::{Bench, pop, span, spans, waiting};
 use crate::broker::traces::NamesWork;
 use crate::format::attribute::Owner;
@@ -114,11 +113,7 @@ impl Task for CountPolls {
     type Output = usize;
     type Uses<'a> = &'a mut Dispatcher;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        dispatcher: Self::Uses<'_>,
-    ) -> Result<usize, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, dispatcher: Self::Uses<'_>) -> Result<usize, Interrupt> {
         cx.reserve(8)?;
         cx.set_attribute(Owner::Log, Label(dispatcher.parked_pops() as u64));
         Ok(dispatcher.parked_pops())

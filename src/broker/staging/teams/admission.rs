@@ -11,7 +11,6 @@ use crate::broker::protocol::RequestError;
 use crate::broker::protocol::error::QuotaExceeded;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
-use crate::broker::state::journal::Journal;
 use crate::format::attribute::team::{ByQuota, Quota};
 use crate::format::row::Space;
 use crate::sorted::SortedMap;
@@ -53,7 +52,7 @@ impl Drop for QuotaHold {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     fn demanded<'d>(
         &'d self,
         demand: &'d Demand,

@@ -16,7 +16,6 @@ use smallvec::SmallVec;
 use self::usage::{Measurement, RowScan};
 use super::Staging;
 use crate::auth::QueueScope;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy::BacklogLimit;
@@ -255,7 +254,7 @@ impl Teams {
     }
 }
 
-impl<J: Journal> Staging<'_, J> {
+impl Staging<'_> {
     /// Loads the recovered policies. It runs after `open_encryption`, before the first request.
     pub(in crate::broker) fn open_teams(&mut self) {
         for (_, policy) in self.state.attributes.of::<TeamPolicy>(Owner::Log) {

@@ -26,7 +26,7 @@ use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::encryption::{EncryptionError, Keyring};
 use crate::format::entry::Entry;
@@ -69,7 +69,7 @@ struct Now {
 }
 
 impl Now {
-    fn read(cx: &Staging<'_, impl Journal>) -> Now {
+    fn read(cx: &Staging<'_>) -> Now {
         Now { wall: cx.wall_of(cx.now), timer_us: cx.stamps.steady.timer_us() }
     }
 
@@ -158,7 +158,7 @@ impl<'a> Recurring<'a> {
     }
 
     /// Its row with this next occurrence.
-    fn row_for(&self, cx: &mut Staging<'_, impl Journal>, time: Option<WallTime>, now: Now) -> Row {
+    fn row_for(&self, cx: &mut Staging<'_>, time: Option<WallTime>, now: Now) -> Row {
         let due_us = time
             .filter(|_| !self.recurrence.is_paused)
             .map_or(NEVER_US, |time| now.timer_us.saturating_add(time.0).saturating_sub(now.wall.0));
@@ -168,7 +168,7 @@ impl<'a> Recurring<'a> {
     }
 
     /// If its last message is unfinished, says which consumer group has yet to finish it.
-    pub(super) fn unfinished(&self, cx: &Staging<'_, impl Journal>) -> Result<Option<String>, Wait> {
+    pub(super) fn unfinished(&self, cx: &Staging<'_>) -> Result<Option<String>, Wait> {
         let Some(run) = self.recurrence.last_run.filter(|_| self.recurrence.rule.skips_unfinished) else {
             return Ok(None);
         };
@@ -221,7 +221,7 @@ impl<'a> Recurring<'a> {
     /// lost an interval that began after `may_have_run`.
     fn store(
         self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (keeper, retention, batch): (&mut EvidenceKeeper, &mut Retention, &mut Batch),
         (transaction_id, may_have_run): (&str, WallTime),
         next: Option<WallTime>,
@@ -280,7 +280,7 @@ pub(super) enum Turn {
 
 /// Handles the next occurrence of a due schedule. The error says why the queue takes no message.
 pub(super) fn take_turn(
-    cx: &mut Staging<'_, impl Journal>,
+    cx: &mut Staging<'_>,
     uses: (&mut EvidenceKeeper, &mut Retention, &mut Batch),
     row: &Row,
     opened_us: u64,
@@ -338,7 +338,7 @@ impl ClockFollower {
 
 impl Timers {
     /// Replaces a schedule's row. The caller has checked that it fits.
-    pub(super) fn put_schedule(&mut self, cx: &mut Staging<'_, impl Journal>, row: Row) {
+    pub(super) fn put_schedule(&mut self, cx: &mut Staging<'_>, row: Row) {
         cx.anchor_timer_clock();
         cx.state.rows(Space::Timers).get(row.key()).inspect(|old| self.agenda.remove(old));
         self.agenda.insert(&row);
@@ -346,7 +346,7 @@ impl Timers {
     }
 
     /// Sets some schedules again if the wall clock has stepped, or their time zone has new rules.
-    pub(super) fn follow_clock(&mut self, cx: &mut Staging<'_, impl Journal>) -> Result<(), NoRoom> {
+    pub(super) fn follow_clock(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
         if self.agenda.schedules() == 0 {
             self.follower = ClockFollower::default();
             return Ok(());
@@ -378,12 +378,7 @@ impl Timers {
         Ok(())
     }
 
-    fn remove_schedule(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        queue: &str,
-        row: &Row,
-    ) -> Result<(), NoRoom> {
+    fn remove_schedule(&mut self, cx: &mut Staging<'_>, queue: &str, row: &Row) -> Result<(), NoRoom> {
         cx.room(record_bytes(row.key().len(), 0))?;
         self.agenda.remove(row);
         cx.remove_row(Space::Timers, row.key());
@@ -392,7 +387,7 @@ impl Timers {
     }
 
     /// Removes all schedules of a queue, in bounded steps.
-    fn remove_schedules(&mut self, cx: &mut Staging<'_, impl Journal>, queue: &str) -> Result<(), Interrupt> {
+    fn remove_schedules(&mut self, cx: &mut Staging<'_>, queue: &str) -> Result<(), Interrupt> {
         let prefix = schedule_key(queue, "");
         for _ in 0..STEP_ROWS {
             let Some(row) = cx.state.rows(Space::Timers).scan(&prefix, None).next().cloned() else {

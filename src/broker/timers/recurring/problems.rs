@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::warnings::ambiguities;
 use super::{Now, Recurring};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::rows::Row;
 use crate::broker::timers::Timers;
 use crate::format::recurrence::CatchUp;
@@ -42,7 +41,7 @@ fn ambiguous(row: &Row) -> Option<Problem> {
 }
 
 /// The problem's count is the number of skipped occurrences, and its seconds are the age of the unfinished run.
-fn blocked(cx: &Staging<'_, impl Journal>, row: &Row) -> Option<Problem> {
+fn blocked(cx: &Staging<'_>, row: &Row) -> Option<Problem> {
     let schedule = Recurring::of(row)?;
     let (title, recurrence) = (title(&schedule), schedule.recurrence);
     let skips = match recurrence.skipped {
@@ -79,7 +78,7 @@ impl Timers {
         }
     }
 
-    pub(in crate::broker::timers) fn report_schedules(&mut self, cx: &Staging<'_, impl Journal>) {
+    pub(in crate::broker::timers) fn report_schedules(&mut self, cx: &Staging<'_>) {
         if !self.agenda.needs_report() || cx.now < self.next_report {
             return;
         }

@@ -12,7 +12,7 @@ use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::journal::{DELTA_BYTES, Journal};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::memory::queue_bytes;
 use crate::broker::state::rows::Row;
 use crate::broker::timers::Timers;
@@ -54,11 +54,7 @@ impl Task for DeclareSchedule {
     type Output = Result<(&'static str, Pending), TableFull>;
     type Uses<'a> = &'a mut Timers;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        timers: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         cx.require_format(SINCE_FORMAT, "a schedule")?;
         cx.check_owner(|parts| {
             parts.schedule(&self.message.queue, &self.name, Some(&self.message.partition));
@@ -159,7 +155,7 @@ impl Task for ControlSchedule {
 
     fn step(
         &mut self,
-        cx: &mut Staging<'_, impl Journal>,
+        cx: &mut Staging<'_>,
         (timers, keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         cx.check_owner(|parts| parts.schedule(&self.queue, &self.name, None))?;
@@ -224,11 +220,7 @@ impl Task for ListSchedules {
     type Uses<'a> = &'a mut Timers;
     const READ_ONLY: bool = true;
 
-    fn step(
-        &mut self,
-        cx: &mut Staging<'_, impl Journal>,
-        timers: Self::Uses<'_>,
-    ) -> Result<Self::Output, Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         for (visited, row) in timers.agenda.schedules_after(&self.after).enumerate() {
             if self.found.len() == self.limit || !row.key().starts_with(&self.prefix) {
                 break;

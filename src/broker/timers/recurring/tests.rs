@@ -10,7 +10,6 @@ use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Journal;
 use crate::broker::state::journal::memory::Staged;
 use crate::broker::tests::bench::{Bench, pinned, pop, span};
 use crate::broker::timers::Timers;
@@ -283,7 +282,7 @@ impl Task for ChangeRules {
     type Output = ();
     type Uses<'a> = &'a mut Timers;
 
-    fn step(&mut self, cx: &mut Staging<'_, impl Journal>, timers: &mut Timers) -> Result<(), Interrupt> {
+    fn step(&mut self, cx: &mut Staging<'_>, timers: &mut Timers) -> Result<(), Interrupt> {
         let old = cx.state.rows(Space::Timers).scan(&[], None).next().unwrap().clone();
         let (mut schedule, now) = (Recurring::of(&old).unwrap(), Now::read(cx));
         schedule.recurrence.rule.timezone = self.0;
