@@ -16,6 +16,7 @@ pub mod evidence;
 pub(crate) mod kv;
 pub(crate) mod locks;
 pub(crate) mod operation;
+pub(crate) mod policies;
 pub(crate) mod protocol;
 pub(crate) mod query;
 pub(crate) mod queue;
@@ -28,7 +29,6 @@ pub(crate) mod shards;
 pub(crate) mod staging;
 pub mod state;
 pub(crate) mod streams;
-pub(crate) mod teams;
 pub(crate) mod timers;
 pub mod traces;
 

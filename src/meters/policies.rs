@@ -1,7 +1,7 @@
 //! Counters of failure handling and backpressure.
 
 use super::Number;
-use super::quotas::TeamReports;
+use super::quotas::PolicyReports;
 
 #[derive(Debug, Default)]
 pub(crate) struct PolicyMeters {
@@ -12,7 +12,7 @@ pub(crate) struct PolicyMeters {
     pub(crate) backlog_rejections: Number,
     pub(crate) replayed_letters: Number,
     pub(crate) unknown_statuses: Number,
-    pub(crate) teams: TeamReports,
+    pub(crate) policies: PolicyReports,
 }
 
 impl PolicyMeters {

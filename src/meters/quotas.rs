@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::format::attribute::team::{ByQuota, Quota, TeamPolicy};
+use crate::format::attribute::policy_definition::{ByQuota, PolicyDefinition, Quota};
 use crate::sync::Mutex;
 
 #[derive(Clone, Debug)]
-pub(crate) struct TeamReport {
-    pub(crate) policy: Arc<TeamPolicy>,
+pub(crate) struct PolicyReport {
+    pub(crate) policy: Arc<PolicyDefinition>,
     /// A size is counted only if it has a quota.
     pub(crate) used: ByQuota<u64>,
     /// Whether the quota rejected a request in the last minute.
@@ -18,7 +18,7 @@ pub(crate) struct TeamReport {
     pub(crate) is_measuring: bool,
 }
 
-impl TeamReport {
+impl PolicyReport {
     /// Each quota that is set, with its usage and its limit.
     pub(crate) fn quotas(&self) -> impl Iterator<Item = (Quota, u64, u64)> {
         Quota::ALL.into_iter().filter_map(|quota| Some((quota, self.used[quota], self.policy.quotas[quota]?)))
@@ -26,15 +26,15 @@ impl TeamReport {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct TeamReports(Mutex<Weak<Vec<TeamReport>>>);
+pub(crate) struct PolicyReports(Mutex<Weak<Vec<PolicyReport>>>);
 
-impl TeamReports {
+impl PolicyReports {
     /// The reports stay visible while the caller keeps them.
-    pub(crate) fn publish(&self, reports: &Arc<Vec<TeamReport>>) {
+    pub(crate) fn publish(&self, reports: &Arc<Vec<PolicyReport>>) {
         *self.0.lock() = Arc::downgrade(reports);
     }
 
-    pub(crate) fn get(&self) -> Arc<Vec<TeamReport>> {
+    pub(crate) fn get(&self) -> Arc<Vec<PolicyReport>> {
         self.0.lock().upgrade().unwrap_or_default()
     }
 }

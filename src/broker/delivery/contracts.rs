@@ -23,7 +23,7 @@ use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};
-use crate::format::attribute::team::Quota;
+use crate::format::attribute::policy_definition::Quota;
 use crate::format::contract::Contract;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::ledger::{ContractDef, LedgerDelta};

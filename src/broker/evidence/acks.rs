@@ -79,15 +79,15 @@ pub(in crate::broker) fn retry_delay(
 }
 
 /// The operations of a partition and group, over what is known of them.
-struct Changes<'a> {
-    cx: &'a Staging<'a>,
+struct Changes<'a, 's> {
+    cx: &'a Staging<'s>,
     keeper: &'a EvidenceKeeper,
     key: CursorKey,
     ahead: &'a Ahead,
     changed: Ahead,
 }
 
-impl Changes<'_> {
+impl Changes<'_, '_> {
     fn newest(&self, id: OperationId) -> Option<&Arc<Operation>> {
         self.changed.get(&id).or_else(|| self.ahead.get(&id))
     }
@@ -299,7 +299,7 @@ pub(in crate::broker) fn follow_unit(state: &State, partition: PartitionId, oper
     }
 }
 
-impl Changes<'_> {
+impl Changes<'_, '_> {
     /// Records the messages that a call reports as completed although the ledger says that nothing happened.
     fn record_unproven(&mut self, cursor: &CursorState, lease: Reference<LeaseId>, items: &[Item<'_>]) {
         let named = |is_completed: bool| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::BrokerError;
 use crate::encryption::EncryptionError;
-use crate::format::attribute::team::Quota;
+use crate::format::attribute::policy_definition::Quota;
 use crate::shards::Assignment;
 
 /// Why a request failed. Add new causes here: `BrokerError` is released and cannot get another variant.

@@ -18,13 +18,13 @@ use crate::broker::rules::create::{dotted, options_on_use};
 use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
-use crate::broker::staging::teams::Forcing;
+use crate::broker::staging::policies::Forcing;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::memory::queue_bytes;
 use crate::format::attribute::dispatch::{self, DispatchOptions};
 use crate::format::attribute::partitions::SINCE_FORMAT;
 use crate::format::attribute::policy::QueuePolicy;
-use crate::format::attribute::team::{AllOptions, Field, Forced, OwnOptions, Quota};
+use crate::format::attribute::policy_definition::{AllOptions, Field, Forced, OwnOptions, Quota};
 use crate::format::delta::{Delta, QueueDef};
 use crate::meters::Event;
 use crate::shards::DEFAULT_AUTO_PARTITIONS;
@@ -224,7 +224,7 @@ pub(in crate::broker) fn configure(
     change: &Configure,
     policy: &PolicyPatch,
 ) -> Result<QueueChange, Interrupt> {
-    let (planned, resolved) = plan_change(cx, &cx.teams.forcing(&change.queue), change, policy)?;
+    let (planned, resolved) = plan_change(cx, &cx.policies.forcing(&change.queue), change, policy)?;
     let QueueChange { before, after: (after, _), .. } = &planned;
     if before.as_ref() == Some(&planned.after) && resolved.has_own_stored(cx, after.queue) {
         if after.options.encryption_enabled {

@@ -6,8 +6,8 @@ use super::push::plan_push;
 use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::staging::teams::admission::{Demand, QuotaHold};
-use crate::format::attribute::team::Quota;
+use crate::broker::staging::policies::admission::{Demand, QuotaHold};
+use crate::format::attribute::policy_definition::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::types::GroupId;
 
@@ -19,7 +19,7 @@ pub(super) fn admit_quotas(
     pushes: &[PushGroup],
     finished: impl IntoIterator<Item = GroupId>,
 ) -> Result<Vec<QuotaHold>, Interrupt> {
-    if cx.teams.is_empty() {
+    if cx.policies.is_empty() {
         return Ok(Vec::new());
     }
     let mut demand = demand_of(cx, pushes, |push| {
@@ -39,7 +39,7 @@ pub(super) fn admit_quotas(
             (plan.cost(push).0, plan.creates_partition())
         });
         let groups = finished.into_iter().filter_map(|id| cx.state.group_of_letters(id));
-        demand.drained.extend(groups.flat_map(|group| cx.teams.of_queue(group.queue)).copied());
+        demand.drained.extend(groups.flat_map(|group| cx.policies.of_queue(group.queue)).copied());
         // The resend of a stored push must succeed even at the quota.
         if !lookups.is_empty() && !cx.fits_quotas(&demand) {
             return Err(Wait::Index(lookups).into());
@@ -57,21 +57,21 @@ fn demand_of(
 ) -> Demand {
     let (mut demand, mut new_queues) = (Demand::default(), HashMap::new());
     for push in pushes {
-        let teams = match cx.state.queue_named(&push.queue) {
-            Some(queue) => cx.teams.of_queue(queue.id),
+        let policies = match cx.state.queue_named(&push.queue) {
+            Some(queue) => cx.policies.of_queue(queue.id),
             None => new_queues
                 .entry(&push.queue)
                 .or_insert_with(|| {
-                    let teams = cx.teams.matching(&push.queue);
-                    demand.add(&teams, Quota::Queues, 1);
-                    teams
+                    let policies = cx.policies.matching(&push.queue);
+                    demand.add(&policies, Quota::Queues, 1);
+                    policies
                 })
                 .as_slice(),
         };
-        if !teams.is_empty() {
+        if !policies.is_empty() {
             let (bytes, creates_partition) = growth(push);
-            demand.add(teams, Quota::StoredBytes, bytes);
-            demand.add(teams, Quota::Partitions, (bytes > 0 && creates_partition).into());
+            demand.add(policies, Quota::StoredBytes, bytes);
+            demand.add(policies, Quota::Partitions, (bytes > 0 && creates_partition).into());
         }
     }
     demand

@@ -76,7 +76,7 @@ tasks! {
         |ChangeQueue(options, policy), cx| configure(cx, options, policy);
     }
     impl Task for PreviewChange => QueueChange {
-        |PreviewChange(options, policy), cx| Ok(plan_change(cx, &cx.teams.forcing(&options.queue), options, policy)?.0);
+        |PreviewChange(options, policy), cx| Ok(plan_change(cx, &cx.policies.forcing(&options.queue), options, policy)?.0);
         const READ_ONLY: bool = true;
     }
     impl Task for ReadPolicy => QueuePolicy {

@@ -15,8 +15,7 @@ use roaring::RoaringBitmap;
 
 use super::liveness::{Stuck, kept_of, load_first};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::engine::commit::Engine;
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::engine::extraction::{Extracted, Extraction, Kept, Listed, bare_header, header_of};
 use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
@@ -25,7 +24,7 @@ use crate::format::index::RunRow;
 use crate::format::run::{
     BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare,
 };
-use crate::io::{Ring, Unavailable};
+use crate::io::Unavailable;
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
 
 /// A commit takes this many bytes of moved runs, or `PACE` times the bytes of its other runs if that is more.
@@ -127,13 +126,10 @@ impl Compaction {
     }
 
     /// Returns whether all segments are dropped, or else the one that ends the compaction and why.
-    pub(super) fn step(
-        &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
-    ) -> Result<bool, (FileNumber, Stuck)> {
+    pub(super) fn step(&mut self, cx: &mut Staging<'_>) -> Result<bool, (FileNumber, Stuck)> {
         self.due = None;
         let memory = cx.memory.segment_rows_max() / if cx.memory.pressure { 16 } else { 4 };
-        let capacity = cx.journal.segment_bytes().min(memory).max(1);
+        let capacity = cx.journal.engine().segment_bytes().min(memory).max(1);
         if self.buffered_bytes < capacity {
             let read = self.read(cx);
             self.blame(self.current, read)?;
@@ -164,7 +160,7 @@ impl Compaction {
         }
     }
 
-    fn read(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
+    fn read(&mut self, cx: &mut Staging<'_>) -> Result<(), Stuck> {
         while let Some(source) = self.sources.get_mut(self.current) {
             if cx.now < self.fetched_at {
                 self.due = Some(self.fetched_at);
@@ -173,7 +169,7 @@ impl Compaction {
             let (segment, mut error) = (source.segment, None);
             self.reading = match &mut self.reading {
                 Reading::Start if self.pass == Kept::Messages => {
-                    Reading::Listing(cx.journal.list_runs(segment))
+                    Reading::Listing(cx.journal.engine_mut().list_runs(segment))
                 }
                 Reading::Start => {
                     Reading::Ready(Extraction::new(segment, Kept::Ids, std::mem::take(&mut source.bare_runs)))
@@ -200,7 +196,9 @@ impl Compaction {
                     Reading::Ready(Extraction::new(segment, Kept::Messages, std::mem::take(live)))
                 }
                 Reading::Ready(_) => match std::mem::take(&mut self.reading) {
-                    Reading::Ready(rest) if !rest.is_done() => Reading::Extracting(cx.journal.extract(rest)),
+                    Reading::Ready(rest) if !rest.is_done() => {
+                        Reading::Extracting(cx.journal.engine_mut().extract(rest))
+                    }
                     _ => {
                         if source.bare_runs.is_empty() && !cx.state.is_dropped(segment) {
                             self.buffer.push_back((self.current, Buffered::End));
@@ -231,8 +229,8 @@ impl Compaction {
     }
 
     /// Stages as much of the buffer as the open commit should take.
-    fn append(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
-        let (seq, open_bytes) = cx.journal.open_runs();
+    fn append(&mut self, cx: &mut Staging<'_>) -> Result<(), Stuck> {
+        let (seq, open_bytes) = cx.journal.engine().open_runs();
         if self.appended.0 != seq {
             self.appended = (seq, 0);
         }
@@ -284,9 +282,9 @@ impl Compaction {
             }
             source.pending_runs -= 1;
             let bytes = RUN_HEADER_BYTES + item.entries.len();
-            let active = cx.journal.active_segment();
+            let active = cx.journal.engine().active_segment();
             if self.pass == Kept::Ids && std::mem::replace(&mut self.reserved, active) != active {
-                let coming = self.buffered_bytes.min(cx.journal.segment_room());
+                let coming = self.buffered_bytes.min(cx.journal.engine().segment_room());
                 cx.state
                     .index
                     .reserve_ids(active, coming as usize / (bytes / ids.len().max(1)).max(BARE_BYTES));
@@ -302,7 +300,7 @@ impl Source {
     /// Examines the next runs, and notes those that are kept.
     fn select(
         &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
+        cx: &mut Staging<'_>,
         rows: &mut std::vec::IntoIter<RunRow>,
         live: &mut RoaringBitmap,
     ) -> Result<(), Stuck> {
@@ -322,7 +320,7 @@ impl Source {
     /// Stages a run or its ids, for which the caller has room, and returns the bytes that this takes.
     fn stage(
         &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
+        cx: &mut Staging<'_>,
         item: &RunItem<'_>,
         kept: Kept,
         ids: &mut Vec<(IdHash, MessageId)>,
@@ -338,14 +336,13 @@ impl Source {
         if kept == Kept::Ids && item.header.form != RunForm::Bare {
             ids.iter().for_each(|(hash, id)| put_bare(*hash, *id, &mut bare));
         }
-        let place =
-            Engine::stage_run(cx.journal, &run, &[if bare.is_empty() { item.entries } else { &bare }]);
-        Engine::note_cold_run(cx.journal);
+        let place = cx.journal.stage_run(&run, &[if bare.is_empty() { item.entries } else { &bare }]);
+        cx.journal.note_cold_run();
         cx.state.index.prefetch_ids(run.partition, ids);
         if let Err(error) = cx.state.apply_run(&run, ids, place) {
             unreachable!("a run that was there must apply again: {error}: {run:?}");
         }
-        let meters = &cx.journal.meters.rewrites;
+        let meters = &cx.journal.engine().meters().rewrites;
         let (count, own_bytes) = match kept {
             Kept::Messages => (&meters.moved_messages, &mut self.moved_bytes),
             Kept::Ids => (&meters.moved_ids, &mut self.bare_bytes),
@@ -360,7 +357,7 @@ impl Source {
     /// a contract holds one of its messages. That is rare, so a compressed run is decompressed on this thread.
     fn stage_split(
         &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
+        cx: &mut Staging<'_>,
         item: &RunItem<'_>,
         start: Offset,
         ids: &mut Vec<(IdHash, MessageId)>,
@@ -383,18 +380,18 @@ impl Source {
         Ok(bytes + self.stage(cx, &RunItem { header: rest, entries: &live, ..*item }, Kept::Messages, ids)?)
     }
 
-    fn finish(&self, cx: &mut Staging<'_, Engine<impl Ring>>) -> Result<(), Stuck> {
+    fn finish(&self, cx: &mut Staging<'_>) -> Result<(), Stuck> {
         if !drop_segment(cx, self.segment, self.pending_runs) {
             return Err(Stuck::Later);
         }
-        cx.journal.meters.rewrites.compacted_segments.add(1);
+        cx.journal.engine().meters().rewrites.compacted_segments.add(1);
         let Source { segment, moved_bytes: moved, bare_bytes: bare, .. } = *self;
         tracing::info!(%segment, moved, bare, "compacted a segment");
         Ok(())
     }
 }
 
-fn check_room(cx: &Staging<'_, Engine<impl Ring>>, bytes: u64) -> Result<(), Stuck> {
+fn check_room(cx: &Staging<'_>, bytes: u64) -> Result<(), Stuck> {
     match cx.journal.fits(bytes, 0) {
         // On a full disk it may use the space for dead letters, because it frees more than it takes.
         Fit::Now | Fit::Full { copies: true, .. } => Ok(()),
@@ -409,17 +406,13 @@ fn check_room(cx: &Staging<'_, Engine<impl Ring>>, bytes: u64) -> Result<(), Stu
 /// Drops a segment that holds nothing live. Returns `false` if the open commit has no capacity for the record.
 ///
 /// `needed` counts its live messages or runs independently of the decision to drop it.
-pub(super) fn drop_segment(
-    cx: &mut Staging<'_, Engine<impl Ring>>,
-    segment: FileNumber,
-    needed: u64,
-) -> bool {
+pub(super) fn drop_segment(cx: &mut Staging<'_>, segment: FileNumber, needed: u64) -> bool {
     assert!(
         needed == 0,
         "invariant violated: segment {segment} would be dropped with data that is still needed"
     );
     assert!(
-        segment < cx.journal.active_segment()
+        segment < cx.journal.engine().active_segment()
             && cx.state.index.segment(segment).is_some_and(|it| it.is_indexed()),
         "invariant violated: segment {segment} would be dropped twice, or before it is sealed"
     );
@@ -427,6 +420,6 @@ pub(super) fn drop_segment(
         return false;
     }
     cx.stage(&Delta::SegmentsDropped { first: segment, last: segment });
-    cx.journal.drop_segment(segment);
+    cx.journal.engine_mut().drop_segment(segment);
     true
 }

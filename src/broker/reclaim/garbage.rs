@@ -8,10 +8,8 @@ use hashbrown::HashMap;
 use super::space::{PADDED_US, SPARSE};
 use crate::broker::staging::Staging;
 use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::engine::commit::Engine;
 use crate::engine::space::Stretch;
 use crate::index::Segment;
-use crate::io::Ring;
 use crate::types::{FileNumber, LogTime};
 
 /// At most one part in so many of the log is garbage.
@@ -41,13 +39,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Adds a stretch of a segment, of which `live_bytes` are live if its partition is in memory.
-    pub(super) fn add(
-        &mut self,
-        cx: &Staging<'_, Engine<impl Ring>>,
-        segment: FileNumber,
-        stretch: &Stretch,
-        live_bytes: u64,
-    ) {
+    pub(super) fn add(&mut self, cx: &Staging<'_>, segment: FileNumber, stretch: &Stretch, live_bytes: u64) {
         let (state, id) = (&*cx.state, stretch.partition);
         let (queue, bytes) = match state.resident(id) {
             Some(partition) => (Some(partition.queue), if is_swept(partition) { live_bytes } else { 0 }),
@@ -80,12 +72,7 @@ pub(super) struct Garbage {
 
 impl Garbage {
     /// The bytes of a segment's runs that compaction would not copy.
-    pub(super) fn bytes(
-        &self,
-        cx: &Staging<'_, Engine<impl Ring>>,
-        number: FileNumber,
-        segment: &Segment,
-    ) -> u64 {
+    pub(super) fn bytes(&self, cx: &Staging<'_>, number: FileNumber, segment: &Segment) -> u64 {
         let (dead, ids) = segment.dead_bytes();
         let has_tombstones = cx.tombstones_since().is_some_and(|since| since <= segment.last_logged());
         if segment.last_logged() < self.ids_since && !has_tombstones {
@@ -98,10 +85,10 @@ impl Garbage {
     /// Publishes the reclaimable bytes. Returns the worst segments if there are too many, and when to look again.
     pub(super) fn worst(
         &self,
-        cx: &Staging<'_, Engine<impl Ring>>,
+        cx: &Staging<'_>,
         is_usable: impl Fn(FileNumber) -> bool,
     ) -> (Vec<FileNumber>, Option<LogTime>) {
-        let engine = &*cx.journal;
+        let engine = cx.journal.engine();
         let (mut total, mut reclaimable, mut lasting) = (0, 0, 0);
         let (mut candidates, mut moved, mut due) = (Vec::new(), Vec::new(), None::<LogTime>);
         for (number, segment) in cx.state.index.segments() {
@@ -133,7 +120,7 @@ impl Garbage {
                 list.push((kept * 100 / packed, number, kept));
             }
         }
-        engine.meters.rewrites.reclaimable_bytes.set(reclaimable);
+        engine.meters().rewrites.reclaimable_bytes.set(reclaimable);
         // The ends of a batch share segments with new messages. Chasing those ends would move the same messages forever.
         let (kept, count) = (moved.iter().map(|(.., kept)| kept).sum::<u64>(), moved.len() as u64);
         let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();

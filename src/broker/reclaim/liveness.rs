@@ -5,11 +5,9 @@
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::cursors::live_lease;
-use crate::engine::commit::Engine;
 use crate::engine::extraction::Kept;
 use crate::engine::space::Stretch;
 use crate::format::run::{RunForm, RunHeader};
-use crate::io::Ring;
 use crate::types::{FileNumber, Offset, PartitionId};
 
 /// Why a run does not move now.
@@ -24,7 +22,7 @@ pub(super) enum Stuck {
 
 /// How many messages of a stretch count. A lease over offsets that are gone counts as one: the ids are asked for.
 /// A partition on disk gives 0; the caller counts those separately.
-pub(super) fn counts(cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, stretch: &Stretch) -> u64 {
+pub(super) fn counts(cx: &Staging<'_>, segment: FileNumber, stretch: &Stretch) -> u64 {
     let state = &*cx.state;
     let Stretch { partition, base, end, .. } = *stretch;
     let Some(partition) = state.resident(partition) else { return 0 };
@@ -39,7 +37,7 @@ pub(super) fn counts(cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, s
 }
 
 /// Whether a live lease is over offsets that are gone.
-fn is_leased(cx: &Staging<'_, Engine<impl Ring>>, partition: PartitionId, base: Offset, end: Offset) -> bool {
+fn is_leased(cx: &Staging<'_>, partition: PartitionId, base: Offset, end: Offset) -> bool {
     let state = &*cx.state;
     let Some(known) = state.loaded(partition) else { return false };
     let Some(queue) = state.queues.get(&known.queue) else { return false };
@@ -51,11 +49,7 @@ fn is_leased(cx: &Staging<'_, Engine<impl Ring>>, partition: PartitionId, base: 
 }
 
 /// What must be kept of a run when its segment is dropped. Its partition must not be cold.
-pub(super) fn kept_of(
-    cx: &Staging<'_, Engine<impl Ring>>,
-    segment: FileNumber,
-    run: &RunHeader,
-) -> Option<Kept> {
+pub(super) fn kept_of(cx: &Staging<'_>, segment: FileNumber, run: &RunHeader) -> Option<Kept> {
     let state = &*cx.state;
     let Some(partition) = state.loaded(run.partition) else {
         // Tombstones, and the ids that they lead to. Those of a deleted queue cannot be told from them.

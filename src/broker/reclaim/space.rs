@@ -12,12 +12,11 @@ use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
 use super::rounds::{Rounds, WORTHWHILE, Work};
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::engine::commit::Engine;
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::engine::space::{SegmentNews, Stretch};
 use crate::format::delta::Delta;
 use crate::index::Weighed;
-use crate::io::{Ring, Unavailable};
+use crate::io::Unavailable;
 use crate::meters::debts::Debt;
 use crate::types::{FileNumber, LogTime};
 
@@ -174,12 +173,8 @@ impl Space {
 
 impl Space {
     /// One step.
-    pub(in crate::broker) fn tend_space(
-        &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
-        rounds: &mut Rounds,
-    ) {
-        for news in cx.journal.take_segment_news() {
+    pub(in crate::broker) fn tend_space(&mut self, cx: &mut Staging<'_>, rounds: &mut Rounds) {
+        for news in cx.journal.engine_mut().take_segment_news() {
             self.take_news(cx, news);
         }
         self.paused.take_if(|until| *until <= cx.now);
@@ -192,7 +187,8 @@ impl Space {
         }
         // The segments of a batch share their checkpoints.
         let drops_more = matches!(&self.task, Task::Compacting(compaction) if compaction.segments() > 1);
-        let needs_commit = (!drops_more && cx.journal.hurry_removal()) || cx.journal.renewal_needs_commit();
+        let needs_commit = (!drops_more && cx.journal.engine_mut().hurry_removal())
+            || cx.journal.engine().renewal_needs_commit();
         if needs_commit && cx.journal.fits(0, DELTA_BYTES) == Fit::Now {
             // Two checkpoints have to be taken at two groups; nobody else brings one now.
             let state = &*cx.state;
@@ -201,7 +197,7 @@ impl Space {
         }
     }
 
-    fn take_news(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, news: SegmentNews) {
+    fn take_news(&mut self, cx: &mut Staging<'_>, news: SegmentNews) {
         match (news, &mut self.task) {
             (SegmentNews::Listed { segment, stretches }, Task::Listing(asked))
                 if asked.segment == segment =>
@@ -218,7 +214,7 @@ impl Space {
         }
     }
 
-    fn give_up(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, error: &str) -> Task {
+    fn give_up(&mut self, cx: &Staging<'_>, segment: FileNumber, error: &str) -> Task {
         if Unavailable::from_text(error) == Unavailable::Pending {
             self.paused = Some(cx.now.plus_us(FETCH_US));
             return Task::Idle;
@@ -237,7 +233,7 @@ impl Space {
         self.leave(cx, segment, AGAIN_US)
     }
 
-    fn leave(&mut self, cx: &Staging<'_, Engine<impl Ring>>, segment: FileNumber, pause_us: u64) -> Task {
+    fn leave(&mut self, cx: &Staging<'_>, segment: FileNumber, pause_us: u64) -> Task {
         let left = Left {
             since: cx.now,
             is_broken: pause_us == AGAIN_US,
@@ -248,10 +244,10 @@ impl Space {
         Task::Idle
     }
 
-    fn look_for_work(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, rounds: &mut Rounds) {
+    fn look_for_work(&mut self, cx: &mut Staging<'_>, rounds: &mut Rounds) {
         let now = cx.now;
         let changes = cx.state.index.changes();
-        if cx.journal.is_full() {
+        if cx.journal.engine().is_full() {
             if self.shortage_end <= now {
                 self.due = Some(now);
             }
@@ -260,9 +256,9 @@ impl Space {
         let is_short = now < self.shortage_end;
         let deletions = cx.state.next_queue.0.saturating_sub(cx.state.queues.len() as u64);
         if deletions != self.deletions.0 {
-            self.deletions = (deletions, cx.journal.active_segment());
+            self.deletions = (deletions, cx.journal.engine().active_segment());
         }
-        let overdue = cx.journal.tier().overdue();
+        let overdue = cx.journal.engine().tier().overdue();
         let is_due = std::mem::replace(&mut self.overdue, overdue) < overdue
             || rounds.take_turn()
             || self.due.is_some_and(|due| due <= now)
@@ -275,7 +271,7 @@ impl Space {
         self.garbage.contents.retain(|number, _| cx.state.index.segment(*number).is_some());
         let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();
         let rests = pushed.unwrap_or_default().plus_us(QUIET_US);
-        let (engine, rows_max) = (&mut cx.journal, cx.memory.segment_rows_max());
+        let (engine, rows_max) = (cx.journal.engine_mut(), cx.memory.segment_rows_max());
         let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
         let horizon = horizons.max().unwrap_or(0);
         self.garbage.ids_since = now.minus_seconds(horizon);
@@ -413,7 +409,7 @@ impl Space {
         if let Some(number) = free_segment {
             return self.begin(cx, Work::Weigh(number), false);
         }
-        engine.meters.rewrites.waiting_segments.set(batches.candidates());
+        engine.meters().rewrites.waiting_segments.set(batches.candidates());
         let count = cx.state.index.segment_count();
         let before = self.segments.replace(count).unwrap_or(count);
         self.debt = (self.debt + count).saturating_sub(before).min(local_candidates);
@@ -437,7 +433,7 @@ impl Space {
         let work = work.or(unknown.map(Work::Weigh)).or_else(|| {
             let (_, number, moved) = best?;
             wait(now.plus_us(LOOK_US));
-            cx.journal.can_move(moved).then(|| Work::Compact(vec![number]))
+            cx.journal.engine_mut().can_move(moved).then(|| Work::Compact(vec![number]))
         });
         if let Some(work) = work {
             return self.begin(cx, work, rounds.is_erasing());
@@ -447,10 +443,10 @@ impl Space {
         self.due = due;
     }
 
-    fn begin(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, work: Work, is_erasing: bool) {
+    fn begin(&mut self, cx: &mut Staging<'_>, work: Work, is_erasing: bool) {
         self.task = match work {
             Work::Weigh(segment) => {
-                cx.journal.list(segment);
+                cx.journal.engine_mut().list(segment);
                 Task::Listing(Weighing {
                     segment,
                     known: cx.state.index.live(segment),
@@ -458,7 +454,8 @@ impl Space {
                 })
             }
             Work::Compact(segments) => {
-                self.is_remote_batch = segments.iter().any(|segment| cx.journal.tier().is_remote(*segment));
+                self.is_remote_batch =
+                    segments.iter().any(|segment| cx.journal.engine().tier().is_remote(*segment));
                 if self.is_remote_batch {
                     self.remote_due = cx.now.plus_us(REMOTE_US * segments.len() as u64);
                 }
@@ -469,7 +466,7 @@ impl Space {
 
     fn check(
         &mut self,
-        cx: &mut Staging<'_, Engine<impl Ring>>,
+        cx: &mut Staging<'_>,
         mut weighing: Weighing,
         mut stretches: std::vec::IntoIter<Stretch>,
     ) {
@@ -522,16 +519,16 @@ impl Space {
         }
     }
 
-    fn compact(&mut self, cx: &mut Staging<'_, Engine<impl Ring>>, mut compaction: Box<Compaction>) {
+    fn compact(&mut self, cx: &mut Staging<'_>, mut compaction: Box<Compaction>) {
         // A full disk needs each segment back before the next one takes space.
-        let is_abandoned = cx.journal.is_full() && compaction.segments() > 1;
+        let is_abandoned = cx.journal.engine().is_full() && compaction.segments() > 1;
         self.task = match if is_abandoned { Ok(true) } else { compaction.step(cx) } {
             Ok(false) => return self.task = Task::Compacting(compaction),
             Ok(true) => Task::Idle,
             Err((segment, Stuck::Broken(error))) => self.give_up(cx, segment, &error),
             // Other segments may be free to go meanwhile.
             Err((segment, _)) => {
-                cx.journal.want_relief();
+                cx.journal.engine_mut().want_relief();
                 self.leave(cx, segment, LOOK_US)
             }
         };

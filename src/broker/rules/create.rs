@@ -2,7 +2,7 @@
 
 use super::own_options::Resolved;
 use crate::broker::staging::Staging;
-use crate::format::attribute::team::{AllOptions, OwnOptions};
+use crate::format::attribute::policy_definition::{AllOptions, OwnOptions};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::meters::Event;
 use crate::types::{PartitionId, QueueId, QueueOptions};
@@ -16,7 +16,7 @@ pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
 
 /// The options that a queue of this name gets if its first use creates it.
 pub(in crate::broker) fn options_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
-    cx.teams.forcing(name).over(own_on_use(cx, name))
+    cx.policies.forcing(name).over(own_on_use(cx, name))
 }
 
 fn own_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
@@ -33,7 +33,7 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_>, name: &str) -> Queue
     let (namespace, task) = dotted(name);
     let (queue, created) = (cx.state.next_queue, cx.stamp());
     let resolved =
-        Resolved::new(cx, &cx.teams.forcing(name), &OwnOptions::new(own_on_use(cx, name), |_| false));
+        Resolved::new(cx, &cx.policies.forcing(name), &OwnOptions::new(own_on_use(cx, name), |_| false));
     let options = resolved.effective.base.clone();
     cx.stage(&Delta::Queue(QueueDef { queue, name, namespace, task, created, options }));
     resolved.stage(cx, queue);

@@ -9,15 +9,15 @@
 
 use super::policy::{options_of, stage_policy};
 use crate::broker::staging::Staging;
-use crate::broker::staging::teams::Forcing;
+use crate::broker::staging::policies::Forcing;
 use crate::broker::state::Queue;
 use crate::format::attribute::Owner;
-use crate::format::attribute::team::{AllOptions, OwnOptions};
+use crate::format::attribute::policy_definition::{AllOptions, OwnOptions};
 use crate::types::QueueId;
 
 pub(in crate::broker) fn own_options(cx: &Staging<'_>, queue: &Queue) -> OwnOptions {
     cx.state.attributes.get(Owner::Queue(queue.id)).cloned().unwrap_or_else(|| {
-        let (stored, forcing) = (options_of(cx.state, queue), cx.teams.forcing(&queue.name));
+        let (stored, forcing) = (options_of(cx.state, queue), cx.policies.forcing(&queue.name));
         let forced = forcing.over(stored.clone());
         OwnOptions::new(stored.clone(), |field| {
             forcing.contains(field.name) && !(field.differs)(&stored, &forced)

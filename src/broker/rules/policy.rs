@@ -11,7 +11,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::dispatch::DispatchOptions;
 use crate::format::attribute::partitions::{PartitionIdle, SINCE_FORMAT};
 use crate::format::attribute::policy::{BacklogLimit, QueuePolicy};
-use crate::format::attribute::team::AllOptions;
+use crate::format::attribute::policy_definition::AllOptions;
 use crate::types::QueueId;
 
 /// Sets the options of new queues. Call it at startup.

@@ -13,6 +13,7 @@ use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::Caller;
 use crate::broker::rules::policy::set_queue_defaults;
 use crate::broker::staging::metering::Metering;
+use crate::broker::staging::segments::{SegmentStore, StepJournal};
 use crate::broker::staging::stamps::Stamps;
 use crate::broker::staging::task::{AnyTask, Progress};
 use crate::broker::staging::{DiskReads, Shared, Staging, View};
@@ -221,9 +222,25 @@ impl<J: Journal> Core<J> {
         &mut self,
         step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T,
     ) -> T {
+        self.lend(|journal| StepJournal::Plain(journal), step)
+    }
+
+    /// Like `with`, for a step that also works on the segments of the engine.
+    pub(super) fn with_engine(&mut self, step: impl FnOnce(&mut Staging<'_>, &mut Features))
+    where
+        J: SegmentStore,
+    {
+        self.lend(|engine| StepJournal::Engine(engine), step);
+    }
+
+    fn lend<T>(
+        &mut self,
+        wrap: impl FnOnce(&mut J) -> StepJournal<'_>,
+        step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T,
+    ) -> T {
         let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
         let reads = DiskReads { loaded, finds, wanted };
-        let result = step(&mut Staging::new(state, journal, settings, *now, reads, shared), features);
+        let result = step(&mut Staging::new(state, wrap(journal), settings, *now, reads, shared), features);
         self.publish_signals();
         result
     }

@@ -8,6 +8,7 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::kv::expiry::KeyExpiry;
+use crate::broker::policies::upkeep::PolicyUpkeep;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::query::evidence_bytes::EvidenceShares;
 use crate::broker::query::reads::waiting::Waiting;
@@ -17,7 +18,6 @@ use crate::broker::staging::feature::{Feature, Registered, Uses};
 use crate::broker::staging::{Staging, View};
 use crate::broker::streams::races::Races;
 use crate::broker::streams::sweep::StreamSweep;
-use crate::broker::teams::upkeep::TeamUpkeep;
 use crate::broker::timers::Timers;
 use crate::types::LogTime;
 
@@ -76,7 +76,7 @@ features! {
     clock_watch: ClockWatch,
     dispatcher: Dispatcher,
     fetches: Waiting,
-    teams: TeamUpkeep,
+    policies: PolicyUpkeep,
     timers: Timers,
     retention: Retention,
     rounds: Rounds,

@@ -429,7 +429,7 @@ impl<R: Ring> Opened<R> {
         core.shared.encryption = Arc::clone(&status.encryption);
         core.shared.tier = Arc::clone(&status.tier);
         core.with(|cx, _| cx.open_encryption());
-        core.with(|cx, _| cx.open_teams());
+        core.with(|cx, _| cx.open_policies());
         status.set_epoch(epoch.0);
         status.set_positions(core.journal.watermark().0, core.journal.staged().0);
         status.recovered();

@@ -4,11 +4,8 @@
 
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Fit;
-use crate::broker::state::journal::Journal;
-use crate::engine::commit::Engine;
 use crate::format::attribute::Owner;
 use crate::format::attribute::timeline::Timeline;
-use crate::io::Ring;
 
 /// Maximum error of a commit's wall time, in microseconds.
 const TOLERANCE_US: u64 = 100;
@@ -25,16 +22,16 @@ pub(super) struct TimelineRecorder {
 
 impl TimelineRecorder {
     /// Call before the open group commit is submitted.
-    pub(super) fn record<R: Ring>(&mut self, cx: &mut Staging<'_, Engine<R>>) {
+    pub(super) fn record(&mut self, cx: &mut Staging<'_>) {
         let stored = || cx.state.attributes.get::<Timeline>(Owner::Log);
         let is_new_window = !std::mem::replace(&mut self.has_run, true)
             && stored().map_or(0, |timeline| timeline.window_seconds) != self.window_seconds;
-        if !cx.journal.has_open() && !is_new_window {
+        if !cx.journal.engine().has_open() && !is_new_window {
             return;
         }
         // In this order, a delay between the two readings cannot date the commit after its submission.
         let wall_time = cx.wall_of(cx.now);
-        let log_time = cx.journal.log_time();
+        let log_time = cx.journal.engine().log_time();
         let is_current = stored().is_some_and(|timeline| {
             timeline.window_seconds == self.window_seconds
                 && timeline.wall_time_at(log_time).0.abs_diff(wall_time.0) <= TOLERANCE_US

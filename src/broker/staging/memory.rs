@@ -8,7 +8,7 @@ use super::{Staging, View};
 use crate::broker::protocol::RequestError;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
-use crate::format::attribute::team::Quota;
+use crate::format::attribute::policy_definition::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::memory::{Priority, Shares};
 use crate::types::QueueId;

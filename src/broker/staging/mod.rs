@@ -17,13 +17,14 @@ pub(crate) mod memory;
 pub(super) mod messages;
 pub(super) mod metering;
 pub(crate) mod ownership;
+pub(super) mod policies;
 mod records;
 pub(crate) mod rows;
+pub(super) mod segments;
 pub(super) mod span;
 pub(super) mod stamps;
 mod steady;
 pub(crate) mod task;
-pub(super) mod teams;
 pub(super) mod tombstones;
 mod version;
 
@@ -38,16 +39,17 @@ use self::id_search::RepeatedIds;
 use self::inflated::InflatedRuns;
 use self::memory::Admission;
 use self::metering::Metering;
+use self::policies::Policies;
+use self::segments::StepJournal;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task, Wakeup};
-use self::teams::Teams;
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Caller, Interrupt, Wait};
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::rows::Row;
 use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
@@ -109,7 +111,7 @@ pub(super) struct Shared {
     defaults: QueueDefaults,
     backlogs: Backlogs,
     overtaken_timers: Vec<Row>,
-    teams: Teams,
+    policies: Policies,
     repeated_ids: RepeatedIds,
     pub(super) inflated: InflatedRuns,
 }
@@ -130,7 +132,7 @@ impl Shared {
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
             overtaken_timers: Vec::new(),
-            teams: Teams::default(),
+            policies: Policies::default(),
             repeated_ids: RepeatedIds::default(),
             inflated: InflatedRuns::default(),
         }
@@ -147,7 +149,7 @@ impl Slack for Shared {
 pub(crate) struct Staging<'a> {
     /// Durable state changes only through `stage`, `stage_run` and the attribute methods.
     pub(super) state: &'a mut State,
-    pub(super) journal: &'a mut dyn Journal,
+    pub(super) journal: StepJournal<'a>,
     pub(super) settings: &'a CoreSettings,
     /// Log time of this step.
     pub(super) now: LogTime,
@@ -159,7 +161,7 @@ pub(crate) struct Staging<'a> {
     pub(super) backlogs: &'a mut Backlogs,
     /// Delayed pushes that plain pushes have removed from the table, and that the firing order still lists.
     pub(super) overtaken_timers: &'a mut Vec<Row>,
-    pub(super) teams: &'a mut Teams,
+    pub(super) policies: &'a mut Policies,
     /// Index lookups to run in the background.
     pub(super) wanted: &'a mut Vec<Lookup>,
     /// Results of the lookups of suspended commands.
@@ -182,7 +184,7 @@ pub(crate) struct Staging<'a> {
 impl<'a> Staging<'a> {
     pub(super) fn new(
         state: &'a mut State,
-        journal: &'a mut dyn Journal,
+        journal: StepJournal<'a>,
         settings: &'a CoreSettings,
         now: LogTime,
         DiskReads { loaded, finds, wanted }: DiskReads<'a>,
@@ -202,7 +204,7 @@ impl<'a> Staging<'a> {
             defaults,
             backlogs,
             overtaken_timers,
-            teams,
+            policies,
             repeated_ids,
             inflated,
         } = shared;
@@ -220,7 +222,7 @@ impl<'a> Staging<'a> {
             defaults,
             backlogs,
             overtaken_timers,
-            teams,
+            policies,
             wanted,
             finds,
             loaded,

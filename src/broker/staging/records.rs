@@ -40,13 +40,13 @@ impl Staging<'_> {
     pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
         invariants::check_record(self.state, delta);
         self.follow_policies(delta);
-        let usage = self.teams.before(self.state, delta);
+        let usage = self.policies.before(self.state, delta);
         self.journal.stage(delta);
         if let Err(error) = self.state.apply(delta) {
             unreachable!("invariant violated: {error}: {delta:?}");
         }
         if let Some(before) = usage {
-            self.teams.after(self.state, self.now, delta, &before);
+            self.policies.after(self.state, self.now, delta, &before);
         }
     }
 
@@ -84,7 +84,7 @@ impl Staging<'_> {
             created,
             logged: self.now,
         };
-        self.teams.count_run(known.queue, (RUN_HEADER_BYTES + bytes) as u64);
+        self.policies.count_run(known.queue, (RUN_HEADER_BYTES + bytes) as u64);
         self.backlogs.touch(self.state, partition);
         let place = self.journal.stage_run(&run, parts);
         if let Err(error) = self.state.apply_run(&run, ids, place) {

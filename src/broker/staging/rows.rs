@@ -77,7 +77,7 @@ impl Staging<'_> {
             );
         }
         self.journal.stage_row(&row.record(space));
-        self.teams.count_row(self.state, space, row.key(), row.memory_bytes());
+        self.policies.count_row(self.state, space, row.key(), row.memory_bytes());
         self.state.store_row(space, row);
         self.table_meters(space).writes.add(1);
         self.publish_table_size(space);
@@ -86,7 +86,7 @@ impl Staging<'_> {
     /// Stages and applies the removal of a row, if it exists. The caller has checked `Journal::fits`.
     pub(in crate::broker) fn remove_row(&mut self, space: Space, key: &[u8]) {
         let (record, rows) = (RowRecord::remove(space, key), self.state.rows(space).len());
-        self.teams.count_row(self.state, space, key, 0);
+        self.policies.count_row(self.state, space, key, 0);
         self.state.apply_row(&record);
         if self.state.rows(space).len() < rows {
             self.journal.stage_row(&record);

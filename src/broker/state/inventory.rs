@@ -9,7 +9,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::controls::GroupControls;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::policy::{Audience, QueuePolicy};
-use crate::format::attribute::team::{AllOptions, FIELDS, TeamPolicy};
+use crate::format::attribute::policy_definition::{AllOptions, FIELDS, PolicyDefinition};
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
@@ -86,7 +86,7 @@ impl QueuePart {
             QueuePart::Schedules => state.rows(Space::Timers).scan(&schedule_key(name, ""), None).count(),
             QueuePart::Options => queue.map_or(0, |queue| changed_options(state, queue)),
             QueuePart::Policies => {
-                let policies = state.attributes.of::<TeamPolicy>(Owner::Log);
+                let policies = state.attributes.of::<PolicyDefinition>(Owner::Log);
                 policies.filter(|(_, it)| it.patterns.iter().any(|it| is_matched(&[it], name))).count()
             }
             QueuePart::Groups => queue.map_or(0, |queue| state.consumers(queue).count()),

@@ -19,7 +19,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
-use crate::format::attribute::team::Quota;
+use crate::format::attribute::policy_definition::Quota;
 use crate::format::entry;
 use crate::format::row::Space;
 use crate::sorted::SortedSet;

@@ -16,10 +16,10 @@ pub(crate) mod former_name;
 pub(crate) mod id_times;
 pub(crate) mod lost_interval;
 pub(crate) mod partitions;
+pub(crate) mod policy_definition;
 pub(crate) mod position;
 pub(crate) mod shards;
 pub(crate) mod steady_clock;
-pub(crate) mod team;
 pub mod timeline;
 pub(crate) mod timer_clock;
 
@@ -57,8 +57,8 @@ const KINDS: &[Kind] = &[
     Kind::of::<encryption::KeyChange>(3),
     Kind::of::<encryption::KeyRequired>(3),
     Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
-    Kind::of::<team::TeamPolicy>(team::TeamPolicy::SINCE_FORMAT),
-    Kind::of::<team::OwnOptions>(team::OwnOptions::SINCE_FORMAT),
+    Kind::of::<policy_definition::PolicyDefinition>(policy_definition::PolicyDefinition::SINCE_FORMAT),
+    Kind::of::<policy_definition::OwnOptions>(policy_definition::OwnOptions::SINCE_FORMAT),
     Kind::of::<former_name::FormerName>(former_name::FormerName::SINCE_FORMAT),
     Kind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
     Kind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),

@@ -7,16 +7,16 @@ use serde_json::value::RawValue;
 use super::ConfigureRequest;
 use super::changes::{ValueChange, changes};
 use super::effect::{Effect, QueueEffect};
-use super::read;
 #[cfg(test)]
-use super::teams::PolicyRequest;
-use super::teams::{DOCUMENT_BYTES, Policy};
+use super::policies::PolicyRequest;
+use super::policies::{DOCUMENT_BYTES, Policy};
+use super::read;
 use super::warnings::warnings;
+use crate::broker::policies::change::{ChangePolicies, POLICIES_MAX};
+use crate::broker::policies::partition_quotas::CheckPartitionQuotas;
 use crate::broker::protocol::Configure;
 use crate::broker::protocol::settings::PolicyPatch;
-use crate::broker::teams::change::{ChangePolicies, POLICIES_MAX};
-use crate::broker::teams::partition_quotas::CheckPartitionQuotas;
-use crate::format::attribute::team::TeamPolicy;
+use crate::format::attribute::policy_definition::PolicyDefinition;
 use crate::service::error::clip;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::schema::to_value;
@@ -110,7 +110,7 @@ impl Service {
     pub(crate) async fn change_policy(
         &self,
         name: String,
-        policy: Option<TeamPolicy>,
+        policy: Option<PolicyDefinition>,
         is_dry_run: bool,
     ) -> Result<(PolicyChange, Effect), Error> {
         let BatchConfigured { policies, mut effect, .. } =
@@ -122,7 +122,7 @@ impl Service {
 
     async fn change_policies(
         &self,
-        policies: SortedMap<String, Option<TeamPolicy>>,
+        policies: SortedMap<String, Option<PolicyDefinition>>,
         queues: SortedMap<String, (Configure, PolicyPatch)>,
         is_dry_run: bool,
     ) -> Result<BatchConfigured, Error> {

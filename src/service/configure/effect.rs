@@ -5,10 +5,10 @@ use serde_json::Value;
 
 use super::changes::{ValueChange, changes};
 use super::{Configured, QueueSettings};
+use crate::broker::policies::change::PolicyEffect;
 use crate::broker::reclaim::retention::forecast::{CountExpiring, Forecast};
 use crate::broker::state::expiry::is_limited;
-use crate::broker::teams::change::PolicyEffect;
-use crate::format::attribute::team::AllOptions;
+use crate::format::attribute::policy_definition::AllOptions;
 use crate::service::Service;
 use crate::service::json::schema::to_value;
 use crate::sorted::SortedMap;

@@ -36,7 +36,7 @@ use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::backlog::{Reservation, Size};
 use crate::broker::staging::memory::Promise;
-use crate::broker::staging::teams::admission::QuotaHold;
+use crate::broker::staging::policies::admission::QuotaHold;
 use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::attribute::Owner;

@@ -18,7 +18,7 @@ use crate::types::{DEFAULT_PARTITION, IdHash};
 pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
     let is_unused = cx.state.attributes.count::<DispatchOptions>() == 0
         && cx.defaults.policy.dispatch.auto_partitions == 0
-        && cx.teams.is_empty();
+        && cx.policies.is_empty();
     if is_unused {
         return 0;
     }

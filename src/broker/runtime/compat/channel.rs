@@ -15,7 +15,7 @@ use crate::broker::runtime::handle::{DeliveryGuard, Handle};
 use crate::broker::runtime::task_queue::{Queued, TaskQueue, enqueue};
 use crate::broker::staging::Staging;
 use crate::broker::staging::feature::Slots;
-use crate::broker::staging::task::{AnyTask, ErasedCall, ErasedJournal, Progress, Release, Wakeup};
+use crate::broker::staging::task::{AnyTask, ErasedCall, Progress, Release, Wakeup};
 
 /// A command on its way to the storage thread.
 #[derive(Debug)]

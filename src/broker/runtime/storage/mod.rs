@@ -278,7 +278,7 @@ impl<R: Ring> Storage<R> {
         self.core.tick();
         self.handle_signals();
         self.look_up_wanted();
-        self.core.with(|cx, features| {
+        self.core.with_engine(|cx, features| {
             self.space.tend_space(cx, &mut features.rounds);
             self.timeline.record(cx);
         });

@@ -20,7 +20,7 @@ use crate::broker::timers::agenda::{QUEUE_BYTES, memory_bytes};
 use crate::broker::timers::fire::Batch;
 use crate::broker::timers::query::Pending;
 use crate::encryption::KeyId;
-use crate::format::attribute::team::Quota;
+use crate::format::attribute::policy_definition::Quota;
 use crate::format::recurrence::{CatchUp, Recurrence, Rule, SINCE_FORMAT};
 use crate::format::row::Space;
 use crate::format::timer::{Timer, queue_of, schedule_key};

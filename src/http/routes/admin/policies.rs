@@ -9,7 +9,7 @@ use crate::service::Error;
 use crate::service::configure::batch::{BatchConfigured, ConfigureBatchRequest, PolicyChange};
 use crate::service::configure::changes::ValueChange;
 use crate::service::configure::effect::Effect;
-use crate::service::configure::teams::{Policy, PolicyRequest, PolicyStatus};
+use crate::service::configure::policies::{Policy, PolicyRequest, PolicyStatus};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![

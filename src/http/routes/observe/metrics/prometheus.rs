@@ -109,7 +109,7 @@ pub(super) async fn prometheus(request: &mut Request) -> Reply {
         streams::write(&mut page, app.meters());
         tables::write(&mut page, &app.meters().tables);
         if !is_anonymous {
-            super::quotas::write(&mut page, &app.meters().policies.teams.get());
+            super::quotas::write(&mut page, &app.meters().policies.policies.get());
         }
         let clock = &app.meters().clock;
         page.counter("queen_clock_jumps", "Steps of the wall clock by a second or more.", clock.jumps.get());

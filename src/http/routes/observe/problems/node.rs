@@ -116,7 +116,7 @@ fn tables(app: &App, list: &mut Vec<Problem>) {
 }
 
 fn quotas(app: &App, list: &mut Vec<Problem>) {
-    for team in app.meters().policies.teams.get().iter() {
+    for team in app.meters().policies.policies.get().iter() {
         for (quota, used, limit) in team.quotas() {
             let (code, state) = match (team.is_rejecting[quota], used > 0 && used >= limit - limit / 10) {
                 (true, true) => (Code::QuotaReached, ", and rejects requests"),

@@ -3,10 +3,10 @@
 //! Stored bytes are measured once, then raised by each run and lowered by retention. If the size of removed data is not
 //! in memory, the count stays too high until the queue is measured again.
 
-use super::{Member, Team, Teams};
+use super::{ActivePolicy, Member, Policies};
 use crate::broker::state::State;
 use crate::broker::state::rows::namespace_of;
-use crate::format::attribute::team::{Quota, TeamPolicy};
+use crate::format::attribute::policy_definition::{PolicyDefinition, Quota};
 use crate::format::delta::Delta;
 use crate::format::row::Space;
 use crate::format::timer;
@@ -38,7 +38,7 @@ pub(super) struct RowScan {
 }
 
 impl RowScan {
-    pub(super) fn for_policy(policy: &TeamPolicy) -> Vec<RowScan> {
+    pub(super) fn for_policy(policy: &PolicyDefinition) -> Vec<RowScan> {
         let first = policy.patterns.iter().take(1).flat_map(|pattern| pattern.bytes().enumerate());
         let shared = first.take_while(|(at, byte)| {
             *byte != b'*' && policy.patterns.iter().all(|other| other.as_bytes().get(*at) == Some(byte))
@@ -52,7 +52,7 @@ impl RowScan {
     }
 }
 
-impl Team {
+impl ActivePolicy {
     pub(super) fn scan_rows(&mut self, state: &State) {
         self.scans.retain_mut(|scan| {
             for (index, row) in state.rows(scan.space).scan(&scan.prefix, Some(&scan.last)).enumerate() {
@@ -90,12 +90,12 @@ fn head_bytes(state: &State, partition: PartitionId, offset: Offset) -> Option<u
     spans.take_while(|span| span.base <= offset).map(|span| span.stored_bytes()).sum()
 }
 
-impl Teams {
+impl Policies {
     fn update(&mut self, queue: QueueId, change: impl FnOnce(&mut Member)) {
         let Some(member) = self.members.get_mut(&queue) else { return };
         let mut count = |member: &Member, operation: fn(u64, u64) -> u64| {
-            for id in &member.teams {
-                self.teams.entry(*id).and_modify(|team| team.count(member, operation));
+            for id in &member.policies {
+                self.policies.entry(*id).and_modify(|team| team.count(member, operation));
             }
         };
         count(member, u64::saturating_sub);
@@ -157,7 +157,7 @@ impl Teams {
         before: &Before,
     ) {
         let Some(queue) = state.queues.get(&before.queue) else {
-            self.update(before.queue, |member| member.teams.clear());
+            self.update(before.queue, |member| member.policies.clear());
             self.members.remove(&before.queue);
             return;
         };
@@ -188,7 +188,7 @@ impl Teams {
             return;
         }
         let Some((quota, name)) = owner_of(space, key) else { return };
-        for team in self.teams.values_mut() {
+        for team in self.policies.values_mut() {
             let is_ahead = team.scans.iter().any(|scan| scan.space == space && *key > *scan.last);
             if team.limit(quota).is_some() && !is_ahead && team.rule.scope.contains(name) {
                 let old = state.rows(space).get(key).map_or(0, |row| row.memory_bytes());
@@ -199,7 +199,7 @@ impl Teams {
 
     /// Counts some rows of a new team. Returns whether there were any to count.
     pub(in crate::broker) fn scan_rows(&mut self, state: &State) -> bool {
-        self.teams
+        self.policies
             .values_mut()
             .find(|team| !team.scans.is_empty())
             .map(|team| team.scan_rows(state))
@@ -208,12 +208,12 @@ impl Teams {
 
     /// Asks for current numbers of every team.
     pub(in crate::broker) fn watch(&self) {
-        self.teams.values().for_each(|team| team.is_watched.set(true));
+        self.policies.values().for_each(|team| team.is_watched.set(true));
     }
 
     /// Schedules the measurement of queues whose count may be too high, if that matters.
     pub(in crate::broker) fn schedule_stale(&mut self, now: LogTime) {
-        let wanting = self.teams.iter().filter_map(|(id, team)| {
+        let wanting = self.policies.iter().filter_map(|(id, team)| {
             let is_watched = team.is_watched.take();
             (team.used[Quota::StoredBytes] > team.limit(Quota::StoredBytes)? / 4 * 3 || is_watched)
                 .then_some((id, is_watched))
@@ -224,8 +224,8 @@ impl Teams {
         }
         for (queue, member) in self.members.iter().filter(|(_, member)| member.rests_until <= now) {
             let is_old = member.measured.is_none_or(|time| time.plus_seconds(MEASUREMENT_LIFE_SECONDS) < now);
-            let mut teams = member.teams.iter().filter_map(|id| wanting.get(id));
-            if teams.any(|is_watched| member.is_stale || (is_old && *is_watched)) {
+            let mut policies = member.policies.iter().filter_map(|id| wanting.get(id));
+            if policies.any(|is_watched| member.is_stale || (is_old && *is_watched)) {
                 self.to_measure.insert(*queue);
             }
         }

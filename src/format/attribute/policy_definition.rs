@@ -183,7 +183,7 @@ impl Forced {
 
 /// What the API calls a policy. The queues and key-value namespaces that it matches are its team.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TeamPolicy {
+pub(crate) struct PolicyDefinition {
     pub(crate) name: String,
     pub(crate) patterns: Vec<String>,
     /// If several policies force an option, the highest priority wins, and then the first name.
@@ -192,7 +192,7 @@ pub(crate) struct TeamPolicy {
     pub(crate) quotas: ByQuota<Option<u64>>,
 }
 
-impl TeamPolicy {
+impl PolicyDefinition {
     pub(crate) const SINCE_FORMAT: u16 = 4;
 
     pub(crate) fn key(name: &str) -> Key {
@@ -200,7 +200,7 @@ impl TeamPolicy {
     }
 }
 
-impl Attribute for TeamPolicy {
+impl Attribute for PolicyDefinition {
     const KIND: u8 = 100;
     const NAME: &'static str = "teamPolicy";
 
@@ -215,7 +215,7 @@ impl Attribute for TeamPolicy {
         self.forced.encode(out);
     }
 
-    fn decode(bytes: &[u8]) -> Result<TeamPolicy, DecodeError> {
+    fn decode(bytes: &[u8]) -> Result<PolicyDefinition, DecodeError> {
         let mut reader = Reader::new(Self::NAME, bytes);
         let name = reader.varint_text("name")?.to_owned();
         let patterns = (0..reader.varint()?).map(|_| reader.varint_text("pattern").map(str::to_owned));
@@ -224,7 +224,7 @@ impl Attribute for TeamPolicy {
         for quota in &mut quotas.0 {
             *quota = reader.varint()?.checked_sub(1);
         }
-        Ok(TeamPolicy { name, patterns, priority, forced: Forced::decode(reader)?, quotas })
+        Ok(PolicyDefinition { name, patterns, priority, forced: Forced::decode(reader)?, quotas })
     }
 }
 

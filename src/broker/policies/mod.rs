@@ -11,16 +11,16 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Delta, QueueDef};
-use crate::meters::quotas::TeamReport;
+use crate::meters::quotas::PolicyReport;
 
 const QUEUES_PER_STEP: usize = 128;
 
 /// Gives some queues their effective options. Returns whether all have them now.
 fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
     for _ in 0..QUEUES_PER_STEP {
-        let Some(&id) = cx.teams.unenforced.first() else { return Ok(true) };
+        let Some(&id) = cx.policies.unenforced.first() else { return Ok(true) };
         if let Some(queue) = cx.state.queues.get(&id) {
-            let resolved = Resolved::new(cx, &cx.teams.forcing(&queue.name), &own_options(cx, queue));
+            let resolved = Resolved::new(cx, &cx.policies.forcing(&queue.name), &own_options(cx, queue));
             if resolved.effective != options_of(cx.state, queue) || !resolved.has_own_stored(cx, id) {
                 let (name, namespace, task) =
                     (&*queue.name.clone(), &queue.namespace.clone(), &queue.task.clone());
@@ -30,7 +30,7 @@ fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
                 resolved.stage(cx, id);
             }
         }
-        cx.teams.unenforced.remove(&id);
+        cx.policies.unenforced.remove(&id);
     }
     Ok(false)
 }
@@ -39,13 +39,13 @@ fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
 pub(crate) struct ListPolicies;
 
 tasks! {
-    impl Task for ListPolicies => Vec<TeamReport> {
+    impl Task for ListPolicies => Vec<PolicyReport> {
         |ListPolicies, cx| {
-            if cx.teams.is_starting(cx.now) {
+            if cx.policies.is_starting(cx.now) {
                 return Err(Wait::Yield.into());
             }
-            cx.teams.watch();
-            let mut reports = cx.teams.reports(cx.state, cx.now);
+            cx.policies.watch();
+            let mut reports = cx.policies.reports(cx.state, cx.now);
             reports.retain(|report| report.policy.patterns.iter().all(|pattern| cx.sees(pattern)));
             Ok(reports)
         };

@@ -19,28 +19,30 @@ use crate::auth::QueueScope;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy::BacklogLimit;
-use crate::format::attribute::team::{AllOptions, ByQuota, Field, Forced, OwnOptions, Quota, TeamPolicy};
-use crate::meters::quotas::TeamReport;
+use crate::format::attribute::policy_definition::{
+    AllOptions, ByQuota, Field, Forced, OwnOptions, PolicyDefinition, Quota,
+};
+use crate::meters::quotas::PolicyReport;
 use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{LogTime, QueueId};
 
 /// How long pushes wait for the first measurement of their team's stored bytes.
 const MEASUREMENT_WAIT_SECONDS: u64 = 2;
 
-pub(in crate::broker) type TeamId = u64;
-pub(in crate::broker) type TeamIds = SmallVec<[TeamId; 2]>;
+pub(in crate::broker) type PolicyId = u64;
+pub(in crate::broker) type PolicyIds = SmallVec<[PolicyId; 2]>;
 
 /// A policy, ready for matching.
 #[derive(Clone)]
 pub(in crate::broker) struct Rule {
-    pub(in crate::broker) policy: Arc<TeamPolicy>,
+    pub(in crate::broker) policy: Arc<PolicyDefinition>,
     pub(in crate::broker) scope: QueueScope,
     /// Includes the implied options.
     forced: Forced,
 }
 
 impl Rule {
-    pub(in crate::broker) fn new(policy: TeamPolicy) -> Rule {
+    pub(in crate::broker) fn new(policy: PolicyDefinition) -> Rule {
         let scope = QueueScope::new(&policy.patterns.iter().map(String::as_str).collect::<Vec<_>>());
         Rule { scope, forced: policy.forced.with_implied(), policy: Arc::new(policy) }
     }
@@ -87,7 +89,7 @@ impl<'a> Forcing<'a> {
     }
 }
 
-struct Team {
+struct ActivePolicy {
     rule: Rule,
     /// Contracts are counted on demand.
     used: ByQuota<u64>,
@@ -104,7 +106,7 @@ struct Team {
     last_rejection: ByQuota<Cell<Option<LogTime>>>,
 }
 
-impl Team {
+impl ActivePolicy {
     fn limit(&self, quota: Quota) -> Option<u64> {
         self.rule.policy.quotas[quota]
     }
@@ -126,7 +128,7 @@ impl Team {
 
 /// A queue that some policy matches.
 struct Member {
-    teams: TeamIds,
+    policies: PolicyIds,
     partitions: u64,
     /// Once measured, at least its stored bytes.
     bytes: u64,
@@ -138,8 +140,8 @@ struct Member {
 }
 
 #[derive(Default)]
-pub(in crate::broker) struct Teams {
-    teams: SortedMap<TeamId, Team>,
+pub(in crate::broker) struct Policies {
+    policies: SortedMap<PolicyId, ActivePolicy>,
     members: SortedMap<QueueId, Member>,
     /// Queues whose stored options may differ from the forced ones.
     pub(in crate::broker) unenforced: SortedSet<QueueId>,
@@ -147,41 +149,41 @@ pub(in crate::broker) struct Teams {
     measurement: Option<Measurement>,
 }
 
-impl Teams {
+impl Policies {
     #[inline]
     pub(in crate::broker) fn is_empty(&self) -> bool {
-        self.teams.is_empty()
+        self.policies.is_empty()
     }
 
     pub(in crate::broker) fn rules(&self) -> impl Iterator<Item = &Rule> {
-        self.teams.values().map(|team| &team.rule)
+        self.policies.values().map(|team| &team.rule)
     }
 
     pub(in crate::broker) fn forcing(&self, queue: &str) -> Forcing<'_> {
         Forcing::new(self.rules(), queue)
     }
 
-    pub(in crate::broker) fn of_queue(&self, queue: QueueId) -> &[TeamId] {
-        self.members.get(&queue).map_or(&[], |member| &member.teams)
+    pub(in crate::broker) fn of_queue(&self, queue: QueueId) -> &[PolicyId] {
+        self.members.get(&queue).map_or(&[], |member| &member.policies)
     }
 
     /// The teams of a queue that need not exist.
-    pub(in crate::broker) fn matching(&self, name: &str) -> TeamIds {
-        self.teams.iter().filter(|(_, team)| team.rule.scope.contains(name)).map(|(id, _)| *id).collect()
+    pub(in crate::broker) fn matching(&self, name: &str) -> PolicyIds {
+        self.policies.iter().filter(|(_, team)| team.rule.scope.contains(name)).map(|(id, _)| *id).collect()
     }
 
     /// `measured` is given for a queue that was just created.
-    fn join(&mut self, id: TeamId, queue: &Queue, measured: Option<LogTime>) {
-        let Some(team) = self.teams.get_mut(&id) else { return };
+    fn join(&mut self, id: PolicyId, queue: &Queue, measured: Option<LogTime>) {
+        let Some(team) = self.policies.get_mut(&id) else { return };
         let member = self.members.entry(queue.id).or_insert(Member {
-            teams: TeamIds::new(),
+            policies: PolicyIds::new(),
             partitions: queue.partitions.len() as u64,
             bytes: 0,
             measured,
             is_stale: false,
             rests_until: LogTime(0),
         });
-        member.teams.push(id);
+        member.policies.push(id);
         team.count(member, u64::saturating_add);
         if member.measured.is_none() && team.limit(Quota::StoredBytes).is_some() {
             self.to_measure.insert(queue.id);
@@ -189,9 +191,9 @@ impl Teams {
     }
 
     fn add(&mut self, state: &State, now: LogTime, rule: Rule) {
-        let id = self.teams.last_key_value().map_or(0, |(last, _)| last + 1);
+        let id = self.policies.last_key_value().map_or(0, |(last, _)| last + 1);
         let scope = rule.scope.clone();
-        let team = Team {
+        let team = ActivePolicy {
             scans: RowScan::for_policy(&rule.policy),
             rule,
             used: ByQuota::default(),
@@ -202,26 +204,26 @@ impl Teams {
             rejections: Cell::new(0),
             last_rejection: ByQuota::default(),
         };
-        self.teams.entry(id).or_insert(team).scan_rows(state);
+        self.policies.entry(id).or_insert(team).scan_rows(state);
         for queue in state.queues.values().filter(|queue| scope.contains(&queue.name)) {
             self.join(id, queue, None);
             self.unenforced.insert(queue.id);
         }
     }
 
-    fn remove(&mut self, id: TeamId) {
-        self.teams.remove(&id);
+    fn remove(&mut self, id: PolicyId) {
+        self.policies.remove(&id);
         self.members.retain(|queue, member| {
-            if member.teams.contains(&id) {
-                member.teams.retain(|team| *team != id);
+            if member.policies.contains(&id) {
+                member.policies.retain(|team| *team != id);
                 // A policy of lower priority may decide an option now.
                 self.unenforced.insert(*queue);
             }
-            !member.teams.is_empty()
+            !member.policies.is_empty()
         });
     }
 
-    fn contracts(&self, state: &State) -> SortedMap<TeamId, u64> {
+    fn contracts(&self, state: &State) -> SortedMap<PolicyId, u64> {
         let mut counts = SortedMap::new();
         let groups = state.ledger.contracts.keys().filter_map(|group| state.groups.get(group));
         groups
@@ -231,9 +233,9 @@ impl Teams {
     }
 
     /// The usage of every team, by name.
-    pub(in crate::broker) fn reports(&self, state: &State, now: LogTime) -> Vec<TeamReport> {
+    pub(in crate::broker) fn reports(&self, state: &State, now: LogTime) -> Vec<PolicyReport> {
         let contracts = self.contracts(state);
-        let report = |(id, team): (&TeamId, &Team)| {
+        let report = |(id, team): (&PolicyId, &ActivePolicy)| {
             let (mut used, mut is_rejecting) = (team.used, ByQuota::default());
             used[Quota::Contracts] = contracts.get(id).copied().unwrap_or(0);
             for quota in Quota::ALL {
@@ -241,47 +243,48 @@ impl Teams {
                     team.last_rejection[quota].get().is_some_and(|time| now < time.plus_seconds(60));
             }
             let (policy, rejections) = (Arc::clone(&team.rule.policy), team.rejections.get());
-            TeamReport { policy, used, is_rejecting, rejections, is_measuring: team.is_measuring() }
+            PolicyReport { policy, used, is_rejecting, rejections, is_measuring: team.is_measuring() }
         };
-        let mut reports: Vec<_> = self.teams.iter().map(report).collect();
+        let mut reports: Vec<_> = self.policies.iter().map(report).collect();
         reports.shared_sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
         reports
     }
 
     /// Whether a new team's first measurement is still worth waiting for.
     pub(in crate::broker) fn is_starting(&self, now: LogTime) -> bool {
-        self.teams.values().any(|team| team.is_measuring() && now < team.waits_until)
+        self.policies.values().any(|team| team.is_measuring() && now < team.waits_until)
     }
 }
 
 impl Staging<'_> {
     /// Loads the recovered policies. It runs after `open_encryption`, before the first request.
-    pub(in crate::broker) fn open_teams(&mut self) {
-        for (_, policy) in self.state.attributes.of::<TeamPolicy>(Owner::Log) {
-            self.teams.add(self.state, self.now, Rule::new(policy.clone()));
+    pub(in crate::broker) fn open_policies(&mut self) {
+        for (_, policy) in self.state.attributes.of::<PolicyDefinition>(Owner::Log) {
+            self.policies.add(self.state, self.now, Rule::new(policy.clone()));
         }
         // A crash may have interrupted the deletion of a policy.
         for (key, _) in self.state.attributes.range::<OwnOptions>(..) {
             if let Owner::Queue(queue) = key.owner {
-                self.teams.unenforced.insert(queue);
+                self.policies.unenforced.insert(queue);
             }
         }
         self.publish_rules();
     }
 
     /// Stages a policy or its removal. The caller has checked `Journal::fits`.
-    pub(in crate::broker) fn set_team_policy(&mut self, name: &str, rule: Option<Rule>) {
-        let old = self.teams.teams.iter().find(|(_, team)| team.rule.policy.name == name).map(|(id, _)| *id);
+    pub(in crate::broker) fn set_policy_definition(&mut self, name: &str, rule: Option<Rule>) {
+        let old =
+            self.policies.policies.iter().find(|(_, team)| team.rule.policy.name == name).map(|(id, _)| *id);
         match rule {
             // Added first, so that the queues of both keep their measurements.
             Some(rule) => {
-                self.set_attribute(TeamPolicy::key(name), TeamPolicy::clone(&rule.policy));
-                self.teams.add(self.state, self.now, rule);
+                self.set_attribute(PolicyDefinition::key(name), PolicyDefinition::clone(&rule.policy));
+                self.policies.add(self.state, self.now, rule);
             }
-            None => self.remove_attribute::<TeamPolicy>(TeamPolicy::key(name)),
+            None => self.remove_attribute::<PolicyDefinition>(PolicyDefinition::key(name)),
         }
         if let Some(old) = old {
-            self.teams.remove(old);
+            self.policies.remove(old);
         }
         self.publish_rules();
     }
@@ -289,10 +292,10 @@ impl Staging<'_> {
     /// The first push to a queue is encoded and admitted before the queue has options.
     fn publish_rules(&mut self) {
         self.backlogs.has_limits |= self
-            .teams
+            .policies
             .rules()
             .any(|rule| rule.forced.values.extensions.max_backlog != BacklogLimit::default());
-        let encrypted = self.teams.rules().filter(|rule| rule.forced.values.base.encryption_enabled);
+        let encrypted = self.policies.rules().filter(|rule| rule.forced.values.base.encryption_enabled);
         self.encryption.set_forced(encrypted.map(|rule| rule.scope.clone()).collect());
     }
 }

@@ -5,7 +5,7 @@ use super::{QUEUES_PER_STEP, enforce};
 use crate::broker::protocol::Patch;
 use crate::broker::reclaim::retention::forecast::CountExpiring;
 use crate::broker::tests::bench::{Bench, GROUP, pop};
-use crate::format::attribute::team::{AllOptions, Forced, OwnOptions, TeamPolicy};
+use crate::format::attribute::policy_definition::{AllOptions, Forced, OwnOptions, PolicyDefinition};
 use crate::types::QueueOptions;
 
 /// Sets or deletes policies that force `maxWaitTimeSeconds` on every queue. The longest time has the highest priority.
@@ -16,7 +16,7 @@ fn change(policies: &[(&str, Option<u32>)]) -> ChangePolicies {
             name == "maxWaitTimeSeconds"
         });
         let (name, priority) = (name.into(), max_wait_seconds.into());
-        TeamPolicy { name, patterns: vec!["*".into()], priority, forced, quotas: Default::default() }
+        PolicyDefinition { name, patterns: vec!["*".into()], priority, forced, quotas: Default::default() }
     };
     let policies =
         policies.iter().map(|&(name, seconds)| (name.to_owned(), seconds.map(|it| policy(name, it))));
@@ -35,7 +35,7 @@ fn interrupt(mut bench: Bench, steps: usize, policies: &[(&str, Option<u32>)]) -
         assert!(all_have(&bench, &[500, 900]));
     }
     let mut bench = bench.recover();
-    bench.core.with(|cx, _| cx.open_teams());
+    bench.core.with(|cx, _| cx.open_policies());
     while bench.core.with(|cx, _| enforce(cx)) != Ok(true) {}
     assert!(all_have(&bench, &[500]) || all_have(&bench, &[900]), "after {steps} steps");
     bench.run_task(change(policies));

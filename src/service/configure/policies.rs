@@ -6,10 +6,10 @@ use serde_json::{Map, Value, json};
 #[cfg(test)]
 use super::settings::QueueSettingsPatch;
 use super::{Fields, QueueSettings, policy, wrong};
-use crate::broker::teams::ListPolicies;
+use crate::broker::policies::ListPolicies;
 use crate::config::parse::size;
-use crate::format::attribute::team::{AllOptions, ByQuota, Forced, Quota, TeamPolicy};
-use crate::meters::quotas::TeamReport;
+use crate::format::attribute::policy_definition::{AllOptions, ByQuota, Forced, PolicyDefinition, Quota};
+use crate::meters::quotas::PolicyReport;
 use crate::service::error::clip;
 use crate::service::inflight::account::{charge, temporarily};
 #[cfg(test)]
@@ -56,8 +56,8 @@ pub(crate) struct Policy {
     quotas: SortedMap<&'static str, u64>,
 }
 
-impl From<&TeamPolicy> for Policy {
-    fn from(policy: &TeamPolicy) -> Policy {
+impl From<&PolicyDefinition> for Policy {
+    fn from(policy: &PolicyDefinition) -> Policy {
         let AllOptions { base, extensions } = &policy.forced.values;
         let mut values = to_map(&QueueSettings::new("", "", base, extensions));
         let options = policy.forced.fields().map(|field| {
@@ -98,8 +98,8 @@ pub(crate) struct PolicyStatus {
     rejections: u64,
 }
 
-impl From<&TeamReport> for PolicyStatus {
-    fn from(report: &TeamReport) -> PolicyStatus {
+impl From<&PolicyReport> for PolicyStatus {
+    fn from(report: &PolicyReport) -> PolicyStatus {
         let counted =
             Quota::ALL.into_iter().filter(|quota| !quota.is_size() || report.policy.quotas[*quota].is_some());
         PolicyStatus {
@@ -121,7 +121,7 @@ impl Service {
     }
 
     /// The policy that a JSON document describes.
-    pub(super) fn read_policy(&self, name: &str, document: &[u8]) -> Result<TeamPolicy, Error> {
+    pub(super) fn read_policy(&self, name: &str, document: &[u8]) -> Result<PolicyDefinition, Error> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&name.len())
             || name.starts_with('.')
@@ -134,7 +134,7 @@ impl Service {
         let depth = self.config.limits.json_depth;
         temporarily(|| policy::check_nested(document, depth, "policy"))??;
         let body: PolicyRequest<'_> = parse(document, depth, "policy")?;
-        Ok(TeamPolicy {
+        Ok(PolicyDefinition {
             name: name.to_owned(),
             patterns: patterns(body.queues.as_ref().map_or(&[], |Items(patterns)| patterns))?,
             priority: body.priority.flatten().unwrap_or(0),

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::upkeep::TeamUpkeep;
+use super::upkeep::PolicyUpkeep;
 use super::{QUEUES_PER_STEP, enforce};
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -14,13 +14,13 @@ use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
+use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
-use crate::broker::staging::teams::{Forcing, Rule};
 use crate::broker::state::Queue;
 use crate::broker::state::expiry::is_limited;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::attribute::Owner;
-use crate::format::attribute::team::{AllOptions, OwnOptions, TeamPolicy};
+use crate::format::attribute::policy_definition::{AllOptions, OwnOptions, PolicyDefinition};
 use crate::sorted::SortedMap;
 use crate::types::{QueueId, QueueOptions};
 
@@ -31,7 +31,7 @@ const EXAMPLES_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub(crate) struct PolicyEffect {
     /// The policies of the request that existed, by name.
-    pub(crate) before: SortedMap<String, TeamPolicy>,
+    pub(crate) before: SortedMap<String, PolicyDefinition>,
     /// The queues of the request, by name.
     pub(crate) queues: Vec<(String, QueueChange)>,
     /// Existing queues whose options change.
@@ -55,7 +55,7 @@ impl PolicyEffect {
         };
         let (old, OwnOptions(own)) = (options_of(cx.state, queue), own_options(cx, queue));
         let defaults = AllOptions { base: QueueOptions::configured(), extensions: Default::default() };
-        for (field, _) in cx.teams.forcing(&queue.name).fields() {
+        for (field, _) in cx.policies.forcing(&queue.name).fields() {
             let is_kept = !forcing.contains(field.name)
                 && !(field.differs)(&old, new)
                 && (field.differs)(new, &defaults);
@@ -90,7 +90,7 @@ pub(crate) struct ChangePolicies {
 
 impl ChangePolicies {
     pub(crate) fn new(
-        policies: SortedMap<String, Option<TeamPolicy>>,
+        policies: SortedMap<String, Option<PolicyDefinition>>,
         queues: SortedMap<String, (Configure, PolicyPatch)>,
         is_dry_run: bool,
     ) -> ChangePolicies {
@@ -100,7 +100,7 @@ impl ChangePolicies {
 
     /// All policies after the change.
     fn rules(&self, cx: &Staging<'_>) -> Result<Vec<Rule>, RequestError> {
-        let unchanged = cx.teams.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name));
+        let unchanged = cx.policies.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name));
         let rules: Vec<_> = unchanged.chain(self.policies.values().flatten()).cloned().collect();
         if rules.len() > POLICIES_MAX {
             let text = format!(
@@ -109,7 +109,7 @@ impl ChangePolicies {
             return Err(RequestError::LimitReached(text));
         }
         if !rules.is_empty() {
-            cx.require_format(TeamPolicy::SINCE_FORMAT, "a policy")?;
+            cx.require_format(PolicyDefinition::SINCE_FORMAT, "a policy")?;
             for rule in self.policies.values().flatten() {
                 cx.require_format(
                     rule.policy.forced.values.extensions.dispatch.format_version(),
@@ -168,9 +168,9 @@ impl ChangePolicies {
             self.effect.queues.push((name.clone(), planned));
         }
         for (name, rule) in std::mem::take(&mut self.policies) {
-            let before = cx.state.attributes.get::<TeamPolicy>(TeamPolicy::key(&name)).cloned();
+            let before = cx.state.attributes.get::<PolicyDefinition>(PolicyDefinition::key(&name)).cloned();
             if !self.is_dry_run && rule.as_ref().map(|rule| &*rule.policy) != before.as_ref() {
-                cx.set_team_policy(&name, rule);
+                cx.set_policy_definition(&name, rule);
             }
             self.effect.before.extend(before.map(|before| (name, before)));
         }
@@ -180,7 +180,7 @@ impl ChangePolicies {
 
 impl Task for ChangePolicies {
     type Output = PolicyEffect;
-    type Uses<'a> = &'a mut TeamUpkeep;
+    type Uses<'a> = &'a mut PolicyUpkeep;
 
     fn step(&mut self, cx: &mut Staging<'_>, upkeep: Self::Uses<'_>) -> Result<PolicyEffect, Interrupt> {
         if !self.is_staged {
@@ -190,7 +190,7 @@ impl Task for ChangePolicies {
             self.is_staged = true;
             upkeep.wake(cx.now);
         }
-        if !enforce(cx)? || cx.teams.is_starting(cx.now) {
+        if !enforce(cx)? || cx.policies.is_starting(cx.now) {
             return Err(Wait::Yield.into());
         }
         upkeep.publish(cx);

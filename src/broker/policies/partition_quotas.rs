@@ -6,10 +6,10 @@ use super::QUEUES_PER_STEP;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::own_options::own_options;
 use crate::broker::staging::Staging;
+use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
-use crate::broker::staging::teams::{Forcing, Rule};
 use crate::format::attribute::dispatch::EACH;
-use crate::format::attribute::team::{AllOptions, Quota, TeamPolicy};
+use crate::format::attribute::policy_definition::{AllOptions, PolicyDefinition, Quota};
 use crate::sorted::SortedMap;
 use crate::types::QueueOptions;
 
@@ -27,7 +27,7 @@ struct Demand {
 #[derive(Default)]
 pub(crate) struct CheckPartitionQuotas {
     /// `None` deletes a policy.
-    policies: SortedMap<String, Option<TeamPolicy>>,
+    policies: SortedMap<String, Option<PolicyDefinition>>,
     /// The effective `autoPartitions` of the changed queues.
     queues: SortedMap<String, u32>,
     /// All policies after the change, listed in the first step.
@@ -38,7 +38,7 @@ pub(crate) struct CheckPartitionQuotas {
 
 impl CheckPartitionQuotas {
     pub(crate) fn new(
-        policies: SortedMap<String, Option<TeamPolicy>>,
+        policies: SortedMap<String, Option<PolicyDefinition>>,
         queues: SortedMap<String, u32>,
     ) -> CheckPartitionQuotas {
         CheckPartitionQuotas { policies, queues, ..CheckPartitionQuotas::default() }
@@ -46,7 +46,7 @@ impl CheckPartitionQuotas {
 
     fn begin(&mut self, cx: &Staging<'_>) {
         let unchanged =
-            cx.teams.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name)).cloned();
+            cx.policies.rules().filter(|rule| !self.policies.contains_key(&rule.policy.name)).cloned();
         let rules = unchanged.chain(self.policies.values().flatten().cloned().map(Rule::new));
         self.rules = rules.map(|rule| (rule, Demand::default())).collect();
         if self.rules.iter().all(|(rule, _)| rule.policy.quotas[Quota::Partitions].is_none()) {

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use smallvec::SmallVec;
 
 use super::usage::owner_of;
-use super::{Team, TeamId, TeamIds};
+use super::{ActivePolicy, PolicyId, PolicyIds};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::error::QuotaExceeded;
 use crate::broker::staging::Staging;
 use crate::broker::staging::rows::TableFull;
-use crate::format::attribute::team::{ByQuota, Quota};
+use crate::format::attribute::policy_definition::{ByQuota, Quota};
 use crate::format::row::Space;
 use crate::sorted::SortedMap;
 
@@ -21,14 +21,14 @@ const DRAIN_ALLOWANCE_DIVISOR: u64 = 10;
 /// What a request adds to each team.
 #[derive(Default)]
 pub(in crate::broker) struct Demand {
-    growth: SmallVec<[(TeamId, ByQuota<u64>); 2]>,
+    growth: SmallVec<[(PolicyId, ByQuota<u64>); 2]>,
     /// The teams whose messages it finishes.
-    pub(in crate::broker) drained: TeamIds,
+    pub(in crate::broker) drained: PolicyIds,
 }
 
 impl Demand {
-    pub(in crate::broker) fn add(&mut self, teams: &[TeamId], quota: Quota, amount: u64) {
-        for team in teams {
+    pub(in crate::broker) fn add(&mut self, policies: &[PolicyId], quota: Quota, amount: u64) {
+        for team in policies {
             if !self.growth.iter().any(|(id, _)| id == team) {
                 self.growth.push((*team, ByQuota::default()));
             }
@@ -56,16 +56,16 @@ impl Staging<'_> {
     fn demanded<'d>(
         &'d self,
         demand: &'d Demand,
-    ) -> impl Iterator<Item = (TeamId, &'d Team, &'d ByQuota<u64>)> {
-        demand.growth.iter().filter_map(|(id, growth)| Some((*id, self.teams.teams.get(id)?, growth)))
+    ) -> impl Iterator<Item = (PolicyId, &'d ActivePolicy, &'d ByQuota<u64>)> {
+        demand.growth.iter().filter_map(|(id, growth)| Some((*id, self.policies.policies.get(id)?, growth)))
     }
 
-    fn first_exceeded<'d>(&'d self, demand: &'d Demand) -> Option<(&'d Team, QuotaExceeded)> {
+    fn first_exceeded<'d>(&'d self, demand: &'d Demand) -> Option<(&'d ActivePolicy, QuotaExceeded)> {
         self.demanded(demand).find_map(|(id, team, growth)| {
             Quota::ALL.into_iter().rev().filter(|quota| growth[*quota] > 0).find_map(|quota| {
                 let (limit, incoming) = (team.limit(quota)?, growth[quota]);
                 let used = match quota {
-                    Quota::Contracts => self.teams.contracts(self.state).get(&id).copied().unwrap_or(0),
+                    Quota::Contracts => self.policies.contracts(self.state).get(&id).copied().unwrap_or(0),
                     _ => team.used[quota] + team.reserved[quota].load(Ordering::Relaxed),
                 };
                 let is_draining = quota != Quota::Queues && demand.drained.contains(&id);
@@ -98,7 +98,7 @@ impl Staging<'_> {
     }
 
     pub(in crate::broker) fn hold_quotas(&self, demand: &Demand) -> Vec<QuotaHold> {
-        let hold = |(_, team, growth): (_, &Team, &ByQuota<u64>)| {
+        let hold = |(_, team, growth): (_, &ActivePolicy, &ByQuota<u64>)| {
             for quota in Quota::ALL.into_iter().filter(|quota| growth[*quota] > 0) {
                 team.reserved[quota].fetch_add(growth[quota], Ordering::Relaxed);
             }
@@ -110,7 +110,7 @@ impl Staging<'_> {
     /// Admits a new queue of this name, or a new contract in it.
     pub(in crate::broker) fn admit_one(&self, quota: Quota, queue: &str) -> Result<(), RequestError> {
         let mut demand = Demand::default();
-        demand.add(&self.teams.matching(queue), quota, 1);
+        demand.add(&self.policies.matching(queue), quota, 1);
         self.admit_demand(&demand)
     }
 
@@ -120,13 +120,13 @@ impl Staging<'_> {
         space: Space,
         writes: impl Iterator<Item = (&'k [u8], u64)>,
     ) -> Result<(), TableFull> {
-        if self.teams.is_empty() {
+        if self.policies.is_empty() {
             return Ok(());
         }
-        let mut sums: SortedMap<(TeamId, Quota), (u64, u64)> = SortedMap::new();
+        let mut sums: SortedMap<(PolicyId, Quota), (u64, u64)> = SortedMap::new();
         for (key, bytes) in writes {
             let Some((quota, name)) = owner_of(space, key) else { continue };
-            for team in self.teams.matching(name) {
+            for team in self.policies.matching(name) {
                 let (added, freed) = sums.entry((team, quota)).or_default();
                 *added += bytes;
                 *freed += self.state.rows(space).get(key).map_or(0, |row| row.memory_bytes());
