@@ -82,6 +82,11 @@ impl Calendar {
         std::iter::from_fn(move || self.search(last, Direction::Forward).inspect(|next| last = *next))
     }
 
+    /// The number of occurrences from the occurrence `first` to the time `until`, up to `CATCH_UP_MAX`.
+    pub(super) fn count(&self, first: WallTime, until: WallTime) -> usize {
+        1 + self.after(first).take(CATCH_UP_MAX - 1).take_while(|time| *time <= until).count()
+    }
+
     /// The earliest of the last `count` occurrences from the occurrence `first` to the time `until`.
     pub(super) fn missed(&self, first: WallTime, until: WallTime, count: usize) -> WallTime {
         let later = self.after(first).take_while(|time| *time <= until);

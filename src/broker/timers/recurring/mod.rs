@@ -195,12 +195,20 @@ impl<'a> Recurring<'a> {
     /// A run that was pushed late gets as much time as it would have had if it had been punctual.
     ///
     /// With `catchUp: "all"`, missed occurrences run one after another. Those that become due meanwhile wait too, unless
-    /// a run takes longer than the period, because the schedule would then never catch up.
-    fn wait_us(&self, (time, next): (WallTime, Option<WallTime>), now: Now, uptime_us: u64) -> Option<u64> {
+    /// a run takes longer than the period, because the schedule would then never catch up. While a run from before the
+    /// start is stuck, newer occurrences displace the missed ones, and wait in their place.
+    fn wait_us(
+        &self,
+        calendar: &Calendar,
+        (time, next): (WallTime, Option<WallTime>),
+        now: Now,
+        uptime_us: u64,
+    ) -> Option<u64> {
         let Recurrence { rule, handled, skipped, last_run, .. } = self.recurrence;
         let (run, runs_all) = (last_run?, rule.catch_up == CatchUp::All);
-        let was_down = now.wall.0 - time.0 > uptime_us;
-        let allowed_us = if runs_all && was_down {
+        let was_down = |time: WallTime| now.wall.0.saturating_sub(time.0) > uptime_us;
+        let is_backlog_full = || calendar.count(time, now.wall) == CATCH_UP_MAX;
+        let allowed_us = if runs_all && (was_down(time) || (was_down(handled) && is_backlog_full())) {
             u64::MAX
         } else if runs_all && time < run.at {
             next.map_or(u64::MAX, |next| next.0 - time.0)
@@ -214,6 +222,16 @@ impl<'a> Recurring<'a> {
         // Checks become more frequent towards the end, so that a run that nearly fills its period still gains time.
         (running_us < allowed_us)
             .then(|| (running_us / 4).min((allowed_us - running_us) / 2).clamp(POLL_MIN_US, POLL_MAX_US))
+    }
+
+    /// Counts skipped occurrences. Only the first since the last run is logged.
+    fn skip(&mut self, cx: &Staging<'_>, count: u64, reason: &str) {
+        if self.recurrence.skipped == 0 {
+            let Timer { queue, key, .. } = self.timer;
+            tracing::warn!(queue, schedule = key, "an occurrence of a schedule was skipped, because {reason}");
+        }
+        self.recurrence.skipped += count;
+        cx.meters.all.timers.skipped.add(count);
     }
 
     /// Stages one message, and returns the row that records it, or why the queue does not take it. The message replaces
@@ -294,6 +312,12 @@ pub(super) fn take_turn(
         return Ok(Ok(Turn::Advanced(schedule.row_for(cx, first, now))));
     };
     let time = calendar.missed(first, now.wall, if rule.catch_up == CatchUp::All { CATCH_UP_MAX } else { 1 });
+    if time > first && rule.catch_up == CatchUp::All && rule.skips_unfinished {
+        // The count is bounded, so it is too low after a long downtime.
+        let count = calendar.count(first, WallTime(time.0 - 1)) as u64;
+        schedule.skip(cx, count, &format!("more than {CATCH_UP_MAX} occurrences were waiting"));
+        return Ok(Ok(Turn::Advanced(schedule.row_for(cx, Some(time), now))));
+    }
     let uptime_us = now.timer_us.saturating_sub(opened_us);
     let is_missed = now.wall.0 - time.0 > LATE_US.min(uptime_us);
     let next = schedule.first_after(&calendar, time);
@@ -301,7 +325,7 @@ pub(super) fn take_turn(
     let reason = if is_missed && rule.catch_up == CatchUp::None {
         "it was missed, and catchUp is none".to_owned()
     } else if let Some(reason) = schedule.unfinished(cx)? {
-        if let Some(wait_us) = schedule.wait_us((time, next), now, uptime_us) {
+        if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, uptime_us) {
             return Ok(Ok(Turn::Postponed(wait_us)));
         }
         reason
@@ -312,12 +336,7 @@ pub(super) fn take_turn(
         let id = occurrence_id(schedule.timer.key, time);
         return Ok(schedule.store(cx, uses, (&id, since), next, now)?.map(Turn::Advanced));
     };
-    if schedule.recurrence.skipped == 0 {
-        let Timer { queue, key, .. } = schedule.timer;
-        tracing::warn!(queue, schedule = key, "an occurrence of a schedule was skipped, because {reason}");
-    }
-    schedule.recurrence.skipped += 1;
-    cx.meters.all.timers.skipped.add(1);
+    schedule.skip(cx, 1, &reason);
     Ok(Ok(Turn::Advanced(schedule.row_for(cx, next, now))))
 }
 

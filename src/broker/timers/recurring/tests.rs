@@ -207,6 +207,26 @@ fn missed_occurrences_wait_for_each_other_and_hold_nothing_back() {
 }
 
 #[test]
+fn the_last_hundred_occurrences_wait_for_a_stuck_run() {
+    // The limit is reached while the run is stuck, or already during the downtime.
+    for (downtime, stuck, first, skipped) in [(4, 126, 1, 29), (120, 10, 21, 9)] {
+        let mut bench = bench();
+        declare_serial(&mut bench);
+        let mut bench = crash(bench, downtime * MINUTE + SECOND);
+        pass(&mut bench, 0);
+        run_for(&mut bench, stuck, MINUTE);
+        assert_ran(&bench, MINUTE, [first]);
+        let row = bench.core.state.rows(Space::Timers).scan(&[], None).next().unwrap();
+        assert_eq!(Recurring::of(row).unwrap().recurrence.skipped, skipped);
+        for _ in 0..130 {
+            finish_runs(&mut bench);
+            pass(&mut bench, 5 * SECOND);
+        }
+        assert_ran(&bench, MINUTE, [first].into_iter().chain(31..=140));
+    }
+}
+
+#[test]
 fn a_job_that_outlasts_its_period_returns_to_skipping_after_it_has_caught_up() {
     let mut bench = bench();
     declare_serial(&mut bench);
