@@ -1,6 +1,7 @@
 """A changed deployment does what its options say or warns, for every library."""
 
 import asyncio
+import re
 from datetime import datetime
 from typing import Any
 from urllib.parse import quote
@@ -84,17 +85,20 @@ async def test_a_row_count_is_no_compensation(shop: Shop, caplog: pytest.LogCapt
     assert [each["verdict"] for each in await shop.operations("")] == ["failed"] and "row count" in caplog.text
 
 
-async def test_a_schedule_returns_after_its_queue_but_not_after_its_own_deletion(shop: Shop) -> None:
+async def test_a_schedule_returns_paused_after_its_queue_but_not_after_its_own_deletion(shop: Shop) -> None:
     async def queues() -> list[str]:
         return [each["queue"] for each in (await shop.client.request("GET", "/api/v1/schedules"))["schedules"]]
 
     for queue in (QUEUE, "retired"):
         shop.worker(consume=True, queue=queue, schedule={"cron": "0 2 29 2 *", "data": {"id": "a"}})
     await until(lambda: shop.log().count("runs next at") == 2)
+    await shop.client.request("POST", f"{SCHEDULES}/{quote(NAME)}/pause")
     await shop.client.request("DELETE", f"/api/v1/resources/queues/{quote(QUEUE, safe='')}")
     await shop.client.request("DELETE", "/api/v1/schedules/retired/retired")
-    await until(lambda: "declared again" in shop.log() and "does not run until" in shop.log())
-    assert await queues() == [QUEUE] and "An earlier pause or deletion no longer applies" in shop.log()
+    await until(lambda: "declared again" in shop.log() and "until a worker starts" in shop.log())
+    assert await queues() == [QUEUE] and re.search(f"combctl schedules resume .{QUEUE}. .{NAME}.", shop.log())
+    schedule = await shop.client.request("GET", f"{SCHEDULES}/{quote(NAME)}")
+    assert (schedule["paused"], schedule["cron"], schedule["lastRun"]) == (True, "0 2 29 2 *", None)
     await shop.client.request("POST", f"{SCHEDULES}/{quote(NAME)}/run")
     await until(lambda: shop.provider.calls == ["a"])
 

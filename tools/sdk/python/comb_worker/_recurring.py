@@ -15,6 +15,7 @@ from ._subscription import Options, Session
 from ._transport import encode, log, segment
 
 WATCH_SECONDS = 5
+LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
@@ -87,23 +88,30 @@ class ScheduledConsumer(Consumer):
         return str(queue["createdAt"])
 
     async def _replace(self, session: Session, lost: Json) -> None:
-        """Declares a schedule again that went with its queue. One that an operator has stopped stays stopped."""
+        """Declares a schedule again that went with its queue. One that was deleted alone stays deleted.
+
+        It is declared as paused, because an operator may have paused or deleted it since the worker last read it.
+        """
         created = await self._queue_creation(session)
         # Another worker may have declared the lost schedule in a newer queue.
         is_new_queue = not created or (created != self._created and seconds_between(lost["createdAt"], created) > 0)
-        if lost["paused"] or not is_new_queue:
+        if not is_new_queue:
             log.warning("%s was deleted, and does not run until a worker starts and declares it", self._label)
             self._seen = None
             return
+        # A new schedule runs until it is paused, so it gets its real times only afterwards.
+        dormant = {name: value for name, value in self._fields.items() if name not in ("cron", "timezone")}
         try:
+            await session.request("PUT", self._schedule_path, dormant | {"everySeconds": LONGEST_INTERVAL_SECONDS})
+            await session.request("POST", f"{self._schedule_path}/pause")
             await self._declare(session)
-        except ConfigurationError as error:
+        except (ConfigurationError, Rejected) as error:
             session.transport.warn_once(f"{error}; it was deleted with its queue, and the worker keeps trying")
         else:
-            log.warning(
-                "%s was deleted with its queue, and has been declared again. An earlier pause or deletion no longer "
-                "applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue",
-                self._label,
+            log.error(
+                "%s was deleted with its queue, and has been declared again as paused, in case it was meant to stop; "
+                "it does not run until you use `combctl schedules resume %r %r`",
+                *(self._label, self.options.queue, self._name),
             )
 
     async def _declare(self, session: Session) -> None:

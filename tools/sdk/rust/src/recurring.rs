@@ -12,6 +12,7 @@ use crate::subscription::Session;
 use crate::transport::{escape, segment};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const LONGEST_INTERVAL_SECONDS: u32 = 366 * 24 * 3600;
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,7 +217,19 @@ impl Declaration {
         }
     }
 
-    /// Declares a schedule again that went with its queue. One that an operator has stopped stays stopped.
+    /// A new schedule runs until it is paused, so it gets its real times only afterwards.
+    async fn store_paused(&mut self, session: &Session) -> Result<(), Error> {
+        let mut dormant = self.fields.clone();
+        dormant.retain(|name, _| name != "cron" && name != "timezone");
+        dormant.insert("everySeconds".to_owned(), LONGEST_INTERVAL_SECONDS.into());
+        let _: Value = session.request(Method::PUT, &self.path, &dormant).await?;
+        let _: Value = session.request(Method::POST, &format!("{}/pause", self.path), ()).await?;
+        self.store(session).await
+    }
+
+    /// Declares a schedule again that went with its queue. One that was deleted alone stays deleted.
+    ///
+    /// It is declared as paused, because an operator may have paused or deleted it since the worker last read it.
     async fn replace(&mut self, session: &Session) {
         let (Some(lost), label) = (&self.seen, self.label.clone()) else { return };
         // Another worker may have declared the lost schedule in a newer queue.
@@ -224,16 +237,17 @@ impl Declaration {
             self.created.as_ref() != Some(&created)
                 && time_between(&lost.created_at, &created).is_some_and(|age| !age.is_zero())
         });
-        if lost.paused || !is_new_queue {
+        if !is_new_queue {
             tracing::warn!("{label} was deleted, and does not run until a worker starts and declares it");
             self.seen = None;
-        } else if let Err(error) = self.store(session).await {
+        } else if let Err(error) = self.store_paused(session).await {
             let text = format!("{error}; it was deleted with its queue, and the worker keeps trying");
             session.transport.warn_once(&text);
         } else {
-            tracing::warn!(
-                "{label} was deleted with its queue, and has been declared again. An earlier pause or deletion no longer \
-                 applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue"
+            let Declaration { queue, name, .. } = &*self;
+            tracing::error!(
+                "{label} was deleted with its queue, and has been declared again as paused, in case it was meant to \
+                 stop; it does not run until you use `combctl schedules resume {queue:?} {name:?}`"
             );
         }
     }

@@ -12,6 +12,7 @@ import { type KnownMap, ownerOfKey, tag } from "./shards.js";
 import { secondsBetween } from "./time.js";
 
 const WATCH_SECONDS = 5;
+const LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600;
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -122,24 +123,32 @@ export class Recurring {
     }
   }
 
-  /** Declares a schedule again that went with its queue. One that an operator has stopped stays stopped. */
+  /**
+   * Declares a schedule again that went with its queue. One that was deleted alone stays deleted.
+   *
+   * It is declared as paused, because an operator may have paused or deleted it since the worker last read it.
+   */
   async #replace(session: Session, lost: Declared): Promise<Declared | undefined> {
     const created = await this.#queueCreation(session);
     // Another worker may have declared the lost schedule in a newer queue.
     const isNewQueue = !created || (created !== this.#created && secondsBetween(lost.createdAt, created) > 0);
-    if (lost.paused || !isNewQueue) {
+    if (!isNewQueue) {
       session.log.warn(`${this.#label} was deleted, and does not run until a worker starts and declares it`);
       return undefined;
     }
     try {
+      // A new schedule runs until it is paused, so it gets its real times only afterwards.
+      const dormant = { ...this.#fields, cron: undefined, timezone: undefined, everySeconds: LONGEST_INTERVAL_SECONDS };
+      await this.#atOwner(session).request("PUT", this.#path, dormant);
+      await this.#atOwner(session).request("POST", `${this.#path}/pause`);
       const declared = await this.declare(session);
-      session.log.warn(
-        `${this.#label} was deleted with its queue, and has been declared again. An earlier pause or deletion no ` +
-          "longer applies; to stop it, use `combctl schedules pause`, or stop the workers before you delete the queue",
+      session.log.error(
+        `${this.#label} was deleted with its queue, and has been declared again as paused, in case it was meant to ` +
+          `stop; it does not run until you use \`combctl schedules resume ${show(this.queue)} ${show(this.#name)}\``,
       );
       return declared;
     } catch (error) {
-      if (!(error instanceof ConfigurationError)) throw error;
+      if (!(error instanceof ConfigurationError || error instanceof Rejected)) throw error;
       session.run.transport.warnOnce(`${error.message}; it was deleted with its queue, and the worker keeps trying`);
       return lost;
     }
