@@ -217,6 +217,55 @@ async def test_each_full_queue_delays_others_only_once(db: Database, comb: Daemo
 
 
 @each_language
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_a_full_queue_costs_about_one_request(db: Database, comb: Daemon, relay: Any, partitions: int) -> None:
+    async def count(body: bytes, forward: Forward) -> Any:
+        response = await forward()
+        requests.append(b"healthy" in body and response.status == 200)
+        return response
+
+    options = {"maxBacklog": {"messages": 1}}
+    comb.client.request("PUT", "/api/v1/policies/team", {"queues": ["team.*"], "options": options})
+    comb.client.push_many(Push(f"team.{number}", 0) for number in range(100))
+    add_many(db, queues=100, partitions=partitions)
+    db.add("healthy", "last")
+    requests: list[bool] = []
+    async with intercept(comb, count) as url, running(relay(url)):
+        await until(lambda: any(requests))
+    assert requests.index(True) < 150 and take(comb) == ["healthy", "last"]
+    assert db.counts()[1] <= 10 and db.counts()[0] == 100 * partitions
+
+
+@each_language
+@pytest.mark.parametrize("is_automatic", [False, True])
+async def test_rows_for_new_partitions_wait_and_leave_together(
+    db: Database, comb: Daemon, relay: Any, is_automatic: bool
+) -> None:
+    async def count(body: bytes, forward: Forward) -> Any:
+        response = await forward()
+        (accepted if response.status == 200 else rejected).append(b"healthy" in body)
+        if accepted == [True] and not before:
+            before.append(len(rejected))
+        return response
+
+    configure(comb, autoPartitions="each" if is_automatic else 0)
+    comb.client.push("q", "first", partition="old")
+    comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["q"], "quotas": {"partitions": 1}})
+    with db.transaction() as connection:
+        for number in range(600):
+            outbox.add(connection, "q", number, partition="Default" if is_automatic else str(number // 2))
+    db.add("healthy", partition="old")
+    accepted, rejected, before = list[bool](), list[bool](), list[int]()
+    async with intercept(comb, count) as url, running(relay(url)):
+        await until(lambda: before)
+        assert before[0] <= 5 and take(comb, "old") == ["first", "healthy"]
+        await until(lambda: db.counts() == (600, 600 if is_automatic else 300))
+        comb.client.request("DELETE", "/api/v1/policies/all")
+        await db.emptied()
+    assert len(accepted) < 100 and (is_automatic or take(comb, "17") == [34, 35])
+
+
+@each_language
 async def test_a_drain_ends_although_a_retry_is_always_due(db: Database, comb: Daemon, relay: Any) -> None:
     async def make_due(body: bytes, forward: Forward) -> Any:
         db.sql("UPDATE comb_outbox SET retry_at = NULL")

@@ -36,6 +36,8 @@ class Rejected(CombError):
     """The request is larger than a whole backlog limit or quota."""
     _quota = ""
     """The name of the quota that is used up."""
+    _is_used_up = False
+    """Nothing is left of that quota, so a smaller request would fail too."""
     _policy = ""
     """The name of the policy that has this quota."""
     _redirection: dict[str, Any] | None = None

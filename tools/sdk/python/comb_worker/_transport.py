@@ -90,6 +90,7 @@ def _rejection(status: int, body: bytes) -> Rejected:
         rejection = Rejected(status, error.get("code", "error"), message)
         rejection._never_fits = rejection.code in ("backlog_full", "quota_exceeded") and bool(error.get("oversized"))
         rejection._quota, rejection._policy = error.get("quota", ""), error.get("policy", "")
+        rejection._is_used_up = bool(rejection._quota) and error.get("used", 0) >= error.get("limit", 1)
         rejection._redirection = error if rejection.code == "wrong_shard" else None
         return rejection
     except (ValueError, KeyError, TypeError):

@@ -34,6 +34,8 @@ export class Rejected extends CombError {
   declare neverFits?: true;
   /** @internal The name of the quota that is used up. */
   declare quota?: string;
+  /** @internal Nothing is left of that quota, so a smaller request would fail too. */
+  declare isUsedUp?: true;
   /** @internal The name of the policy that has this quota. */
   declare policy?: string;
   /** @internal The body of a 421. */

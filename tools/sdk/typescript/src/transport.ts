@@ -37,6 +37,8 @@ type Body = {
   code?: string;
   oversized?: boolean;
   quota?: string;
+  used?: number;
+  limit?: number;
   policy?: string;
 } | null;
 
@@ -104,6 +106,7 @@ function rejection(status: number, text: string, body: Body): Rejected {
   );
   if (body.oversized && ["backlog_full", "quota_exceeded"].includes(error.code)) error.neverFits = true;
   if (body.quota) error.quota = body.quota;
+  if (body.quota && (body.used ?? 0) >= (body.limit ?? 1)) error.isUsedUp = true;
   if (body.policy) error.policy = body.policy;
   if (status === 421) error.directions = body as Directions;
   return error;

@@ -13,7 +13,7 @@ from .._errors import CombError
 from .._shards import MapChanged, ShardMap
 from .._transport import Transport
 from ._laggards import Laggards
-from ._publisher import MAX_RETRY_SECONDS, PAUSE_SECONDS, Overtaken, Pauses, Publisher, Stalled
+from ._publisher import MAX_RETRY_SECONDS, NO_PARTITION_MARKS, PAUSE_SECONDS, Overtaken, Pauses, Publisher, Stalled
 from ._sql import SET_ASIDE
 from ._table import Row, RowsGone, Table
 
@@ -21,6 +21,8 @@ from ._table import Row, RowsGone, Table
 READY_SHARE = 20
 # The longest time that the other shards wait for a request to one.
 STALL_SECONDS = 3
+# After this many rows in a row have got their new partitions, the quota counts as raised, and the others go in batches.
+RELEASE_AFTER = 32
 
 
 def _marks(shard: int) -> list[str]:
@@ -63,6 +65,8 @@ class Distributor:
         # Separate from those for new rows, so that neither can starve the other.
         self._paused_retries = Pauses()
         self._retry_at = 0.0
+        self._admitted = 0
+        """Consecutive successful retries of rows that waited for a new partition."""
         self._tasks: set[asyncio.Task[Any]] = set()
         self.outages: dict[int, tuple[asyncio.Task[None], CombError]] = {}
         """The unavailable shards, with their recovery, which runs in the background, and the latest error."""
@@ -127,21 +131,32 @@ class Distributor:
             await self._table.release(marks)  # those of another relay, or of an earlier run
             return True
         is_retried = bool(due) and await self._publish(plan, due, self._paused_retries)
-        if lagging is False or not is_retried:
+        if due and due[0].error in NO_PARTITION_MARKS:
+            await self._count_admission(is_retried)
+        if lagging is False or not (lagging or is_retried):
             self._retry_at = started + min(READY_SHARE * (time.monotonic() - started), MAX_RETRY_SECONDS)
         is_new = any(row.id not in retried for row in due)
         retried.update(row.id for row in due)
         return was_ready or lagging is not None or is_retried or is_new
 
+    async def _count_admission(self, is_admitted: bool) -> None:
+        self._admitted = self._admitted + 1 if is_admitted else 0
+        if self._admitted == RELEASE_AFTER:
+            self._admitted = 0
+            for publisher in self._publishers.values():
+                publisher.without_partitions = Pauses()
+            await self._table.release(NO_PARTITION_MARKS)
+
     async def _publish_ready(self, plan: ShardMap, *, with_laggards: bool) -> bool | None:
         """Returns whether the batch was stored, or None if no row is ready."""
         keys = (key for publisher in self._publishers.values() for key in publisher.pauses.current())
         skipped = {key for key in keys if not plan.rule(key[1:]).is_spread}
-        skipped.update([] if with_laggards else self._laggards.current())
+        skipped.update(laggards := [] if with_laggards else self._laggards.current())
         if not (rows := await self._table.ready(limit := self._limits[with_laggards], skipped)):
             return None
         # Halving finds the row that the daemon rejects, or the size that it accepts.
-        stored = await self._publish(plan, _independent(plan, rows), None)
+        # That suits the first full queue too, which often has capacity for a smaller batch.
+        stored = await self._publish(plan, _independent(plan, rows), None, may_defer=bool(laggards))
         self._limits[with_laggards] = min(2 * limit, self._batch) if stored else max(1, len(rows) // 2)
         return stored
 
@@ -168,7 +183,7 @@ class Distributor:
 
         self.outages[shard] = self._spawn(recover()), error
 
-    async def _publish(self, plan: ShardMap, rows: list[Row], retries: Pauses | None) -> bool:
+    async def _publish(self, plan: ShardMap, rows: list[Row], retries: Pauses | None, may_defer: bool = False) -> bool:
         """Returns false if some rows failed, and fewer might succeed."""
         parts, stored = dict[int, list[Row]](), True
         # The shards that each row has yet to reach. Only the last one deletes it.
@@ -184,7 +199,7 @@ class Distributor:
             own = [row._replace(stays=len(missing[row.id]) > 1) for row in part if row.pause_key not in paused]
             try:
                 if own and shard not in self.outages:
-                    stored &= await publisher.publish(own, retries or publisher.pauses)
+                    stored &= await publisher.publish(own, retries or publisher.pauses, may_defer=may_defer)
                     for applied in publisher.applied:
                         missing[applied].remove(shard)
             except CombError as error:

@@ -26,6 +26,11 @@ PAUSE_SECONDS = 1
 # Limits the timer keys that one transaction cancels, so that it fits a daemon with small files.
 PAGE_BYTES = 1 << 15
 NEVER_SECONDS = 50 * 365 * 24 * 3600
+# The `error` of a row that was not sent because it needs a new partition: with the rest of its partition, or alone.
+NO_PARTITION = "quota_exceeded: the row needs a new partition, and the policy of its queue is at quotas.partitions"
+NO_PARTITION_MARKS = (NO_PARTITION, f"{SET_ASIDE}: {NO_PARTITION}")
+# How long a queue is assumed to stay at `quotas.partitions`.
+QUOTA_SECONDS = 5
 # What decoding and encoding raise for a row that was edited by hand.
 _INVALID_ROW = (ValueError, TypeError, RecursionError, OverflowError)
 
@@ -38,14 +43,21 @@ class Stalled(Unavailable):
     """The relay has stopped waiting for a request, which may still be committed."""
 
 
+class QueueRejected(Exception):
+    """At least one queue of the batch rejects rows, and halving the batch would be a slow way to find them all."""
+
+    def __init__(self, lacks_partitions: bool) -> None:
+        self.lacks_partitions = lacks_partitions
+
+
 class Pauses:
     """Queues that are left alone for a moment, so that a full one is not tried once for each of its partitions."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
 
-    def add(self, queue: str) -> None:
-        self._until[queue] = time.monotonic() + PAUSE_SECONDS
+    def add(self, queue: str, seconds: float = PAUSE_SECONDS) -> None:
+        self._until[queue] = time.monotonic() + seconds
 
     def current(self) -> list[str]:
         self._until = {queue: end for queue, end in self._until.items() if end > time.monotonic()}
@@ -114,6 +126,8 @@ class Publisher:
         """The version of a receipt whose rows are deleted, or 0 before the first. None if it has to be read."""
         self.pauses = Pauses()
         """The queues that take no new rows."""
+        self.without_partitions = Pauses()
+        """The queues that are at `quotas.partitions`."""
         self.applied: set[int] = set()
         """The rows with `stays` that the latest `publish` has applied."""
 
@@ -136,9 +150,71 @@ class Publisher:
         if tests_writes:
             await self._commit([], [])
 
-    async def publish(self, rows: list[Row], pauses: Pauses) -> bool:
-        """Returns false if the rows failed, and fewer might succeed."""
+    async def publish(self, rows: list[Row], pauses: Pauses, *, may_defer: bool) -> bool:
+        """Returns false if the rows failed, and fewer might succeed.
+
+        If a queue rejects its rows, the batch is sent in parts of whole queues, which shrink after a rejection and grow
+        after a success. So each such queue costs about one request, and its rows stay in the table for a later batch.
+        With `may_defer`, a full or forbidden queue becomes a laggard. Without it, the caller halves the batch.
+        """
         self.applied.clear()
+        if len(rows) == 1:
+            return await self._publish(rows, pauses, lambda error: None)
+        by_queue, known = dict[str, list[Row]](), set(self.without_partitions.current())
+        for row in await self._hold_new_partitions(rows, known):
+            by_queue.setdefault(row.pause_key, []).append(row)
+        keys, count = list(by_queue), len(by_queue)
+
+        def check(error: Rejected) -> None:
+            if error._quota == "partitions":
+                if error._is_used_up and any(key[0] == "o" and key not in known for key in keys[:count]):
+                    raise QueueRejected(lacks_partitions=True)
+            elif may_defer and error.code in ("backlog_full", "quota_exceeded", "forbidden", "encryption_key_missing"):
+                raise QueueRejected(lacks_partitions=False)
+
+        while count := min(count, len(keys)):
+            try:
+                if not await self._publish(sorted(row for key in keys[:count] for row in by_queue[key]), pauses, check):
+                    return False
+                keys, count = keys[count:], 2 * count
+            except QueueRejected as rejected:
+                if count > 1:
+                    count //= 2
+                elif rejected.lacks_partitions:
+                    self.without_partitions.add(keys.pop(0), QUOTA_SECONDS)
+                else:
+                    self._laggards.add(keys.pop(0))
+        return True
+
+    async def _hold_new_partitions(self, rows: list[Row], queues: set[str]) -> list[Row]:
+        """Marks the rows that need a new partition in one of these queues, and returns those of other partitions."""
+        if not (firsts := {(row.queue, row.partition): row for row in reversed(rows) if row.pause_key in queues}):
+            return rows
+        entries = [{"queue": queue, "partition": partition, "timestamp": 0} for queue, partition in firsts]
+        try:
+            found = (await self._request("POST", "fetch/offsets", {"entries": entries}, rows))["entries"]
+        except Rejected:  # halving finds the rows instead
+            return rows
+        new = {place: row for (place, row), each in zip(firsts.items(), found, strict=True) if not each["highWatermark"]}
+        # A marked row is retried before those that it blocks, so only the first of an ordered partition is marked.
+        ordered = {place: row for place, row in new.items() if await self._keeps_order(row)}
+        held = [row for row in rows if (row.queue, row.partition) in new]
+        alone = [row for row in held if (row.queue, row.partition) not in ordered]
+        for marked, error in zip((list(ordered.values()), alone), NO_PARTITION_MARKS, strict=True):
+            if marked:
+                await self._table.reject(marked, error, 1)
+        for row in new.values():
+            self._laggards.add(row.pause_key)
+        if held:
+            log.error(
+                "%d rows of %s, such as row %d for %r, need new partitions beyond quotas.partitions; they are retried "
+                "until you raise the quota or delete them",
+                *(len(held), self._table.name, held[0].id, held[0].queue),
+            )
+        return [row for row in rows if (row.queue, row.partition) not in new]
+
+    async def _publish(self, rows: list[Row], pauses: Pauses, check: Callable[[Rejected], None]) -> bool:
+        """`check` sees a rejection first, and may raise."""
         try:
             rows = await self._table.mark_cancelled(rows)
             identities = [row.identity for row in rows if not row.is_timer]
@@ -153,6 +229,8 @@ class Publisher:
         except (Stalled, UnusableTable):
             raise
         except (Rejected, Unavailable, *_INVALID_ROW) as error:
+            if isinstance(error, Rejected):
+                check(error)
             # The daemon checks the pushes first, so a stale or resent batch can fail in any way.
             if (await self._receipt())[0] != self.version:
                 raise Overtaken from None
@@ -251,6 +329,10 @@ class Publisher:
         await self._commit([], [])
         reason = _reason(error)
         seconds = MAX_RETRY_SECONDS if row.rejections > 4 else 2**row.rejections
+        if row.error in NO_PARTITION_MARKS and isinstance(error, Rejected) and error._quota == "partitions":
+            # It keeps its mark, by which such rows are released together.
+            await self._table.reject([row], row.error, seconds)
+            return
         if not _concerns_only_the_row(error):
             pauses.add(row.pause_key)
             seconds = PAUSE_SECONDS

@@ -31,7 +31,7 @@ class Relay:
 
     Before each batch, it makes the database flush its log. In PostgreSQL it locks one row `FOR KEY SHARE` for that; a
     role that cannot lock rows writes an empty logical message with the prefix `comb-outbox` instead. It gives up a
-    statement after 60 seconds, and an attempt to connect after 15 seconds, doubling up to 120 while that repeats. A
+    statement after 60 seconds, and an attempt to connect after 15 seconds, doubling up to 30 while that repeats. A
     driver cannot be interrupted, so the relay keeps up to 16 abandoned connections, and opens no more until one ends.
 
     A row that is too large or meets `timers.memory_bytes` is retried at intervals from 1 to 30 seconds. A queue that is
@@ -40,7 +40,8 @@ class Relay:
 
     A queue that rejects rows is read after the others, until one of its rows is published or 60 seconds have passed. A
     quota has that effect on all queues of its policy at once, if the token may read the policy. Rows of these queues
-    that would be accepted still wait for the rejected ones before them.
+    that would be accepted still wait for the rejected ones before them. Rows for new partitions beyond
+    `quotas.partitions` are marked a batch at a time, so they hardly delay the existing partitions.
 
     Each shard has its own receipt. Its key is the `name` in `comb_outbox_identity`, with the prefix `comb-shard-N:`
     except on shard 0; delete it when you remove the outbox. A shard counts as down if it does not respond within 3

@@ -18,7 +18,7 @@ from ._sql import Statements
 from ._timers import KEY_PREFIX
 
 CONNECT_SECONDS = 15
-MAX_CONNECT_SECONDS = 120
+MAX_CONNECT_SECONDS = 30
 STATEMENT_SECONDS = 60
 # Each keeps a thread until its driver gives up.
 MAX_ABANDONED = 16

@@ -7,7 +7,7 @@ import { Job, now } from "../time.js";
 import type { Queryable } from "./sql.js";
 
 const CONNECT_SECONDS = 10;
-const MAX_CONNECT_SECONDS = 120;
+const MAX_CONNECT_SECONDS = 30;
 /** Without a limit, `pg` waits for many minutes on a server that has disappeared. */
 const QUERY_SECONDS = 60;
 

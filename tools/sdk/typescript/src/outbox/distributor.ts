@@ -10,7 +10,16 @@ import { isSpread, type KnownMap, ownerOfMessage, shardsInUse, shardsOf } from "
 import { Job, now, sleep } from "../time.js";
 import type { Transport } from "../transport.js";
 import { Laggards } from "./laggards.js";
-import { MAX_RETRY_SECONDS, Overtaken, PAUSE_SECONDS, pauseKey, Pauses, Publisher, Stalled } from "./publisher.js";
+import {
+  MAX_RETRY_SECONDS,
+  NO_PARTITION_MARKS,
+  Overtaken,
+  PAUSE_SECONDS,
+  pauseKey,
+  Pauses,
+  Publisher,
+  Stalled,
+} from "./publisher.js";
 import { SET_ASIDE } from "./sql.js";
 import { identity, isUnordered, partitionOf, type Row, RowsGone, type Table } from "./table.js";
 
@@ -18,6 +27,8 @@ import { identity, isUnordered, partitionOf, type Row, RowsGone, type Table } fr
 const READY_SHARE = 20;
 /** The longest time that the other shards wait for a request to one. */
 const STALL_SECONDS = 3;
+/** After this many rows in a row have got their new partitions, the quota counts as raised, and the others go in batches. */
+const RELEASE_AFTER = 32;
 
 /** The `error` of a row that waits for this shard: with the rest of its partition, or alone. */
 const marks = (shard: number) => [`waiting for shard ${shard}`, `${SET_ASIDE}: waiting for shard ${shard}`];
@@ -35,6 +46,8 @@ export class Distributor {
   // Separate from those for new rows, so that neither can starve the other.
   readonly #pausedRetries = new Pauses();
   #retryAt = 0;
+  /** Consecutive successful retries of rows that waited for a new partition. */
+  #admitted = 0;
 
   constructor(
     private readonly table: Table,
@@ -67,7 +80,8 @@ export class Distributor {
         return true;
       }
       const isRetried = due.length > 0 && (await this.#publish(due, this.#pausedRetries));
-      if (lagging === false || !isRetried)
+      if (NO_PARTITION_MARKS.includes(due[0]?.error ?? "")) await this.#countAdmission(isRetried);
+      if (lagging === false || !(lagging || isRetried))
         this.#retryAt = started + Math.min(READY_SHARE * (now() - started), MAX_RETRY_SECONDS);
       const isNew = due.some((row) => !retried.has(row.id));
       for (const row of due) retried.add(row.id);
@@ -80,15 +94,25 @@ export class Distributor {
     }
   }
 
+  async #countAdmission(isAdmitted: boolean): Promise<void> {
+    this.#admitted = isAdmitted ? this.#admitted + 1 : 0;
+    if (this.#admitted < RELEASE_AFTER) return;
+    this.#admitted = 0;
+    for (const publisher of this.#publishers.values()) publisher.withoutPartitions.clear();
+    await this.table.release(NO_PARTITION_MARKS);
+  }
+
   /** Returns whether the batch was stored, or undefined if no row is ready. */
   async #publishReady(queues: "prompt" | "all"): Promise<boolean | undefined> {
     const paused = [...this.#publishers.values()].flatMap(({ pauses }) => pauses.current());
     const skipped = paused.filter((key) => !isSpread(this.#map, key.slice(1)));
     const limit = this.#limits[queues];
-    const rows = await this.table.ready(limit, queues === "all" ? skipped : skipped.concat(this.#laggards.current()));
+    const laggards = queues === "all" ? [] : this.#laggards.current();
+    const rows = await this.table.ready(limit, skipped.concat(laggards));
     if (!rows.length) return undefined;
     // Halving finds the row that the daemon rejects, or the size that it accepts.
-    const stored = await this.#publish(this.#independent(rows));
+    // That suits the first full queue too, which often has capacity for a smaller batch.
+    const stored = await this.#publish(this.#independent(rows), undefined, laggards.length > 0);
     this.#limits[queues] = stored ? Math.min(2 * limit, this.batch) : Math.max(1, rows.length >> 1);
     return stored;
   }
@@ -166,7 +190,7 @@ export class Distributor {
   }
 
   /** Returns false if some rows failed, and fewer might succeed. */
-  async #publish(rows: Row[], retries?: Pauses): Promise<boolean> {
+  async #publish(rows: Row[], retries?: Pauses, mayDefer = false): Promise<boolean> {
     // The shards that each row has yet to reach. Only the last one deletes it.
     const missing = new Map(rows.map((row) => [row.id, new Set(this.#owners(row))]));
     let stored = true;
@@ -178,7 +202,7 @@ export class Distributor {
       const own = part.filter((row) => !isHeld(row)).map((row) => ({ ...row, stays: missing.get(row.id)!.size > 1 }));
       if (own.length && !this.outages.has(shard)) {
         try {
-          if (!(await publisher.publish(own, retries ?? publisher.pauses))) stored = false;
+          if (!(await publisher.publish(own, retries ?? publisher.pauses, mayDefer))) stored = false;
           for (const id of publisher.applied) missing.get(id)!.delete(shard);
         } catch (error) {
           this.#suspend(shard, error);

@@ -23,6 +23,12 @@ export const PAUSE_SECONDS = 1;
 /** Limits the timer keys that one transaction cancels, so that it fits a daemon with small files. */
 const PAGE_BYTES = 1 << 15;
 const NEVER_SECONDS = 50 * 365 * 24 * 3600;
+const NO_PARTITION =
+  "quota_exceeded: the row needs a new partition, and the policy of its queue is at quotas.partitions";
+/** The `error` of a row that was not sent because it needs a new partition: with the rest of its partition, or alone. */
+export const NO_PARTITION_MARKS = [NO_PARTITION, `${SET_ASIDE}: ${NO_PARTITION}`];
+/** How long a queue is assumed to stay at `quotas.partitions`. */
+const QUOTA_SECONDS = 5;
 
 type Version = number | bigint;
 type Verdict = { duplicate?: boolean; payloadDiffers?: boolean; deduplicates?: boolean; keepsOrder?: boolean };
@@ -35,6 +41,13 @@ export class Overtaken extends Error {}
 /** The relay has stopped waiting for a request, which may still be committed. */
 export class Stalled extends Unavailable {}
 
+/** At least one queue of the batch rejects rows, and halving the batch would be a slow way to find them all. */
+class QueueRejected extends Error {
+  constructor(readonly lacksPartitions: boolean) {
+    super();
+  }
+}
+
 /** Queues that are left alone until a time, so that a full one is not tried once for each of its partitions. */
 export class Pauses extends Map<string, number> {
   current(): string[] {
@@ -45,6 +58,7 @@ export class Pauses extends Map<string, number> {
 
 /** The delayed and the ordinary rows of a queue pause separately, so that a full queue holds no cancellation. */
 export const pauseKey = (row: Row) => (row.key.startsWith(KEY_PREFIX) ? "d" : "o") + row.queue;
+const placeOf = (row: Row) => JSON.stringify([row.queue, row.key]);
 const names = (rows: Row[]) => JSON.stringify(rows.map((row) => [row.queue, row.txn]));
 const untraced = (row: Row): Row => ({ ...row, trace: null });
 /** The daemon predates delayed messages. Depending on its version, it misses a key or a known `op`. */
@@ -80,6 +94,8 @@ export class Publisher {
   version: Version | undefined;
   /** The queues that take no new rows. */
   readonly pauses = new Pauses();
+  /** The queues that are at `quotas.partitions`. */
+  readonly withoutPartitions = new Pauses();
   /** The rows with `stays` that the latest `publish` has applied. */
   readonly applied = new Set<bigint>();
   #key = "";
@@ -120,9 +136,80 @@ export class Publisher {
     if (testsWrites) await this.#commit([], []);
   }
 
-  /** Returns false if the rows failed, and fewer might succeed. */
-  async publish(rows: Row[], pauses: Pauses): Promise<boolean> {
+  /**
+   * Returns false if the rows failed, and fewer might succeed.
+   *
+   * If a queue rejects its rows, the batch is sent in parts of whole queues, which shrink after a rejection and grow
+   * after a success. So each such queue costs about one request, and its rows stay in the table for a later batch.
+   * With `mayDefer`, a full or forbidden queue becomes a laggard. Without it, the caller halves the batch.
+   */
+  async publish(all: Row[], pauses: Pauses, mayDefer: boolean): Promise<boolean> {
     this.applied.clear();
+    if (all.length === 1) return this.#publish(all, pauses);
+    const known = new Set(this.withoutPartitions.current());
+    const rows = (await this.#holdNewPartitions(all, known)).map((row) => ({ row, queue: pauseKey(row) }));
+    const keys = [...new Set(rows.map(({ queue }) => queue))];
+    for (let count = keys.length; count; count = Math.min(count, keys.length)) {
+      const chosen = new Set(keys.slice(0, count));
+      const check = (error: Rejected) => {
+        if (error.quota === "partitions") {
+          if (error.isUsedUp && [...chosen].some((key) => key.startsWith("o") && !known.has(key)))
+            throw new QueueRejected(true);
+        } else if (mayDefer && hasCode(error, "backlog_full", "quota_exceeded", "forbidden", "encryption_key_missing"))
+          throw new QueueRejected(false);
+      };
+      try {
+        const part = rows.filter(({ queue }) => chosen.has(queue)).map(({ row }) => row);
+        if (!(await this.#publish(part, pauses, check))) return false;
+        keys.splice(0, count);
+        count *= 2;
+      } catch (error) {
+        if (!(error instanceof QueueRejected)) throw error;
+        if (count > 1) count >>= 1;
+        else if (error.lacksPartitions) this.withoutPartitions.set(keys.shift()!, now() + QUOTA_SECONDS);
+        else this.laggards.add(keys.shift()!);
+      }
+    }
+    return true;
+  }
+
+  /** Marks the rows that need a new partition in one of these queues, and returns those of other partitions. */
+  async #holdNewPartitions(rows: Row[], queues: Set<string>): Promise<Row[]> {
+    const affected = rows.filter((row) => queues.has(pauseKey(row)));
+    const firsts = [...new Map(affected.toReversed().map((row) => [placeOf(row), row])).values()];
+    if (!firsts.length) return rows;
+    const entries = firsts.map(({ queue, key }) => ({ queue, partition: key, timestamp: 0 }));
+    let found: { entries: { highWatermark: Version }[] };
+    try {
+      found = await this.#send("fetch/offsets", stringify({ entries }), rows);
+    } catch (error) {
+      // Halving finds the rows instead.
+      if (error instanceof Rejected) return rows;
+      throw error;
+    }
+    // A marked row is retried before those that it blocks, so only the first of an ordered partition is marked.
+    const [ordered, keepsOrder] = [new Array<Row>(), new Map<string, boolean>()];
+    for (const row of firsts.filter((_, index) => !found.entries[index]!.highWatermark)) {
+      const blocks = await this.#keepsOrder(row);
+      keepsOrder.set(placeOf(row), blocks);
+      if (blocks) ordered.push(row);
+      this.laggards.add(pauseKey(row));
+    }
+    const held = affected.filter((row) => keepsOrder.has(placeOf(row)));
+    const alone = held.filter((row) => !keepsOrder.get(placeOf(row)));
+    for (const [index, marked] of [ordered, alone].entries())
+      if (marked.length) await this.table.reject(marked, NO_PARTITION_MARKS[index]!, 1);
+    if (held[0]) {
+      this.transport.log.error(
+        `${held.length} rows of ${this.table.sql.name}, such as row ${held[0].id} for ${show(held[0].queue)}, need ` +
+          "new partitions beyond quotas.partitions; they are retried until you raise the quota or delete them",
+      );
+    }
+    return rows.filter((row) => !keepsOrder.has(placeOf(row)));
+  }
+
+  /** `check` sees a rejection first, and may throw. */
+  async #publish(rows: Row[], pauses: Pauses, check?: (error: Rejected) => void): Promise<boolean> {
     try {
       await this.table.markCancelled(rows);
       const identities = rows.filter((row) => !row.isTimer).map(identity);
@@ -135,6 +222,7 @@ export class Publisher {
     } catch (error) {
       if (error instanceof Stalled) throw error;
       if (!(error instanceof Rejected || error instanceof Unavailable || error instanceof InvalidRow)) throw error;
+      if (error instanceof Rejected) check?.(error);
       // The daemon checks the pushes first, so a stale or resent batch can fail in any way.
       if ((await this.#receipt()).version !== this.version) throw new Overtaken();
       const delayed = rejectedTogether(rows, error);
@@ -246,6 +334,14 @@ export class Publisher {
     const [reason, isAlone] = [reasonOf(error), concernsOnlyTheRow(error)];
     if (!isAlone) pauses.set(pauseKey(row), now() + PAUSE_SECONDS);
     const seconds = isAlone ? Math.min(2 ** row.rejections, MAX_RETRY_SECONDS) : PAUSE_SECONDS;
+    // It keeps its mark, by which such rows are released together.
+    if (
+      row.error &&
+      NO_PARTITION_MARKS.includes(row.error) &&
+      error instanceof Rejected &&
+      error.quota === "partitions"
+    )
+      return this.table.reject([row], row.error, seconds);
     const blocks = await this.#keepsOrder(row);
     await this.table.reject([row], blocks ? reason : `${SET_ASIDE}: ${reason}`, seconds);
     const blocked = row.isTimer ? `the delayed message ${show(row.txn)}` : `the partition ${show(row.key)}`;

@@ -49,7 +49,7 @@ async function connect(connectionString: string): Promise<Pool> {
  * Publishes the committed rows of an outbox and deletes them. Any number of relays can share one outbox.
  *
  * It borrows one connection at a time from a pool. It gives up a statement after 60 seconds, and an attempt to connect
- * after 10 seconds, doubling up to 120 while that repeats. A pool's own `connectionTimeoutMillis` takes precedence.
+ * after 10 seconds, doubling up to 30 while that repeats. A pool's own `connectionTimeoutMillis` takes precedence.
  */
 export class Relay {
   readonly client: Client;
