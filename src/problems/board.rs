@@ -8,7 +8,7 @@ use crate::sync::Mutex;
 /// How long an event stays listed.
 const EVENT_SECONDS: u64 = 300;
 
-/// How long a loss stays listed.
+/// How long a loss or other harm stays listed.
 const LOSS_SECONDS: u64 = 3600;
 
 /// Each problem with its remaining seconds.
@@ -34,6 +34,11 @@ impl Board {
     /// Like `note`, and returns whether this has added a row.
     pub(crate) fn note_first(&self, problem: Problem) -> bool {
         self.post(problem, EVENT_SECONDS)
+    }
+
+    /// Like `note_first`, but for an hour.
+    pub(crate) fn note_harm(&self, problem: Problem) -> bool {
+        self.post(problem, LOSS_SECONDS)
     }
 
     /// Lists a loss for an hour after its last occurrence. `cause` describes the total since it was first listed.

@@ -266,6 +266,9 @@ codes! {
     NameIgnored "name_ignored" Warning "a-client-sends-a-name-that-is-ignored"
         "a request in the last five minutes had a field or query parameter that is ignored, and is probably a mistake"
         "correct the client; the Comb-Warning header of the response names the right spelling";
+    MessagesRepeated "messages_repeated" Warning "a-group-repeats-finished-messages"
+        "in the last hour, a new consumer group started before messages that the default group or a deleted group of its name had finished"
+        "if that is not intended, stop it with `combctl groups pause`, and skip the messages with `combctl groups seek`";
     GroupPaused "group_paused" Info "a-provider-is-down"
         "a consumer group is paused"
         "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";

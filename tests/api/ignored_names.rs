@@ -45,6 +45,20 @@ fn push_with(name: &str, value: impl Into<Value>) -> Value {
 }
 
 #[tokio::test]
+async fn a_corrected_group_that_repeats_messages_is_reported_in_every_view() {
+    let probe = Probe::new();
+    probe.send("post", "/api/v1/push", &push_with("partition", "p")).await;
+    probe.send("get", "/api/v1/pop/queue/q?group=billing&autoAck=true", &Value::Null).await;
+    let target = "/api/v1/ack-and-pop/queue/q?consumerGroup=billing&subscriptionMode=all&hints=true";
+    let (warnings, body) = probe.send("post", target, &json!({})).await;
+    assert!(warnings.concat().contains("receives finished messages again"), "{warnings:?} {body}");
+    let problem = testkit::problems::expect(&probe.api, "messages_repeated").await;
+    assert_eq!([&problem["queue"], &problem["group"]], ["q", "billing"]);
+    probe.api.daemon.terminate(std::time::Duration::from_secs(60));
+    assert_eq!(probe.api.daemon.log_tail().matches("messages_repeated").count(), 1);
+}
+
+#[tokio::test]
 async fn a_misspelled_name_is_reported_in_every_view_and_logged_once() {
     let probe = Probe::new();
     for _ in 0..3 {

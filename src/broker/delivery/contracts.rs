@@ -183,6 +183,7 @@ impl Dispatcher {
             return Ok(Err(error));
         }
         let queue = queue_on_use(cx, queue);
+        let is_new = id.is_none();
         let id = match id {
             Some(id) => id,
             None if start == Start::All => self.register_at_first(cx, keeper, queue, group)?,
@@ -194,6 +195,9 @@ impl Dispatcher {
                 self.register_at(cx, keeper, queue, group, StartPolicy::From(since))?
             }
         };
+        if is_new {
+            self.report_repeats(cx, id);
+        }
         let def = ContractDef {
             group: id,
             version: before.as_ref().map_or(1, |before| before.version + 1),

@@ -23,6 +23,7 @@ pub(crate) mod registration;
 mod remote;
 mod removed;
 pub(crate) mod rename;
+mod repeats;
 pub(crate) mod subscriptions;
 pub(crate) mod tasks;
 pub(crate) mod unreadable;
@@ -54,6 +55,7 @@ pub(crate) struct Dispatcher {
     drains: Drains,
     poison: Watch,
     controls: Controls,
+    deleted: repeats::DeletedGroups,
     /// Cursors with a pending `SkipForeign` task.
     skipping: HashSet<CursorKey>,
 }

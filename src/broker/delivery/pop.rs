@@ -405,6 +405,11 @@ impl Dispatcher {
         let def = GroupDef::new(group, queue, &pop.group, start, created);
         cx.stage(&Delta::Group(GroupDef { conflating: pop.conflation, ..def }));
         self.look_at_group(cx, keeper, queue, group);
+        if self.report_repeats(cx, group)
+            && let Some(hints) = &pop.presence.hints
+        {
+            hints.repeats.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
         Ok(Some(group))
     }
 

@@ -58,7 +58,8 @@ impl RegisterGroup {
             GroupStart::At(time) => StartPolicy::From(subscribed.map_or(time, |since| since.min(time))),
         };
         let queue = queue_on_use(cx, queue);
-        dispatcher.register_at(cx, keeper, queue, group, start)?;
+        let id = dispatcher.register_at(cx, keeper, queue, group, start)?;
+        dispatcher.report_repeats(cx, id);
         Ok(Some(start))
     }
 }

@@ -114,6 +114,8 @@ pub(crate) struct Hints {
     pub(crate) alone: AtomicBool,
     /// Set by the broker: the group has a rate limit.
     pub(crate) limited: AtomicBool,
+    /// Set by the broker: this pop has registered a group that repeats finished messages.
+    pub(crate) repeats: AtomicBool,
 }
 
 /// The memory from which responses are made.

@@ -168,7 +168,11 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
             }
             out.push(b'}');
             let body = Answer::with_claims(out, guard, permit);
-            return Ok(json_response(StatusCode::OK, Vec::new()).map(|_| body));
+            let mut response = json_response(StatusCode::OK, Vec::new()).map(|_| body);
+            if asked.pop.hints.as_ref().is_some_and(|hints| hints.repeats.load(Relaxed)) {
+                warnings::report_repeats(&asked.pop, &mut response);
+            }
+            return Ok(response);
         }
         Ok(Popped::Empty(reply)) => {
             out.extend_from_slice(asked.render_empty(&reply)?.as_deref().unwrap_or(b"null"))

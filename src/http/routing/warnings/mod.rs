@@ -18,6 +18,7 @@ use crate::http::wire::body::Answer;
 use crate::problems::Code;
 use crate::service::ignored::{self, BESIDE_LIST, IgnoredName, IgnoredNames, Place};
 use crate::service::json::Members;
+use crate::service::pop::PopRequest;
 
 const WARNING: HeaderName = HeaderName::from_static("comb-warning");
 
@@ -128,6 +129,18 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
                 tracing::warn!(code = Code::NameIgnored.name(), peer = ?request.audit.peer, "{message}");
             }
         }
+    }
+}
+
+/// Tells a worker that its pop has raised the problem `messages_repeated`.
+#[cold]
+pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<Answer>) {
+    let warning = format!(
+        "the group \"{}\" has just been registered, and receives finished messages again; see `combctl status`",
+        pop.group.escape_default()
+    );
+    if let Ok(value) = HeaderValue::try_from(&warning) {
+        response.headers_mut().append(WARNING, value);
     }
 }
 
