@@ -118,8 +118,10 @@ impl Connection {
     /// The daemon of `import` and `replay`.
     pub(crate) fn import_url(&self, to: Option<&str>) -> String {
         // Earlier releases used the default here, so an existing script must be told.
-        if to.is_none() && self.url.is_none() && variable("COMB_URL").is_some_and(|url| url != DEFAULT_URL) {
-            warn("sending to the daemon in COMB_URL; use --to for another one");
+        if let (None, None, Some(text)) = (to, &self.url, variable("COMB_URL").filter(|url| url != DEFAULT_URL))
+            && let Ok(urls) = base_urls(&text)
+        {
+            warn(&format!("sending to {}, the daemon in COMB_URL; use --to for another one", urls.join(",")));
         }
         to.map_or_else(|| self.live_url(), str::to_owned)
     }

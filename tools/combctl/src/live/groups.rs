@@ -156,7 +156,7 @@ Example:
         /// Delete it only from this queue, instead of all queues.
         #[arg(short, long, value_parser = name)]
         queue: Option<String>,
-        /// Terminate open operations instead of failing.
+        /// Delete it although workers are waiting for messages, and terminate its open operations.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -509,6 +509,12 @@ fn delete(
 ) -> Result<bool, Failure> {
     let client = &session.client;
     let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
+    if !force && groups.iter().any(|row| number(&row["waitingWorkers"]) > 0) {
+        return Err(Failure::Plain(format!(
+            "group {group:?} has running workers, which would register it again and could repeat all retained \
+             messages; stop them first, or pass --force"
+        )));
+    }
     let plan = Plan {
         action: format!(
             "delete group {group:?} from {place}{}. Warning: a worker of this group that is still running, or returns, \

@@ -69,6 +69,18 @@ fn deleting_a_group_warns_that_its_workers_start_again() {
     assert!(preview.contains(warning), "{preview}");
 }
 
+#[tokio::test]
+async fn a_group_with_a_waiting_worker_is_deleted_only_by_force() {
+    let lane = Lane::new("running");
+    let cli = Cli::of(&lane);
+    lane.push(&["a"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let poll = lane.park().await;
+    cli.fails("groups delete G -q Q --yes", 2, "has running workers");
+    cli.text("groups delete G -q Q --yes --force");
+    poll.abort();
+}
+
 #[test]
 fn tables_align_wide_characters() {
     let cli = Cli::of(&Lane::new("wide"));

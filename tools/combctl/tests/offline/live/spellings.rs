@@ -12,7 +12,7 @@ fn import_and_replay_send_to_the_daemon_in_the_environment() {
     Cli::of(&source).text("push Q 7");
     let target = Cli::of(&Lane { api: testkit::api::Api::shared(), ..source.clone() });
     let said = target.feed("import -", Cli::of(&source).text("export Q"), 0);
-    assert!(said.error.contains("COMB_URL"), "{said:?}");
+    assert!(said.error.contains(&format!("{}, the daemon in COMB_URL", target.url)), "{said:?}");
     assert_eq!(target.feed("export Q", "", 0).json()["payload"], 7);
     let copy = format!("{}-copy", source.queue);
     finish(target.command(&format!("replay Q --into {copy} --data")).arg(source.api.daemon.data()), 0);
