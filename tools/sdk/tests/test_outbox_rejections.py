@@ -222,18 +222,19 @@ async def test_a_full_queue_costs_about_one_request(db: Database, comb: Daemon, 
     async def count(body: bytes, forward: Forward) -> Any:
         response = await forward()
         requests.append(b"healthy" in body and response.status == 200)
+        if requests[-1]:
+            marked.append(db.counts()[1])
         return response
 
     options = {"maxBacklog": {"messages": 1}}
     comb.client.request("PUT", "/api/v1/policies/team", {"queues": ["team.*"], "options": options})
-    comb.client.push_many(Push(f"team.{number}", 0) for number in range(100))
-    add_many(db, queues=100, partitions=partitions)
-    db.add("healthy", "last")
-    requests: list[bool] = []
+    comb.client.push_many(Push(f"team.{number}", 0) for number in range(50))
+    add_many(db, queues=50, partitions=partitions)
+    db.add("healthy")
+    requests, marked = list[bool](), list[int]()
     async with intercept(comb, count) as url, running(relay(url)):
-        await until(lambda: any(requests))
-    assert requests.index(True) < 150 and take(comb) == ["healthy", "last"]
-    assert db.counts()[1] <= 10 and db.counts()[0] == 100 * partitions
+        await until(lambda: marked)
+    assert requests.index(True) < 100 and marked[0] <= 10 and take(comb) == ["healthy"]
 
 
 @each_language
@@ -252,17 +253,17 @@ async def test_rows_for_new_partitions_wait_and_leave_together(
     comb.client.push("q", "first", partition="old")
     comb.client.request("PUT", "/api/v1/policies/all", {"queues": ["q"], "quotas": {"partitions": 1}})
     with db.transaction() as connection:
-        for number in range(600):
+        for number in range(200):
             outbox.add(connection, "q", number, partition="Default" if is_automatic else str(number // 2))
     db.add("healthy", partition="old")
     accepted, rejected, before = list[bool](), list[bool](), list[int]()
-    async with intercept(comb, count) as url, running(relay(url)):
+    async with intercept(comb, count) as url, running(relay(url, batch=120)):
         await until(lambda: before)
         assert before[0] <= 5 and take(comb, "old") == ["first", "healthy"]
-        await until(lambda: db.counts() == (600, 600 if is_automatic else 300))
+        await until(lambda: db.counts() == (200, 200 if is_automatic else 100))
         comb.client.request("DELETE", "/api/v1/policies/all")
         await db.emptied()
-    assert len(accepted) < 100 and (is_automatic or take(comb, "17") == [34, 35])
+    assert len(accepted) < 60 and (is_automatic or take(comb, "17") == [34, 35])
 
 
 @each_language

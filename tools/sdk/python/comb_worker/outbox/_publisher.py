@@ -158,7 +158,7 @@ class Publisher:
         With `may_defer`, a full or forbidden queue becomes a laggard. Without it, the caller halves the batch.
         """
         self.applied.clear()
-        if len(rows) == 1:
+        if rows[0].error is not None:  # a retry, which has one row
             return await self._publish(rows, pauses, lambda error: None)
         by_queue, known = dict[str, list[Row]](), set(self.without_partitions.current())
         for row in await self._hold_new_partitions(rows, known):

@@ -145,7 +145,8 @@ export class Publisher {
    */
   async publish(all: Row[], pauses: Pauses, mayDefer: boolean): Promise<boolean> {
     this.applied.clear();
-    if (all.length === 1) return this.#publish(all, pauses);
+    // A retry has one row.
+    if (all[0]!.error !== null) return this.#publish(all, pauses);
     const known = new Set(this.withoutPartitions.current());
     const rows = (await this.#holdNewPartitions(all, known)).map((row) => ({ row, queue: pauseKey(row) }));
     const keys = [...new Set(rows.map(({ queue }) => queue))];
