@@ -195,7 +195,9 @@ class Publisher:
             found = (await self._request("POST", "fetch/offsets", {"entries": entries}, rows))["entries"]
         except Rejected:  # halving finds the rows instead
             return rows
-        new = {place: row for (place, row), each in zip(firsts.items(), found, strict=True) if not each["highWatermark"]}
+        new = {
+            place: row for (place, row), each in zip(firsts.items(), found, strict=True) if not each["highWatermark"]
+        }
         # A marked row is retried before those that it blocks, so only the first of an ordered partition is marked.
         ordered = {place: row for place, row in new.items() if await self._keeps_order(row)}
         held = [row for row in rows if (row.queue, row.partition) in new]
