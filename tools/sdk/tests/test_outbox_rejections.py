@@ -263,7 +263,8 @@ async def test_rows_for_new_partitions_wait_and_leave_together(
         await until(lambda: db.counts() == (200, 200 if is_automatic else 100))
         comb.client.request("DELETE", "/api/v1/policies/all")
         await db.emptied()
-    assert len(accepted) < 60 and (is_automatic or take(comb, "17") == [34, 35])
+    # 32 rows are retried alone, and each may unblock another. The others go in batches.
+    assert len(accepted) < 80 and (is_automatic or take(comb, "17") == [34, 35])
 
 
 @each_language
