@@ -35,7 +35,8 @@ impl Progress {
     /// Looks for progress of `group` that a group with this start would repeat.
     fn find(cx: &mut Staging<'_>, queue: QueueId, group: GroupId, start: StartPolicy) -> Option<Progress> {
         let ids = cx.state.queues.get(&queue)?.partitions.ids();
-        let cursor = |id: PartitionId| Some(Progress::Cursor(id, cx.state.resident_cursor((id, group))?.next));
+        let cursor =
+            |id: PartitionId| Some(Progress::Cursor(id, cx.state.resident_cursor((id, group))?.next));
         let examined = ids.iter().rev().take(EXAMINED_MAX).chain(ids.iter().take(EXAMINED_MAX));
         let found = examined
             .filter(|id| cx.state.resident(*id).is_some())
@@ -84,7 +85,8 @@ impl DeletedGroups {
     }
 
     fn take(&mut self, queue: QueueId, name: &str) -> Option<Progress> {
-        let position = self.0.iter().rposition(|(known, deleted, _)| *known == queue && **deleted == *name)?;
+        let position =
+            self.0.iter().rposition(|(known, deleted, _)| *known == queue && **deleted == *name)?;
         self.0.remove(position).map(|(.., progress)| progress)
     }
 }
@@ -99,7 +101,8 @@ impl Dispatcher {
         let deleted = self.deleted.take(group.queue, &group.name);
         let finisher = if deleted.is_some_and(|progress| progress.is_repeated(cx, group.start)) {
             "it had finished before it was deleted"
-        } else if default.and_then(|default| Progress::find(cx, group.queue, default, group.start)).is_some() {
+        } else if default.and_then(|default| Progress::find(cx, group.queue, default, group.start)).is_some()
+        {
             "the default group has finished"
         } else {
             return false;

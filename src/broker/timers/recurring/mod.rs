@@ -228,7 +228,11 @@ impl<'a> Recurring<'a> {
     fn skip(&mut self, cx: &Staging<'_>, count: u64, reason: &str) {
         if self.recurrence.skipped == 0 {
             let Timer { queue, key, .. } = self.timer;
-            tracing::warn!(queue, schedule = key, "an occurrence of a schedule was skipped, because {reason}");
+            tracing::warn!(
+                queue,
+                schedule = key,
+                "an occurrence of a schedule was skipped, because {reason}"
+            );
         }
         self.recurrence.skipped += count;
         cx.meters.all.timers.skipped.add(count);

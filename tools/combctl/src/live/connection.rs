@@ -118,7 +118,8 @@ impl Connection {
     /// The daemon of `import` and `replay`.
     pub(crate) fn import_url(&self, to: Option<&str>) -> String {
         // Earlier releases used the default here, so an existing script must be told.
-        if let (None, None, Some(text)) = (to, &self.url, variable("COMB_URL").filter(|url| url != DEFAULT_URL))
+        if let (None, None, Some(text)) =
+            (to, &self.url, variable("COMB_URL").filter(|url| url != DEFAULT_URL))
             && let Ok(urls) = base_urls(&text)
         {
             warn(&format!("sending to {}, the daemon in COMB_URL; use --to for another one", urls.join(",")));
