@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::store::Store;
 use super::{ArchiveError, Result};
 use crate::engine::tier::copies::{Objects, Receipt};
-use crate::engine::tier::{Limits, Tier, Wait};
+use crate::engine::tier::{FetchLimits, Tier, Wait};
 use crate::format::stub::{CHUNK_BYTES, FOLDER, Half, RemoteCopy, segment_in};
 use crate::io::{
     AlignedBuf, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, Unavailable, remove_if_there,
@@ -94,8 +94,10 @@ pub(super) fn read_segment(
     mut sink: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let (tier, end, mut position) = (Tier::default(), copy.messages.logical_bytes, 0);
-    tier.fetcher
-        .configure(Limits { memory_bytes: 16 << 20, waits_for_failure: true, ..Limits::default() }, None);
+    tier.fetcher.configure(
+        FetchLimits { memory_bytes: 16 << 20, waits_for_failure: true, ..FetchLimits::default() },
+        None,
+    );
     let reader = tier.reader(Arc::new(copy), Half::Messages, Wait::Never);
     while position < end {
         match reader.read_at(position, CHUNK_BYTES.min(end - position) as usize) {

@@ -126,7 +126,7 @@ impl Export {
         let ((block, _), _) = read_superblock()?;
         // A segment with an index no longer changes, and its seal cannot vouch for more than a watermark read afterwards.
         let finished = layout.indexes(fs)?;
-        let mut source = Source { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
+        let mut source = ImageBuilder { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
         pins.unwritten().wait(source.seq)?;
         let start = source.add_checkpoint(&block)?;
         let end = source.add_cursor_files(&start.info)?;
@@ -229,14 +229,14 @@ impl Export {
 }
 
 /// Where the replay of an image starts.
-struct Start {
+struct ReplayStart {
     info: CheckpointInfo,
     dropped: Vec<RangeInclusive<FileNumber>>,
     tables: Vec<TableFile>,
 }
 
 /// Where the messages of an image end.
-struct End {
+struct ImageEnd {
     segment: FileNumber,
     position: u64,
     log_time: LogTime,
@@ -250,7 +250,7 @@ enum CheckpointError {
     Decode(#[from] DecodeError),
 }
 
-struct Source<'a, F> {
+struct ImageBuilder<'a, F> {
     fs: &'a F,
     layout: &'a Layout,
     log: LogId,
@@ -258,13 +258,13 @@ struct Source<'a, F> {
     files: Vec<ImageFile>,
 }
 
-impl<F: Fs> Source<'_, F> {
+impl<F: Fs> ImageBuilder<'_, F> {
     fn add(&mut self, path: &Path, bytes: u64, file_bytes: u64) {
         let name = path.strip_prefix(self.layout.root()).unwrap_or(path).display().to_string();
         self.files.push(ImageFile { name, bytes, file_bytes });
     }
 
-    fn add_checkpoint(&mut self, block: &Superblock) -> io::Result<Start> {
+    fn add_checkpoint(&mut self, block: &Superblock) -> io::Result<ReplayStart> {
         if block.checkpoint == Seq(0) {
             let info = CheckpointInfo {
                 seq: Seq(0),
@@ -276,7 +276,7 @@ impl<F: Fs> Source<'_, F> {
                 segment: FileNumber(1),
                 segment_position: BLOCK,
             };
-            return Ok(Start { info, dropped: Vec::new(), tables: Vec::new() });
+            return Ok(ReplayStart { info, dropped: Vec::new(), tables: Vec::new() });
         }
         // As in recovery, the older checkpoint replaces a corrupt newer one.
         let (mut start, bytes) = self.read_checkpoint(block.checkpoint).or_else(|error| {
@@ -294,7 +294,7 @@ impl<F: Fs> Source<'_, F> {
         Ok(start)
     }
 
-    fn read_checkpoint(&self, seq: Seq) -> Result<(Start, u64), CheckpointError> {
+    fn read_checkpoint(&self, seq: Seq) -> Result<(ReplayStart, u64), CheckpointError> {
         let file = self.fs.open(&self.layout.checkpoint(seq), OpenMode::Read)?;
         let read = |position, bytes| file.read_at(position, bytes).map_err(CheckpointError::from);
         let mut decoder = Decoder::new(read, file.bytes()?, self.log, seq)?;
@@ -306,11 +306,15 @@ impl<F: Fs> Source<'_, F> {
             }
             Ok(())
         })?;
-        Ok((Start { info: *decoder.info(), dropped, tables: manifest.files }, decoder.header().file_bytes))
+        Ok((
+            ReplayStart { info: *decoder.info(), dropped, tables: manifest.files },
+            decoder.header().file_bytes,
+        ))
     }
 
-    fn add_cursor_files(&mut self, info: &CheckpointInfo) -> io::Result<End> {
-        let mut end = End { segment: info.segment, position: info.segment_position, log_time: info.log_time };
+    fn add_cursor_files(&mut self, info: &CheckpointInfo) -> io::Result<ImageEnd> {
+        let mut end =
+            ImageEnd { segment: info.segment, position: info.segment_position, log_time: info.log_time };
         let (mut number, mut last) = (FileNumber(info.cursor_file), info.seq);
         loop {
             let path = self.layout.path(FileKind::Cursor, number);
@@ -340,7 +344,12 @@ impl<F: Fs> Source<'_, F> {
         Ok(end)
     }
 
-    fn add_segments(&mut self, start: &Start, end: &End, finished: &[FileNumber]) -> io::Result<()> {
+    fn add_segments(
+        &mut self,
+        start: &ReplayStart,
+        end: &ImageEnd,
+        finished: &[FileNumber],
+    ) -> io::Result<()> {
         for number in self.layout.numbers(self.fs, FileKind::Segment)?.0 {
             let is_covered = number < start.info.segment;
             if is_covered && start.dropped.iter().any(|range| range.contains(&number)) {

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use crate::engine::EngineSettings;
 use crate::engine::checkpoint::Writing;
 use crate::engine::history::EXPIRY_INTERVAL;
-use crate::engine::id_maps::{Disk, Keeper, Link, Needs};
+use crate::engine::id_maps::{Disk, IdMapManager, Link, Needs};
 use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::lane::Prepared;
 use crate::engine::preparation::FrameSizes;
@@ -18,7 +18,7 @@ use crate::engine::space::Stretch;
 use crate::format::checkpoint::Ending;
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;
-use crate::index::id_map::Member;
+use crate::index::id_map::MapMember;
 use crate::index::rows::SegmentRows;
 use crate::index::tiers::{self, Tiers};
 use crate::io::{Fs, IDLE_RELEASE, Waker, release_thread_memory, remove_if_there};
@@ -198,13 +198,13 @@ impl<F: Fs> Maintenance<F> {
     pub(crate) fn open_id_maps(
         &mut self,
         setup: (Arc<Link>, Needs, usize),
-        segments: impl Iterator<Item = (Member, u64)>,
+        segments: impl Iterator<Item = (MapMember, u64)>,
     ) {
         let (disk, keeper, filters) = self.id_maps();
-        *keeper = Some(Keeper::open(&disk, setup, segments, filters));
+        *keeper = Some(IdMapManager::open(&disk, setup, segments, filters));
     }
 
-    fn id_maps(&mut self) -> (Disk<'_, F>, &mut Option<Keeper<F::File>>, &mut tiers::Builder) {
+    fn id_maps(&mut self) -> (Disk<'_, F>, &mut Option<IdMapManager<F::File>>, &mut tiers::Builder) {
         let keep_free = self.settings.reserve_bytes + 2 * self.settings.segment_bytes;
         let disk = Disk { fs: &self.fs, layout: &self.layout, log: self.log, keep_free };
         (disk, &mut self.removal.id_maps, &mut self.filters)

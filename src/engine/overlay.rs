@@ -65,20 +65,20 @@ pub struct Horizon {
 #[derive(Clone, Debug)]
 pub struct View {
     disk: OsFs,
-    shared: Arc<Shared>,
+    shared: Arc<OverlayState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct OverlayState {
     horizon: Horizon,
     /// What differs from the disk, by path. `None`: it was removed.
-    nodes: Mutex<HashMap<PathBuf, Option<Arc<Node>>>>,
+    nodes: Mutex<HashMap<PathBuf, Option<Arc<OverlayFile>>>>,
     /// Created by the first large write.
     scratch: OnceLock<Option<Scratch>>,
     scratch_bytes: AtomicU64,
 }
 
-impl Shared {
+impl OverlayState {
     /// Appends large data to the temporary file, and returns its position. After a failure the data stays in memory.
     fn set_aside(&self, data: &[u8]) -> Option<u64> {
         if data.len() < LARGE_WRITE_BYTES || data.iter().all(|byte| *byte == 0) {
@@ -92,7 +92,7 @@ impl Shared {
 
 /// The new content of a block.
 #[derive(Clone, Debug)]
-enum Block {
+enum ChangedBlock {
     Zeros,
     InMemory(Bytes),
     /// At this position of the temporary file.
@@ -101,17 +101,17 @@ enum Block {
 
 /// A file that was written to, or made.
 #[derive(Debug)]
-struct Node {
+struct OverlayFile {
     /// Where the rest of it is.
     on_disk: Option<PathBuf>,
-    changes: Mutex<Changes>,
+    changes: Mutex<FileChanges>,
 }
 
 #[derive(Debug, Default)]
-struct Changes {
+struct FileChanges {
     bytes: u64,
     /// By number of the block.
-    blocks: SortedMap<u64, Block>,
+    blocks: SortedMap<u64, ChangedBlock>,
 }
 
 impl View {
@@ -125,21 +125,26 @@ impl View {
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
-            let blocks = SortedMap::from([(0, Block::InMemory(Bytes::from(header.encode())))]);
-            let changes = Mutex::new(Changes { bytes: header.file_bytes, blocks });
+            let blocks = SortedMap::from([(0, ChangedBlock::InMemory(Bytes::from(header.encode())))]);
+            let changes = Mutex::new(FileChanges { bytes: header.file_bytes, blocks });
             let on_disk = path.is_file().then(|| path.clone());
-            (path.clone(), Some(Arc::new(Node { on_disk, changes })))
+            (path.clone(), Some(Arc::new(OverlayFile { on_disk, changes })))
         });
         let nodes = Mutex::new(made_up.collect());
-        let shared =
-            Arc::new(Shared { horizon, nodes, scratch: OnceLock::new(), scratch_bytes: AtomicU64::new(0) });
+        let shared = Arc::new(OverlayState {
+            horizon,
+            nodes,
+            scratch: OnceLock::new(),
+            scratch_bytes: AtomicU64::new(0),
+        });
         let view = View { disk: OsFs::buffered(), shared };
         for (path, frames) in view.shared.horizon.patches.iter().filter(|(path, _)| view.is_there(path)) {
             // A later attempt to open the file reports the error.
             let Ok(node) = view.touch(path) else { continue };
             let end = view.shared.horizon.ends.get(path).copied().unwrap_or(u64::MAX);
             for (position, frame) in frames.iter().filter(|(position, _)| *position < end) {
-                let blocks = frame.chunks(BLOCK_BYTES).map(|block| Block::InMemory(frame.slice_ref(block)));
+                let blocks =
+                    frame.chunks(BLOCK_BYTES).map(|block| ChangedBlock::InMemory(frame.slice_ref(block)));
                 node.changes.lock().blocks.extend((position / BLOCK..).zip(blocks));
             }
         }
@@ -160,7 +165,7 @@ impl View {
         self.node(path).flatten().is_some_and(|node| !node.changes.lock().blocks.is_empty())
     }
 
-    fn node(&self, path: &Path) -> Option<Option<Arc<Node>>> {
+    fn node(&self, path: &Path) -> Option<Option<Arc<OverlayFile>>> {
         self.shared.nodes.lock().get(path).cloned()
     }
 
@@ -193,14 +198,14 @@ impl View {
     }
 
     /// What a file is on disk, as a node that can be changed.
-    fn touch(&self, path: &Path) -> io::Result<Arc<Node>> {
+    fn touch(&self, path: &Path) -> io::Result<Arc<OverlayFile>> {
         match self.node(path) {
             Some(Some(node)) => Ok(node),
             Some(None) => Err(not_there("opening", path)),
             None => {
                 let bytes = self.on_disk(path, OpenMode::Cached)?.bytes()?;
-                let changes = Mutex::new(Changes { bytes, blocks: SortedMap::new() });
-                let node = Arc::new(Node { on_disk: Some(path.to_owned()), changes });
+                let changes = Mutex::new(FileChanges { bytes, blocks: SortedMap::new() });
+                let node = Arc::new(OverlayFile { on_disk: Some(path.to_owned()), changes });
                 self.shared.nodes.lock().insert(path.to_owned(), Some(Arc::clone(&node)));
                 Ok(node)
             }
@@ -218,9 +223,9 @@ pub struct ViewFile {
     path: PathBuf,
     disk: Option<Arc<Content<DirectFile>>>,
     /// Bytes that the disk is believed for.
-    believed: u64,
-    node: Arc<Node>,
-    shared: Arc<Shared>,
+    visible_bytes: u64,
+    node: Arc<OverlayFile>,
+    shared: Arc<OverlayState>,
 }
 
 impl ViewFile {
@@ -257,7 +262,7 @@ impl ReadAt for ViewFile {
         let changed = changes.blocks.range(position / BLOCK..end.div_ceil(BLOCK));
         let changed: Vec<_> = changed.map(|(number, block)| (*number, block.clone())).collect();
         drop(changes);
-        let on_disk = self.believed.min(end).saturating_sub(position);
+        let on_disk = self.visible_bytes.min(end).saturating_sub(position);
         let on_disk = usize::try_from(on_disk).unwrap_or(bytes).min(bytes);
         let data = match &self.disk {
             Some(disk) if on_disk > 0 => disk.read_at(position, on_disk)?,
@@ -277,8 +282,10 @@ impl ReadAt for ViewFile {
             };
             let Some(target) = data.get_mut(within(position)) else { continue };
             match (block, self.shared.scratch.get()) {
-                (Block::SetAside(at), Some(Some(scratch))) => scratch.read(at + from - begins, target)?,
-                (Block::InMemory(block), _) => match block.get(within(begins)) {
+                (ChangedBlock::SetAside(at), Some(Some(scratch))) => {
+                    scratch.read(at + from - begins, target)?
+                }
+                (ChangedBlock::InMemory(block), _) => match block.get(within(begins)) {
                     Some(source) => target.copy_from_slice(source),
                     None => target.fill(0),
                 },
@@ -306,9 +313,9 @@ impl FsFile for ViewFile {
         let (aside, mut changes) = (self.shared.set_aside(data.as_slice()), self.node.changes.lock());
         for (index, block) in (0..).zip(data.as_slice().chunks(BLOCK_BYTES)) {
             let block = match aside {
-                Some(start) => Block::SetAside(start + index * BLOCK),
-                None if block.iter().all(|byte| *byte == 0) => Block::Zeros,
-                None => Block::InMemory(Bytes::copy_from_slice(block)),
+                Some(start) => ChangedBlock::SetAside(start + index * BLOCK),
+                None if block.iter().all(|byte| *byte == 0) => ChangedBlock::Zeros,
+                None => ChangedBlock::InMemory(Bytes::copy_from_slice(block)),
             };
             changes.blocks.insert(position / BLOCK + index, block);
         }
@@ -329,17 +336,17 @@ impl Fs for View {
             if self.is_there(path) {
                 return Err(with_path(&io::ErrorKind::AlreadyExists.into(), "creating", path));
             }
-            let node = Arc::new(Node { on_disk: None, changes: Mutex::default() });
+            let node = Arc::new(OverlayFile { on_disk: None, changes: Mutex::default() });
             self.shared.nodes.lock().insert(path.to_owned(), Some(node));
         }
         let node = self.touch(path)?;
         // What a failed sync left in memory must not be taken for what the medium holds, unless nothing rests on it.
         let mode = if mode == OpenMode::Cached { mode } else { OpenMode::Read };
         let disk = node.on_disk.as_ref().map(|path| self.on_disk(path, mode)).transpose()?;
-        let believed = node.on_disk.as_ref().and_then(|path| self.shared.horizon.ends.get(path));
-        let believed = believed.copied().unwrap_or(u64::MAX);
-        let believed = believed.min(disk.as_ref().map_or(Ok(0), |disk| disk.bytes())?);
-        Ok(ViewFile { path: path.to_owned(), disk, believed, node, shared: Arc::clone(&self.shared) })
+        let visible_bytes = node.on_disk.as_ref().and_then(|path| self.shared.horizon.ends.get(path));
+        let visible_bytes = visible_bytes.copied().unwrap_or(u64::MAX);
+        let visible_bytes = visible_bytes.min(disk.as_ref().map_or(Ok(0), |disk| disk.bytes())?);
+        Ok(ViewFile { path: path.to_owned(), disk, visible_bytes, node, shared: Arc::clone(&self.shared) })
     }
 
     fn create_dir(&self, _path: &Path) -> io::Result<()> {

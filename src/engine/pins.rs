@@ -16,12 +16,12 @@ use crate::types::{FileNumber, Seq};
 
 /// The pins of one data directory. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Pins(Arc<Shared>);
+pub struct Pins(Arc<PinRegistry>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct PinRegistry {
     /// Maintenance holds this lock while it removes a file.
-    pins: Mutex<Vec<Weak<State>>>,
+    pins: Mutex<Vec<Weak<PinState>>>,
     held_bytes: AtomicU64,
     closer: Mutex<Option<Weak<Closer>>>,
     /// The engine has the only other reference.
@@ -68,10 +68,10 @@ impl Unwritten {
 pub(crate) type Closer = dyn Fn(FileNumber) + Send + Sync;
 
 #[derive(Debug, Default)]
-struct State {
-    segments: Numbers,
-    cursor_files: Numbers,
-    checkpoints: Numbers,
+struct PinState {
+    segments: PinnedRange,
+    cursor_files: PinnedRange,
+    checkpoints: PinnedRange,
     dropped_through: AtomicU64,
     budget_bytes: AtomicU64,
     is_revoked: AtomicBool,
@@ -79,14 +79,14 @@ struct State {
 
 /// The pinned files of one kind.
 #[derive(Debug)]
-struct Numbers {
+struct PinnedRange {
     first: AtomicU64,
     last: AtomicU64,
 }
 
-impl Default for Numbers {
-    fn default() -> Numbers {
-        Numbers { first: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
+impl Default for PinnedRange {
+    fn default() -> PinnedRange {
+        PinnedRange { first: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
     }
 }
 
@@ -99,8 +99,8 @@ pub(super) struct FileId {
     pub(super) dropped: Option<Seq>,
 }
 
-impl State {
-    fn numbers(&self, kind: FileKind) -> &Numbers {
+impl PinState {
+    fn numbers(&self, kind: FileKind) -> &PinnedRange {
         match kind {
             FileKind::Segment => &self.segments,
             FileKind::Cursor => &self.cursor_files,
@@ -109,7 +109,7 @@ impl State {
     }
 
     fn holds(&self, file: FileId) -> bool {
-        let Numbers { first, last } = self.numbers(file.kind);
+        let PinnedRange { first, last } = self.numbers(file.kind);
         !self.is_revoked.load(SeqCst)
             && (first.load(SeqCst)..=last.load(SeqCst)).contains(&file.number.0)
             && file.dropped.is_none_or(|seq| seq.0 > self.dropped_through.load(SeqCst))
@@ -121,7 +121,7 @@ impl Pins {
     /// dropped. Waits for a removal that is in progress, so the storage thread must not call it.
     #[must_use]
     pub fn pin(&self) -> Pin {
-        let state = Arc::new(State { budget_bytes: AtomicU64::new(u64::MAX), ..State::default() });
+        let state = Arc::new(PinState { budget_bytes: AtomicU64::new(u64::MAX), ..PinState::default() });
         self.lock().0.push(Arc::downgrade(&state));
         Pin(state)
     }
@@ -167,10 +167,10 @@ impl Pins {
 }
 
 /// The pins, during a removal.
-pub(super) struct Locked<'a>(MutexGuard<'a, Vec<Weak<State>>>);
+pub(super) struct Locked<'a>(MutexGuard<'a, Vec<Weak<PinState>>>);
 
 impl Locked<'_> {
-    fn holders(&self, file: FileId) -> impl Iterator<Item = Arc<State>> {
+    fn holders(&self, file: FileId) -> impl Iterator<Item = Arc<PinState>> {
         self.0.iter().filter_map(Weak::upgrade).filter(move |pin| pin.holds(file))
     }
 
@@ -188,7 +188,7 @@ impl Locked<'_> {
 
 /// Holds files until it is dropped. None of its methods blocks, and neither does dropping it.
 #[derive(Debug)]
-pub struct Pin(Arc<State>);
+pub struct Pin(Arc<PinState>);
 
 impl Pin {
     /// Releases the files of a kind with numbers below `first`. An index file is released with its segment.

@@ -27,7 +27,7 @@ const SKIPPED_MAX: u64 = 1 << 16;
 
 /// One group commit.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
+pub(crate) struct CommitContents {
     pub(crate) seq: Seq,
     pub(crate) log_time: LogTime,
     pub(crate) epoch: Epoch,
@@ -119,7 +119,7 @@ impl<F: Fs> Rebuild<F> {
     }
 
     /// Appends the commit after `self.seq`.
-    pub(crate) fn append(&mut self, group: &Group) -> io::Result<()> {
+    pub(crate) fn append(&mut self, group: &CommitContents) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
             epoch: group.epoch,

@@ -88,7 +88,7 @@ pub struct Removal<File> {
     pub(super) history: History,
     pub(crate) tier: Arc<Tier>,
     pub(super) frame_sizes: FrameSizes,
-    pub(super) id_maps: Option<super::id_maps::Keeper<File>>,
+    pub(super) id_maps: Option<super::id_maps::IdMapManager<File>>,
     pub(super) headroom: Arc<Headroom>,
     /// For the superblock writes that release files.
     pub(super) version: WrittenVersion,

@@ -15,7 +15,7 @@ pub(crate) const BYTES_MAX: u64 = 16 << 20;
 
 /// Runs of a partition in offset order, without a gap. They may lie in several segments.
 #[derive(Debug)]
-struct Window {
+struct RunWindow {
     age: u64,
     offsets: std::ops::Range<Offset>,
     runs: Box<[Run]>,
@@ -24,7 +24,7 @@ struct Window {
 /// The cache.
 #[derive(Debug, Default)]
 pub struct ColdRows {
-    windows: HashMap<PartitionId, SmallVec<[Window; 1]>>,
+    windows: HashMap<PartitionId, SmallVec<[RunWindow; 1]>>,
     ages: VecDeque<(u64, PartitionId)>,
     last_age: u64,
     bytes: usize,
@@ -40,7 +40,7 @@ impl ColdRows {
         let Some((first, last)) = runs.first().zip(runs.last()) else { return };
         self.last_age += 1;
         let offsets = first.base..last.end();
-        let window = Window { age: self.last_age, offsets, runs: runs.into_boxed_slice() };
+        let window = RunWindow { age: self.last_age, offsets, runs: runs.into_boxed_slice() };
         self.bytes += bytes_of(&window);
         self.ages.push_back((self.last_age, partition));
         let windows = self.windows.entry(partition).or_default();
@@ -83,12 +83,12 @@ impl ColdRows {
         }
     }
 
-    fn remove(&mut self, partition: PartitionId, which: impl Fn(&Window) -> bool) {
+    fn remove(&mut self, partition: PartitionId, which: impl Fn(&RunWindow) -> bool) {
         let Some(windows) = self.windows.get_mut(&partition) else { return };
         windows.retain(|window| {
-            let goes = which(window);
-            self.bytes -= if goes { bytes_of(window) } else { 0 };
-            !goes
+            let is_removed = which(window);
+            self.bytes -= if is_removed { bytes_of(window) } else { 0 };
+            !is_removed
         });
         if windows.is_empty() {
             self.windows.remove(&partition);
@@ -130,6 +130,6 @@ impl<'a> ColdReader<'a> {
     }
 }
 
-fn bytes_of(window: &Window) -> usize {
-    2 * size_of::<Window>() + window.runs.len() * size_of::<Run>() + 64
+fn bytes_of(window: &RunWindow) -> usize {
+    2 * size_of::<RunWindow>() + window.runs.len() * size_of::<Run>() + 64
 }

@@ -32,7 +32,7 @@ struct Searches {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Demand {
+pub(crate) struct SearchDemand {
     by_age: [Searches; 32],
     /// Searches in a file that found nothing.
     pub(crate) useless_reads: u64,
@@ -40,7 +40,7 @@ pub(crate) struct Demand {
     measured: LogTime,
 }
 
-impl Demand {
+impl SearchDemand {
     #[inline]
     pub(super) fn count(&self, ids: usize, since: LogTime) {
         let age = self.measured.0.saturating_sub(since.0);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_pause_does_not_shorten_the_reach() {
-        let (mut demand, at) = (Demand::default(), |seconds| LogTime(0).plus_seconds(seconds));
+        let (mut demand, at) = (SearchDemand::default(), |seconds| LogTime(0).plus_seconds(seconds));
         demand.measure(at(60));
         demand.count(1_000_000, at(0));
         assert_eq!([61, 75, 90].map(|second| demand.measure(at(second)).usual), [Some(at(0)); 3]);
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_reach_ignores_rare_searches_and_fades() {
-        let (mut demand, at) = (Demand::default(), |seconds| LogTime(0).plus_seconds(seconds));
+        let (mut demand, at) = (SearchDemand::default(), |seconds| LogTime(0).plus_seconds(seconds));
         demand.measure(at(10_000));
         for (ids, since) in [(1_000_000, 9_995), (10_000, 6_400), (10, 0)] {
             demand.count(ids, at(since));

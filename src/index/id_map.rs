@@ -38,7 +38,7 @@ impl Found {
 
 /// A sealed segment with an index file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Member {
+pub(crate) struct MapMember {
     pub(crate) segment: FileNumber,
     /// At least 1, so that only a map without members has none.
     pub(crate) ids: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Member {
 pub(crate) struct IdMap {
     pub(crate) number: u64,
     /// In ascending order. The file can list more, which have since been dropped or have expired.
-    pub(crate) members: Arc<[Member]>,
+    pub(crate) members: Arc<[MapMember]>,
     /// The sum and the maximum over the members.
     pub(crate) ids: u64,
     pub(crate) last_logged: LogTime,
@@ -61,14 +61,14 @@ pub(crate) struct IdMap {
 }
 
 impl IdMap {
-    pub(crate) fn new(number: u64, mut members: Vec<Member>) -> IdMap {
+    pub(crate) fn new(number: u64, mut members: Vec<MapMember>) -> IdMap {
         members.shared_sort_by_key(|member| member.segment);
         let ids = members.iter().map(|member| member.ids).sum();
         let last_logged = members.iter().map(|member| member.last_logged).max().unwrap_or_default();
         IdMap { number, members: members.into(), ids, last_logged, stored_ids: ids, ..IdMap::default() }
     }
 
-    pub(crate) fn retain(&mut self, keeps: impl Fn(&Member) -> bool) {
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&MapMember) -> bool) {
         if !self.members.iter().all(&keeps) {
             let kept = IdMap::new(self.number, self.members.iter().copied().filter(keeps).collect());
             (self.members, self.ids, self.last_logged) = (kept.members, kept.ids, kept.last_logged);
@@ -89,7 +89,7 @@ impl IdMap {
     }
 
     #[inline]
-    pub(super) fn may_hold(&self, probe: &Probe) -> bool {
+    pub(super) fn may_hold(&self, probe: &FilterProbe) -> bool {
         self.filter.as_ref().is_none_or(|filter| {
             filter.block(probe).is_some_and(|block| {
                 block.0.iter().zip(probe.bits).fold(0, |missing, (word, bit)| missing | bit & !word) == 0
@@ -98,10 +98,10 @@ impl IdMap {
     }
 
     /// Loads the blocks of these probes into the processor's cache.
-    pub(super) fn prefetch(&self, probes: &[Probe]) {
+    pub(super) fn prefetch(&self, probes: &[FilterProbe]) {
         if let Some(filter) = &self.filter {
             let blocks = probes.iter().filter_map(|probe| filter.block(probe));
-            std::hint::black_box(blocks.fold(0, |sum, Block([word, ..])| sum | word));
+            std::hint::black_box(blocks.fold(0, |sum, FilterBlock([word, ..])| sum | word));
         }
     }
 
@@ -123,19 +123,19 @@ impl IdMap {
 /// One cache line. A key sets one bit in each word.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(align(64))]
-struct Block([u64; 8]);
+struct FilterBlock([u64; 8]);
 
 /// A key with its bits computed, for checking it against many filters.
-pub(super) struct Probe {
+pub(super) struct FilterProbe {
     key: u64,
     bits: [u64; 8],
 }
 
-impl Probe {
+impl FilterProbe {
     #[inline]
-    pub(super) fn new(key: u64) -> Probe {
+    pub(super) fn new(key: u64) -> FilterProbe {
         let mixed = mix(key_of(key));
-        Probe { key, bits: std::array::from_fn(|word| 1 << (mixed >> (16 + 6 * word) & 63)) }
+        FilterProbe { key, bits: std::array::from_fn(|word| 1 << (mixed >> (16 + 6 * word) & 63)) }
     }
 }
 
@@ -145,26 +145,26 @@ impl Probe {
 #[derive(Debug)]
 pub(crate) struct MapFilter {
     /// Blocks after the highest key are missing, and count as empty.
-    blocks: Vec<Block>,
+    blocks: Vec<FilterBlock>,
     capacity: u32,
 }
 
 impl MapFilter {
     pub(crate) fn new(bytes: u64) -> MapFilter {
         // Only an even number of blocks can be halved.
-        let pairs = bytes.div_ceil(2 * size_of::<Block>() as u64).max(1);
+        let pairs = bytes.div_ceil(2 * size_of::<FilterBlock>() as u64).max(1);
         let capacity = u32::try_from(2 * pairs).unwrap_or(u32::MAX);
         MapFilter { blocks: Vec::with_capacity(capacity as usize), capacity }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        u64::from(self.capacity) * size_of::<Block>() as u64
+        u64::from(self.capacity) * size_of::<FilterBlock>() as u64
     }
 
     /// The same keys in half of the memory, without reading the map: each block is the union of two neighbours.
     pub(crate) fn halved(&self) -> Option<MapFilter> {
-        let union = |pair: &[Block]| {
-            let mut sum = Block::default();
+        let union = |pair: &[FilterBlock]| {
+            let mut sum = FilterBlock::default();
             pair.iter()
                 .for_each(|block| sum.0.iter_mut().zip(block.0).for_each(|(word, bits)| *word |= bits));
             sum
@@ -179,16 +179,16 @@ impl MapFilter {
         for key in keys {
             let place = place_of(*key, self.capacity) as usize;
             if self.blocks.len() <= place {
-                self.blocks.resize(place + 1, Block::default());
+                self.blocks.resize(place + 1, FilterBlock::default());
             }
             if let Some(block) = self.blocks.get_mut(place) {
-                block.0.iter_mut().zip(Probe::new(*key).bits).for_each(|(word, bit)| *word |= bit);
+                block.0.iter_mut().zip(FilterProbe::new(*key).bits).for_each(|(word, bit)| *word |= bit);
             }
         }
     }
 
     #[inline]
-    fn block(&self, probe: &Probe) -> Option<&Block> {
+    fn block(&self, probe: &FilterProbe) -> Option<&FilterBlock> {
         self.blocks.get(place_of(probe.key, self.capacity) as usize)
     }
 }

@@ -302,7 +302,7 @@ pub struct Index {
     evicting: Option<(FileNumber, usize)>,
     /// `changes` when the last search for resident rows of finished segments found none.
     searched: u64,
-    pub(crate) demand: demand::Demand,
+    pub(crate) demand: demand::SearchDemand,
 }
 
 /// Partitions seen to in one step of an eviction: some ten microseconds.
@@ -515,13 +515,13 @@ impl Index {
     }
 
     /// Drops rows of the oldest segments that their files know, a little in each call, until the rows take no more than
-    /// `most` bytes. `spans_of` gives a partition's spans. Whether there is more to do.
+    /// `max_bytes` bytes. `spans_of` gives a partition's spans. Whether there is more to do.
     pub fn evict(
         &mut self,
-        most: u64,
+        max_bytes: u64,
         mut spans_of: impl FnMut(PartitionId, &mut dyn FnMut(&mut Spans)),
     ) -> bool {
-        if self.evicting.is_none() && self.resident_bytes > most {
+        if self.evicting.is_none() && self.resident_bytes > max_bytes {
             let is_indexed = |number: &&FileNumber| self.segments.get(*number).is_some_and(|it| it.indexed);
             self.evicting = self.with_rows.iter().find(is_indexed).map(|number| (*number, 0));
         }
@@ -662,12 +662,12 @@ pub struct RunsFrom<'a> {
     partition: PartitionId,
     spans: std::slice::Iter<'a, Span>,
     offset: Offset,
-    reading: Option<Reading<'a>>,
+    reading: Option<SpanReader<'a>>,
     over: bool,
 }
 
 /// A span that is being read.
-struct Reading<'a> {
+struct SpanReader<'a> {
     span: &'a Span,
     /// Its rows and the numbers of those that come next, where they are in memory.
     resident: Option<(&'a SegmentRows, std::slice::Iter<'a, u32>)>,
@@ -681,7 +681,7 @@ impl<'a> RunsFrom<'a> {
             let at = numbers.partition_point(|row| run(row).is_none_or(|run| run.end() <= self.offset));
             (rows, numbers.get(at..).unwrap_or_default().iter())
         });
-        self.reading = Some(Reading { span, resident });
+        self.reading = Some(SpanReader { span, resident });
     }
 }
 

@@ -22,7 +22,7 @@ const REPEATED_ROW_BYTES: usize = 28;
 
 /// One run. 56 bytes.
 #[derive(Clone, Copy, Debug)]
-struct Row {
+struct ResidentRun {
     partition: PartitionId,
     base: Offset,
     created: WallTime,
@@ -40,7 +40,7 @@ struct Row {
 
 /// One message. 40 bytes.
 #[derive(Clone, Copy, Debug)]
-struct Id {
+struct ResidentId {
     hash: [u64; 2],
     id: [u64; 2],
     run: u32,
@@ -61,7 +61,7 @@ fn fingerprint(partition: PartitionId, hash: [u64; 2]) -> u64 {
     low ^ partition.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-fn fingerprint_of(runs: &[Row], ids: &[Id], row: u32) -> u64 {
+fn fingerprint_of(runs: &[ResidentRun], ids: &[ResidentId], row: u32) -> u64 {
     ids.get(row as usize).map_or(0, |id| {
         fingerprint(runs.get(id.run as usize).map_or(PartitionId(0), |run| run.partition), id.hash)
     })
@@ -75,8 +75,8 @@ fn number(index: usize) -> u32 {
 /// The rows.
 #[derive(Debug, Default)]
 pub struct SegmentRows {
-    runs: Vec<Row>,
-    ids: Vec<Id>,
+    runs: Vec<ResidentRun>,
+    ids: Vec<ResidentId>,
     /// The newest row of each partition and hash.
     table: HashTable<u32>,
     /// The rows of frequently repeated ids, by offset.
@@ -115,7 +115,7 @@ impl SegmentRows {
     pub(super) fn push(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], position: u64) -> u32 {
         let row = number(self.runs.len());
         self.has_moved |= run.form == RunForm::Moved;
-        self.runs.push(Row {
+        self.runs.push(ResidentRun {
             partition: run.partition,
             base: run.base,
             created: run.created,
@@ -130,7 +130,7 @@ impl SegmentRows {
         for (hash, id) in ids {
             let hash = halves(hash.0);
             let at = number(self.ids.len());
-            self.ids.push(Id { hash, id: halves(id.0), run: row, previous: 0 });
+            self.ids.push(ResidentId { hash, id: halves(id.0), run: row, previous: 0 });
             let print = fingerprint(run.partition, hash);
             let (rows, messages) = (&self.runs, &self.ids);
             let same = |other: &u32| {
@@ -289,8 +289,8 @@ impl SegmentRows {
     /// Bytes of memory, about.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let runs = self.runs.len() * size_of::<Row>();
-        let ids = self.ids.len() * (size_of::<Id>() + 8) + self.repeated_rows * REPEATED_ROW_BYTES;
+        let runs = self.runs.len() * size_of::<ResidentRun>();
+        let ids = self.ids.len() * (size_of::<ResidentId>() + 8) + self.repeated_rows * REPEATED_ROW_BYTES;
         (runs + ids + self.partitions.len() * size_of::<PartitionId>() + self.lists.bytes()) as u64
     }
 

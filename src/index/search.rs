@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::id_map::{IdMap, Member, Probe};
+use super::id_map::{FilterProbe, IdMap, MapMember};
 use super::id_query::IdQuery;
 use super::rows::SegmentRows;
 use super::spans::{Span, Spans};
@@ -112,7 +112,8 @@ impl Index {
             spans.split_at(spans.partition_point(|span| span.last_logged < since)).1
         });
         if let Some(spans) = spans.filter(|spans| spans.len() <= FEW_SPANS || self.lacks_filters(since)) {
-            let (probe, mut seen) = (Probe::new(keys.0), SmallVec::<[(&IdMap, FileNumber, bool); 4]>::new());
+            let (probe, mut seen) =
+                (FilterProbe::new(keys.0), SmallVec::<[(&IdMap, FileNumber, bool); 4]>::new());
             for segment in spans.iter().map(Span::segment) {
                 if let Some((_, first, has_more)) = seen.iter_mut().rfind(|(map, ..)| map.covers(segment)) {
                     *has_more |= *first != segment;
@@ -170,11 +171,11 @@ impl Index {
     }
 
     /// The segments that have an index file, each with its stamp.
-    pub(crate) fn members(&self) -> impl Iterator<Item = (Member, u64)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (MapMember, u64)> {
         self.segments().filter(|(_, it)| it.indexed).map(|(segment, it)| {
             let (ids, last_logged) = (it.messages + it.bare, it.last_logged);
             (
-                Member { segment, ids: ids.max(1), last_logged },
+                MapMember { segment, ids: ids.max(1), last_logged },
                 stamp(ids, it.runs, it.entry_bytes, last_logged),
             )
         })

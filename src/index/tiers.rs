@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::id_map::{IdMap, Probe};
+use super::id_map::{FilterProbe, IdMap};
 use crate::format::index::{Filter, id_key};
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogTime, PartitionId};
@@ -142,7 +142,7 @@ impl Tiers {
     }
 
     pub(super) fn maps_holding(&self, keys: Keys, since: LogTime) -> impl Iterator<Item = &IdMap> {
-        let probe = Probe::new(keys.0);
+        let probe = FilterProbe::new(keys.0);
         self.maps_since(since).filter(move |map| map.may_hold(&probe))
     }
 
@@ -152,7 +152,7 @@ impl Tiers {
     /// filter, which lets those misses overlap.
     pub(super) fn may_hold_each(&self, keys: &[Keys], since: LogTime) -> Vec<bool> {
         const CHUNK: usize = 128;
-        let (mut held, mut probes) = (vec![false; keys.len()], SmallVec::<[Probe; 1]>::new());
+        let (mut held, mut probes) = (vec![false; keys.len()], SmallVec::<[FilterProbe; 1]>::new());
         for (keys, held) in keys.chunks(CHUNK).zip(held.chunks_mut(CHUNK)) {
             for (_, leaf) in self.leaves_since(since) {
                 black_box(
@@ -163,7 +163,7 @@ impl Tiers {
             probes.clear();
             for map in self.maps_since(since) {
                 if probes.is_empty() {
-                    probes.extend(keys.iter().map(|keys| Probe::new(keys.0)));
+                    probes.extend(keys.iter().map(|keys| FilterProbe::new(keys.0)));
                 }
                 map.prefetch(&probes);
                 held.iter_mut().zip(&probes).for_each(|(held, probe)| *held |= map.may_hold(probe));

@@ -25,14 +25,14 @@ const FRAME_BYTES_MIN: usize = 1024;
 /// Frames by segment and position, with the moment at which they came, in microseconds. Oldest first out.
 #[derive(Debug)]
 pub struct TailCache {
-    frames: BTreeMap<(FileNumber, u64), Cached>,
+    frames: BTreeMap<(FileNumber, u64), CachedFrame>,
     bytes: u64,
     bytes_max: u64,
 }
 
 #[derive(Debug)]
-struct Cached {
-    came_us: u64,
+struct CachedFrame {
+    added_us: u64,
     data: Bytes,
     /// The memory that it occupies.
     bytes: u64,
@@ -57,7 +57,7 @@ impl TailCache {
         key: (FileNumber, u64),
         frame: &Arc<AlignedBuf>,
         used: usize,
-        came_us: u64,
+        added_us: u64,
     ) {
         let (data, bytes) = match frame.as_slice().get(..used) {
             Some(prefix) if frame.capacity() > 2 * used => {
@@ -66,7 +66,7 @@ impl TailCache {
             _ => (shared_bytes(frame), frame.capacity()),
         };
         self.bytes += bytes as u64;
-        self.frames.insert(key, Cached { came_us, data, bytes: bytes as u64 });
+        self.frames.insert(key, CachedFrame { added_us, data, bytes: bytes as u64 });
         while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
     }
 
@@ -90,13 +90,13 @@ impl TailCache {
     /// When the oldest frame came.
     #[must_use]
     pub fn oldest_us(&self) -> Option<u64> {
-        self.frames.first_key_value().map(|(_, oldest)| oldest.came_us)
+        self.frames.first_key_value().map(|(_, oldest)| oldest.added_us)
     }
 
     /// Drops some of the frames that came before this.
     pub fn forget_before(&mut self, us: u64) {
         let mut dropped = 0;
-        while dropped < AGED_PER_CALL && self.oldest_us().is_some_and(|came_us| came_us < us) {
+        while dropped < AGED_PER_CALL && self.oldest_us().is_some_and(|added_us| added_us < us) {
             dropped += self.drop_oldest();
         }
     }
@@ -106,7 +106,7 @@ impl TailCache {
     pub fn get(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
         // Most reads of a backlog are older than the whole cache.
         self.frames.first_key_value().filter(|((oldest, _), _)| *oldest <= segment)?;
-        let (key, Cached { data, .. }) = self.frames.range(..=(segment, position)).next_back()?;
+        let (key, CachedFrame { data, .. }) = self.frames.range(..=(segment, position)).next_back()?;
         if key.0 != segment {
             return None;
         }

@@ -125,17 +125,17 @@ impl Layout {
     /// What the operating system said.
     pub fn numbers<F: Fs>(&self, fs: &F, kind: FileKind) -> io::Result<(Vec<FileNumber>, Vec<String>)> {
         let mut numbers = Vec::new();
-        let mut strangers = Vec::new();
+        let mut unknown_names = Vec::new();
         for entry in fs.list(&self.dir(kind))? {
             match number_of(&entry.name, kind) {
                 Some(number) if !entry.directory => numbers.push(number),
                 None if kind == FileKind::Segment && numbered(&entry.name, "idx").is_some() => {}
                 None if kind == FileKind::Checkpoint && table_number(&entry.name).is_some() => {}
-                _ => strangers.push(entry.name),
+                _ => unknown_names.push(entry.name),
             }
         }
         numbers.shared_sort();
-        Ok((numbers, strangers))
+        Ok((numbers, unknown_names))
     }
 
     /// Segments that have an index file.

@@ -288,9 +288,9 @@ impl<File: FsFile> Sealed<File> {
     ///
     /// # Errors
     /// A page is damaged.
-    pub fn runs(&self, span: &SpanRow, from: Offset, most: u32) -> Result<Vec<RunRow>, IndexError> {
+    pub fn runs(&self, span: &SpanRow, from: Offset, limit: u32) -> Result<Vec<RunRow>, IndexError> {
         let first = self.first(span, |run| run.base.0 + u64::from(run.count) <= from.0)?;
-        let to = span.runs.min(first.saturating_add(most));
+        let to = span.runs.min(first.saturating_add(limit));
         let mut runs = Vec::new();
         let per_page = RunRow::PER_PAGE as u32;
         let mut row = span.first_run.saturating_add(first);

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::holds::Hold;
 use crate::archive::home::Standing;
 use crate::archive::memo;
-use crate::engine::tier::check::{Check, Faults, Spot};
+use crate::engine::tier::check::{ArchiveCheck, ArchiveFaults, Spot};
 use crate::engine::tier::copies::Objects;
-use crate::engine::tier::offload::{Node, Offloader, Policy, Trust, Uploader};
+use crate::engine::tier::offload::{OffloadPolicy, Offloader, TieredNode, Trust, Uploader};
 use crate::io::Fs;
 use crate::io::volumes::inode;
 use crate::meters::Meters;
@@ -63,10 +63,10 @@ pub(super) fn note_restored(fs: &impl Fs, directory: &Path) {
 
 pub(super) struct Keeper<F> {
     pub(super) offloader: Offloader<F>,
-    node: Node<F>,
+    node: TieredNode<F>,
     meters: Arc<Meters>,
     interval_us: u64,
-    check: Check,
+    check: ArchiveCheck,
     /// When the last check ended, and the standing that it had.
     checked: Option<(u64, Standing)>,
     sampled_us: u64,
@@ -79,8 +79,8 @@ pub(super) struct Keeper<F> {
 
 impl<F: Fs> Keeper<F> {
     pub(super) fn new(
-        node: Node<F>,
-        policy: Policy,
+        node: TieredNode<F>,
+        policy: OffloadPolicy,
         meters: Arc<Meters>,
         interval_us: u64,
         directory: u64,
@@ -95,7 +95,7 @@ impl<F: Fs> Keeper<F> {
         Keeper {
             offloader: Offloader::new(node.clone(), policy),
             sampled_us: node.clock.boot_us(),
-            check: Check::new(memory.suspects.clone()),
+            check: ArchiveCheck::new(memory.suspects.clone()),
             node,
             meters,
             interval_us,
@@ -166,7 +166,7 @@ impl<F: Fs> Keeper<F> {
 
     fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for (url, Faults { lost, failure, segments }) in &self.check.archives {
+        for (url, ArchiveFaults { lost, failure, segments }) in &self.check.archives {
             if let Some(object) = lost.values().next() {
                 let more = (lost.len() > NAMED_MAX).then(|| "…".to_owned());
                 let named: Vec<_> = lost.keys().take(NAMED_MAX).map(u64::to_string).chain(more).collect();

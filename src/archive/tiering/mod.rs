@@ -26,8 +26,8 @@ use super::tail::LogFiles;
 use crate::broker::runtime::status::Status;
 use crate::config::Settings;
 use crate::engine::compression::compress_now;
-use crate::engine::tier::offload::{Node, Policy};
-use crate::engine::tier::{Fetcher, Limits};
+use crate::engine::tier::offload::{OffloadPolicy, TieredNode};
+use crate::engine::tier::{FetchLimits, Fetcher};
 use crate::engine::{Layout, superblock};
 use crate::io::background::sleep;
 use crate::io::remote::Scratch;
@@ -48,7 +48,7 @@ const IDLE_MS: u64 = 200;
 /// Starts tiering for a recovered directory. The threads end with its engine.
 pub(crate) fn start_tiering(settings: &Settings, options: Option<&Options>, status: &Arc<Status>) {
     let (tiering, log) = (settings.tiering(), &settings.config.log);
-    let policy = Policy {
+    let policy = OffloadPolicy {
         local_bytes: tiering.local_bytes,
         local_seconds: tiering.local_seconds,
         free_bytes: log.reserve_bytes + 4 * log.segment_bytes,
@@ -65,7 +65,7 @@ pub(crate) fn start_tiering(settings: &Settings, options: Option<&Options>, stat
     let (options, shared) = (options.cloned(), Arc::clone(status));
     let mut started = Ok(());
     if is_tiered {
-        let limits = Limits {
+        let limits = FetchLimits {
             cache_bytes: tiering.cache_bytes,
             keep_free_bytes: log.reserve_bytes + 2 * log.segment_bytes,
             memory_bytes: buffer_bytes(BUFFER_BYTES).clamp(8 << 20, tiering.cache_bytes),
@@ -118,7 +118,7 @@ fn offload(
     options: Option<&Options>,
     status: &Status,
     layout: &Layout,
-    policy: Policy,
+    policy: OffloadPolicy,
     (is_member, interval_us): (bool, u64),
 ) -> io::Result<()> {
     let (tier, archive) = (&status.tier, &status.meters().archive);
@@ -128,7 +128,8 @@ fn offload(
     let (fs, clock) = (OsFs::for_serving(layout.root())?, Clock::system());
     let log = superblock::read(&fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?.0.log;
     let (pins, layout) = (status.pins().clone(), layout.clone());
-    let node = Node { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
+    let node =
+        TieredNode { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
     let directory = inode(layout.root()).unwrap_or_default();
     let mut keeper = Keeper::new(node, policy, Arc::clone(status.meters()), interval_us, directory);
     let files = LogFiles { fs, layout, log, pins: status.pins().clone() };

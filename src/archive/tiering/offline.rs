@@ -20,7 +20,7 @@ use crate::archive::object::HOLDS;
 use crate::archive::{Access, Archive, Location};
 use crate::engine::Layout;
 use crate::engine::tier::offload::write_stub;
-use crate::engine::tier::{Limits, Tier, Wait, path_of, stubs_in};
+use crate::engine::tier::{FetchLimits, Tier, Wait, path_of, stubs_in};
 use crate::format::stub::{Half, RemoteCopy, segment_in};
 use crate::io::remote::Scratch;
 use crate::io::{FsFile, OsFs, ReadAt, Unavailable, entropy};
@@ -147,7 +147,7 @@ impl RemoteSegments {
         let Some(stub) = content.offloaded() else { return Ok(()) };
         let started = self.started.get_or_init(|| {
             let (cache_bytes, keep_free_bytes, memory_bytes) = (1 << 30, 1 << 30, 4 * BUFFER_BYTES);
-            let limits = Limits { cache_bytes, keep_free_bytes, memory_bytes, waits_for_failure: true };
+            let limits = FetchLimits { cache_bytes, keep_free_bytes, memory_bytes, waits_for_failure: true };
             self.tier.fetcher.configure(limits, Scratch::create(&std::env::temp_dir()).ok());
             spawn_fetchers(&self.tier.fetcher, &self.connection)
         });

@@ -17,8 +17,8 @@ use crate::archive::object::{self, HOLDS};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
 use crate::engine::tier::copies::Objects;
-use crate::engine::tier::offload::{Node, Policy};
-use crate::engine::tier::{Limits, Tier};
+use crate::engine::tier::offload::{OffloadPolicy, TieredNode};
+use crate::engine::tier::{FetchLimits, Tier};
 use crate::io::sim::SimFs;
 use crate::io::{Clock, Fs as _};
 use crate::types::LogId;
@@ -116,15 +116,21 @@ impl SimTiering {
     #[must_use]
     pub fn new(fs: SimFs, data: &Path, log: LogId, status: &Status, clock: Clock) -> SimTiering {
         let (tier, pins) = (Arc::clone(&status.tier), status.pins().clone());
-        tier.fetcher.configure(Limits { memory_bytes: 8 << 20, ..Limits::default() }, None);
-        let node =
-            Node { fs: fs.clone(), layout: Layout::new(data), log, pins, tier: Arc::clone(&tier), clock };
+        tier.fetcher.configure(FetchLimits { memory_bytes: 8 << 20, ..FetchLimits::default() }, None);
+        let node = TieredNode {
+            fs: fs.clone(),
+            layout: Layout::new(data),
+            log,
+            pins,
+            tier: Arc::clone(&tier),
+            clock,
+        };
         SimTiering {
             is_contested: false,
             problems: Vec::new(),
             keeper: Keeper::new(
                 node,
-                Policy { local_bytes: 1, ..Policy::default() },
+                OffloadPolicy { local_bytes: 1, ..OffloadPolicy::default() },
                 Arc::clone(status.meters()),
                 Self::CHECK_US,
                 0,

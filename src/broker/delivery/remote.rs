@@ -11,7 +11,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::span::Span;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::CursorKey;
-use crate::engine::tier::{Held, Need, Tier};
+use crate::engine::tier::{HeldChunks, Need, Tier};
 use crate::index::Lookup;
 use crate::index::runs::Run;
 use crate::sorted::SortedMap;
@@ -107,8 +107,8 @@ pub(super) fn hold(
     partition: PartitionId,
     span: &mut Span,
     waits: u32,
-) -> Result<Held, Missing> {
-    let mut held = Held::default();
+) -> Result<HeldChunks, Missing> {
+    let mut held = HeldChunks::default();
     if tier.is_unused() || !span.runs().any(|(run, _)| tier.is_remote(run.place.segment)) {
         return Ok(held);
     }
@@ -126,7 +126,7 @@ pub(super) fn hold(
 }
 
 /// Ties cached chunks to the pieces of a claim.
-pub(super) fn attach(held: Held, pieces: &mut [Piece]) {
+pub(super) fn attach(held: HeldChunks, pieces: &mut [Piece]) {
     if !held.is_empty()
         && let Some(Source::File { file, .. }) = pieces
             .iter_mut()
@@ -170,7 +170,7 @@ impl Passed {
     /// Starts the fetches for the oldest one, unless the cache still has work for the group. Returns what to wait for.
     pub(super) fn fetch(self, tier: &Tier) -> Option<Lookup> {
         let Missing { lookup, runs } = self.oldest.filter(|_| !self.has_alternative)?;
-        let mut held = Held::default();
+        let mut held = HeldChunks::default();
         for (index, run) in runs.iter().enumerate() {
             // The lookup reports the outcome.
             let _ = tier.hold(run, if index == 0 { Need::Now } else { Need::Soon }, &mut held);

@@ -9,7 +9,7 @@ use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::lookup::{Answer, remote_cause};
 use crate::engine::tier::Tier;
-use crate::engine::tier::offload::{Seen, Survey};
+use crate::engine::tier::offload::{SegmentSurvey, SurveyedSegment};
 use crate::index::Found;
 use crate::io::{Ring, Unavailable};
 use crate::sorted::SortedSet;
@@ -63,13 +63,13 @@ pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
     engine.answer_offloader(|is_read| {
         let now = engine.log_time();
         let sealed = state.index.segments().filter(|(_, segment)| segment.is_indexed());
-        let seen = sealed.map(|(number, segment)| Seen {
+        let seen = sealed.map(|(number, segment)| SurveyedSegment {
             number,
             age_seconds: now.0.saturating_sub(segment.last_logged().0) / 1_000_000,
             is_sparse: segment.live() * 4 < segment.messages() && !segment.has_survivors(),
             is_read: is_read(number),
         });
-        let segments: Vec<Seen> = seen.collect();
+        let segments: Vec<SurveyedSegment> = seen.collect();
         let windows = state.queues.values().filter(|queue| !queue.name.is_empty());
         let dedup_seconds = windows.map(|queue| queue.options.dedup_window_seconds).max().unwrap_or(0).into();
         // Counts and listings estimate what only a remote index knows.
@@ -78,6 +78,6 @@ pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
         {
             state.index.set_unreadable(seen.number);
         }
-        Survey { segments, dedup_seconds, ledger: archive_partitions(state).collect() }
+        SegmentSurvey { segments, dedup_seconds, ledger: archive_partitions(state).collect() }
     });
 }

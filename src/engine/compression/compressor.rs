@@ -18,7 +18,7 @@ use crate::format::compressed::{self, Header};
 use crate::format::file_header::FileKind;
 use crate::io::idle::IdleThread;
 use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker};
-use crate::log::content::{Runner, Staged};
+use crate::log::content::{CompressionRunner, Replacement};
 use crate::log::files::numbered;
 use crate::meters::Meters;
 use crate::problems::Code;
@@ -31,7 +31,7 @@ const SECOND_US: u64 = 1_000_000;
 const DELAY_US: u64 = 30 * SECOND_US;
 
 /// A segment that seemed about to be dropped is compressed after all at this age.
-const PATIENCE_US: u64 = 600 * SECOND_US;
+const MAX_DEFERRAL_US: u64 = 600 * SECOND_US;
 
 const RETRY_US: u64 = 60 * SECOND_US;
 
@@ -40,13 +40,13 @@ const QUESTION_FILES: usize = 8;
 
 /// A segment sorts before its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct FileId {
+struct SealedFileId {
     segment: FileNumber,
     is_index: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Form {
+enum FileState {
     /// Times of the boot clock: when the file was found, and when it is considered next.
     Pending {
         since_us: u64,
@@ -72,12 +72,12 @@ pub struct Compressor<F: Fs> {
     clock: Clock,
     mode: Mode,
     /// The sealed segments and their index files, with their sizes on disk.
-    files: SortedMap<FileId, (u64, Form)>,
+    files: SortedMap<SealedFileId, (u64, FileState)>,
     next_listing_us: u64,
-    asked: Vec<FileId>,
+    asked: Vec<SealedFileId>,
     /// With the live messages of their segments.
-    approved: VecDeque<(FileId, u64)>,
-    staged: Option<(FileId, Staged<F>)>,
+    approved: VecDeque<(SealedFileId, u64)>,
+    staged: Option<(SealedFileId, Replacement<F>)>,
     idle: IdleThread,
     /// Disconnects at shutdown.
     stop: Option<mpsc::Receiver<()>>,
@@ -149,7 +149,7 @@ impl<F: Fs> Compressor<F> {
                     self.staged = Some((id, staged));
                 }
                 Ok(None) => {
-                    self.files.entry(id).and_modify(|(_, form)| *form = Form::Skipped);
+                    self.files.entry(id).and_modify(|(_, form)| *form = FileState::Skipped);
                     self.publish();
                 }
                 Err(error) => self.conclude(id, Err(error)),
@@ -157,9 +157,11 @@ impl<F: Fs> Compressor<F> {
         } else if !self.asked.is_empty() {
             let Some(outlooks) = self.shared.take_answer() else { return false };
             for (id, (outlook, live)) in std::mem::take(&mut self.asked).into_iter().zip(outlooks) {
-                let Some((_, Form::Pending { since_us, due_us })) = self.files.get_mut(&id) else { continue };
+                let Some((_, FileState::Pending { since_us, due_us })) = self.files.get_mut(&id) else {
+                    continue;
+                };
                 let age_us = now_us - *since_us;
-                let is_overdue = self.mode == Mode::Eager || age_us >= PATIENCE_US;
+                let is_overdue = self.mode == Mode::Eager || age_us >= MAX_DEFERRAL_US;
                 if outlook == Outlook::Staying || (outlook == Outlook::Leaving && is_overdue) {
                     self.approved.push_back((id, live));
                 }
@@ -177,10 +179,9 @@ impl<F: Fs> Compressor<F> {
             }
             // The newest files are kept the longest.
             let now_us = self.clock.boot_us();
-            let due =
-                self.files.iter().rev().filter(
-                    |(_, (_, form))| matches!(form, Form::Pending { due_us, .. } if *due_us <= now_us),
-                );
+            let due = self.files.iter().rev().filter(
+                |(_, (_, form))| matches!(form, FileState::Pending { due_us, .. } if *due_us <= now_us),
+            );
             self.asked = due.map(|(id, _)| *id).take(QUESTION_FILES).collect();
             if self.asked.is_empty() {
                 return false;
@@ -192,7 +193,7 @@ impl<F: Fs> Compressor<F> {
         true
     }
 
-    fn path(&self, id: FileId) -> PathBuf {
+    fn path(&self, id: SealedFileId) -> PathBuf {
         if id.is_index {
             self.layout.index(id.segment)
         } else {
@@ -207,12 +208,12 @@ impl<F: Fs> Compressor<F> {
             for (extension, is_index) in [("seg", false), ("idx", true)] {
                 sizes.extend(
                     numbered(&entry.name, extension)
-                        .map(|segment| (FileId { segment, is_index }, entry.bytes)),
+                        .map(|segment| (SealedFileId { segment, is_index }, entry.bytes)),
                 );
             }
         }
         self.files.retain(|id, (bytes, _)| sizes.get(id) == Some(bytes));
-        for id in sizes.keys().filter(|id| sizes.contains_key(&FileId { is_index: true, ..**id })) {
+        for id in sizes.keys().filter(|id| sizes.contains_key(&SealedFileId { is_index: true, ..**id })) {
             if !self.files.contains_key(id) {
                 self.wait(Duration::ZERO)?;
                 // The next listing tries again, and the scrub reports an unreadable file.
@@ -222,13 +223,13 @@ impl<F: Fs> Compressor<F> {
         Ok(())
     }
 
-    fn inspect(&mut self, id: FileId) -> io::Result<()> {
+    fn inspect(&mut self, id: SealedFileId) -> io::Result<()> {
         let file = self.fs.open(&self.path(id), OpenMode::Read)?;
         let (first, since_us) = (file.read_at(0, BLOCK_BYTES)?, self.clock.boot_us());
         let form = match Header::decode(&first) {
-            Ok(header) => Form::Compressed { original_bytes: header.original_bytes.into() },
-            Err(_) if self.mode == Mode::Off || !Header::is_ruled_out(&first) => Form::Skipped,
-            Err(_) => Form::Pending {
+            Ok(header) => FileState::Compressed { original_bytes: header.original_bytes.into() },
+            Err(_) if self.mode == Mode::Off || !Header::is_ruled_out(&first) => FileState::Skipped,
+            Err(_) => FileState::Pending {
                 since_us,
                 due_us: since_us + if self.mode == Mode::Idle { DELAY_US } else { 0 },
             },
@@ -237,18 +238,18 @@ impl<F: Fs> Compressor<F> {
         Ok(())
     }
 
-    fn compress(&self, id: FileId) -> io::Result<Option<Staged<F>>> {
+    fn compress(&self, id: SealedFileId) -> io::Result<Option<Replacement<F>>> {
         match id.is_index {
             _ if !is_original(&self.fs, &self.path(id))? => Ok(None),
-            true => Staged::index(&self.fs, &self.layout, (self.log, id.segment), self),
-            false => Staged::segment(&self.fs, &self.layout, (self.log, id.segment), self),
+            true => Replacement::index(&self.fs, &self.layout, (self.log, id.segment), self),
+            false => Replacement::segment(&self.fs, &self.layout, (self.log, id.segment), self),
         }
     }
 
-    fn conclude(&mut self, id: FileId, result: io::Result<()>) {
+    fn conclude(&mut self, id: SealedFileId, result: io::Result<()>) {
         let (path, now_us) = (self.path(id), self.clock.boot_us());
         if let Err(error) = result
-            && let Some((_, Form::Pending { since_us, due_us })) = self.files.get_mut(&id)
+            && let Some((_, FileState::Pending { since_us, due_us })) = self.files.get_mut(&id)
         {
             // A corrupt file is read less and less often.
             *due_us = now_us + ((now_us - *since_us) / 4).clamp(RETRY_US, 60 * RETRY_US);
@@ -274,15 +275,15 @@ impl<F: Fs> Compressor<F> {
         let mut last_pending = None;
         for (id, (bytes, form)) in &self.files {
             match form {
-                Form::Compressed { original_bytes } => {
+                FileState::Compressed { original_bytes } => {
                     totals.stored_bytes += bytes;
                     totals.original_bytes += original_bytes;
                     stored.extend((!id.is_index).then_some((id.segment, 0)));
                 }
-                Form::Pending { .. } => {
+                FileState::Pending { .. } => {
                     totals.pending_segments += u64::from(last_pending.replace(id.segment) != Some(id.segment))
                 }
-                Form::Skipped => {}
+                FileState::Skipped => {}
             }
             stored.entry(id.segment).and_modify(|sum| *sum += bytes);
         }
@@ -290,7 +291,7 @@ impl<F: Fs> Compressor<F> {
     }
 }
 
-impl<F: Fs> Runner for Compressor<F> {
+impl<F: Fs> CompressionRunner for Compressor<F> {
     const NAME: &str = "background";
 
     fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {

@@ -18,7 +18,7 @@ use super::pins::Pins;
 use crate::format::compressed::Header;
 use crate::format::file_header::FileKind;
 use crate::io::{BLOCK_BYTES, Fs, OpenMode, ReadAt};
-use crate::log::content::{Inline, Staged};
+use crate::log::content::{Inline, Replacement};
 use crate::types::{FileNumber, LogId};
 
 /// The setting `log.compression`.
@@ -41,7 +41,7 @@ fn is_original(fs: &impl Fs, path: &Path) -> io::Result<bool> {
 }
 
 /// Puts a compressed file in place, unless its original was removed or replaced meanwhile.
-fn install<F: Fs>(fs: &F, pins: &Pins, segment: FileNumber, staged: Staged<F>) -> io::Result<()> {
+fn install<F: Fs>(fs: &F, pins: &Pins, segment: FileNumber, staged: Replacement<F>) -> io::Result<()> {
     let number = staged.path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
     assert!(
         number == Some(segment.0),
@@ -63,12 +63,13 @@ pub(crate) fn compress_now<F: Fs>(
     id: (LogId, FileNumber),
     pins: &Pins,
 ) -> io::Result<()> {
-    let install = |staged: Option<Staged<F>>| staged.map_or(Ok(()), |staged| install(fs, pins, id.1, staged));
+    let install =
+        |staged: Option<Replacement<F>>| staged.map_or(Ok(()), |staged| install(fs, pins, id.1, staged));
     if is_original(fs, &layout.path(FileKind::Segment, id.1))? {
-        install(Staged::segment(fs, layout, id, &Inline)?)?;
+        install(Replacement::segment(fs, layout, id, &Inline)?)?;
     }
     if is_original(fs, &layout.index(id.1))? {
-        install(Staged::index(fs, layout, id, &Inline)?)?;
+        install(Replacement::index(fs, layout, id, &Inline)?)?;
     }
     Ok(())
 }

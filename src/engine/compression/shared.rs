@@ -38,11 +38,11 @@ pub(crate) type Outlooks = Vec<(Outlook, u64)>;
 pub(crate) struct Shared {
     /// Spares the storage thread the lock.
     has_question: AtomicBool,
-    inner: Mutex<Inner>,
+    inner: Mutex<Mailbox>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct Mailbox {
     question: Vec<FileNumber>,
     /// It holds once this commit is durable.
     answer: Option<(Seq, Outlooks)>,
@@ -95,7 +95,7 @@ impl<R: Ring> Engine<R> {
     pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Outlooks) {
         let shared = &self.compression.shared;
         if shared.has_question.load(SeqCst) {
-            let Inner { question, answer, .. } = &mut *shared.inner.lock();
+            let Mailbox { question, answer, .. } = &mut *shared.inner.lock();
             let (seq, _) = answer.get_or_insert_with(|| (self.staged(), outlooks(question)));
             shared.has_question.store(self.written() < *seq, SeqCst);
         }

@@ -95,7 +95,7 @@ pub(super) fn position_of(entry: u64) -> usize {
 }
 
 #[derive(Debug)]
-pub(super) struct Writer<File> {
+pub(super) struct MapWriter<File> {
     file: File,
     seed: u64,
     pages: u32,
@@ -107,10 +107,10 @@ pub(super) struct Writer<File> {
     buffer: AlignedBuf,
 }
 
-impl<File: FsFile> Writer<File> {
-    pub(super) fn new(file: File, log: LogId, ids: u64, members: &[(FileNumber, u64)]) -> Writer<File> {
+impl<File: FsFile> MapWriter<File> {
+    pub(super) fn new(file: File, log: LogId, ids: u64, members: &[(FileNumber, u64)]) -> MapWriter<File> {
         let (ids, words, buffer) = (ids.max(1), Vec::new(), AlignedBuf::new());
-        let mut writer = Writer {
+        let mut writer = MapWriter {
             file,
             seed: header_seed(log),
             pages: pages_for(ids),

@@ -17,12 +17,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use self::file::{MapFile, Writer};
-use self::pass::Pass;
-use self::plan::{BATCH_IDS, BYTES_MAX, FILL, Plan, Work, ids_since};
+use self::file::{MapFile, MapWriter};
+use self::pass::MapPass;
+use self::plan::{BATCH_IDS, BYTES_MAX, FILL, MapPlan, MapWork, ids_since};
 use super::index_file;
 use crate::index::demand::Reach;
-use crate::index::id_map::{IdMap, Member};
+use crate::index::id_map::{IdMap, MapMember};
 use crate::index::tiers::{Builder, Due, Leaf};
 use crate::io::{Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::files::{Layout, numbered};
@@ -75,7 +75,7 @@ pub(crate) struct Link {
 
 /// What a segment's index file can provide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
+enum IndexSource {
     Local,
     /// The index is in the archive. Its stub has the filter, but not the ids.
     Stub,
@@ -83,7 +83,7 @@ enum Source {
     Failed,
 }
 
-type Catalog = SortedMap<FileNumber, (Member, Source)>;
+type SegmentCatalog = SortedMap<FileNumber, (MapMember, IndexSource)>;
 
 /// The data directory.
 pub(crate) struct Disk<'a, F> {
@@ -111,33 +111,34 @@ impl<F: Fs> Disk<'_, F> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Keeper<File> {
+pub(crate) struct IdMapManager<File> {
     link: Arc<Link>,
     needs: Needs,
     /// This many segments get a map, however few ids they have.
     batch: usize,
-    catalog: Catalog,
+    catalog: SegmentCatalog,
     next_number: u64,
     /// Its value at the last seal.
     first_new: u64,
     /// With the numbers of the maps that its result replaces.
-    pass: Option<(Pass<File>, Vec<u64>)>,
+    pass: Option<(MapPass<File>, Vec<u64>)>,
     /// Why the last map could not be written. The next attempt waits for a seal.
     failure: Option<String>,
     may_write: bool,
     is_review_due: bool,
 }
 
-impl<File: FsFile> Keeper<File> {
+impl<File: FsFile> IdMapManager<File> {
     /// Opens the maps of these segments, which come with their stamps.
     pub(crate) fn open(
         disk: &Disk<'_, impl Fs<File = File>>,
         (link, needs, batch): (Arc<Link>, Needs, usize),
-        segments: impl Iterator<Item = (Member, u64)>,
+        segments: impl Iterator<Item = (MapMember, u64)>,
         filters: &mut Builder,
-    ) -> Keeper<File> {
+    ) -> IdMapManager<File> {
         let mut unclaimed: SortedMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
-        let catalog = unclaimed.values().map(|member| (member.segment, (*member, Source::Local))).collect();
+        let catalog =
+            unclaimed.values().map(|member| (member.segment, (*member, IndexSource::Local))).collect();
         let entries = disk.fs.list(&disk.layout.id_maps_dir()).unwrap_or_default();
         let mut numbers: Vec<_> =
             entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
@@ -152,7 +153,7 @@ impl<File: FsFile> Keeper<File> {
             filters.tiers.maps.push(IdMap { stored_ids, ..IdMap::new(*number, members) });
         }
         let next_number = numbers.last().map_or(1, |last| last + 1);
-        let mut keeper = Keeper {
+        let mut keeper = IdMapManager {
             link,
             needs,
             batch,
@@ -167,7 +168,7 @@ impl<File: FsFile> Keeper<File> {
         // Without a leaf, a push reads an index file for each segment, and those reads would delay the loading in turn.
         for _ in 0..START_LEAVES_MAX {
             match keeper.review(disk, filters).work {
-                Some(Work::Leaf(due @ Due::Filter(_))) if filters.tiers.bytes() < START_BYTES_MAX => {
+                Some(MapWork::Leaf(due @ Due::Filter(_))) if filters.tiers.bytes() < START_BYTES_MAX => {
                     keeper.load_leaf(disk, due, filters);
                 }
                 _ => break,
@@ -177,9 +178,12 @@ impl<File: FsFile> Keeper<File> {
     }
 
     pub(super) fn sealed(&mut self, segment: FileNumber, leaf: &Leaf) {
-        let member = Member { segment, ids: leaf.messages.max(1).into(), last_logged: leaf.last_logged };
-        self.catalog.insert(segment, (member, Source::Local));
-        self.catalog.values_mut().filter(|it| it.1 == Source::Failed).for_each(|it| it.1 = Source::Local);
+        let member = MapMember { segment, ids: leaf.messages.max(1).into(), last_logged: leaf.last_logged };
+        self.catalog.insert(segment, (member, IndexSource::Local));
+        self.catalog
+            .values_mut()
+            .filter(|it| it.1 == IndexSource::Failed)
+            .for_each(|it| it.1 = IndexSource::Local);
         (self.may_write, self.is_review_due, self.first_new) = (true, true, self.next_number);
     }
 
@@ -240,7 +244,7 @@ impl<File: FsFile> Keeper<File> {
     }
 
     /// Plans, deletes the maps that are broken or have no member left, and reports why searches are slow.
-    fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> Plan {
+    fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> MapPlan {
         let tiers = &mut filters.tiers;
         tiers.maps.shared_sort_by_key(|map| map.members.first().map(|member| member.segment));
         let plan = loop {
@@ -250,7 +254,8 @@ impl<File: FsFile> Keeper<File> {
                 }
                 disk.remove(&disk.layout.id_map(map.number));
             }
-            let plan = Plan::review(&self.catalog, &self.needs, self.may_write.then_some(self.batch), tiers);
+            let plan =
+                MapPlan::review(&self.catalog, &self.needs, self.may_write.then_some(self.batch), tiers);
             if tiers.maps.iter().all(|map| map.ids > 0) {
                 break plan;
             }
@@ -281,13 +286,14 @@ impl<File: FsFile> Keeper<File> {
         let (Due::Filter(segment) | Due::Leaf(segment) | Due::Ids(segment)) = due;
         let Some((_, source)) = self.catalog.get_mut(&segment) else { return false };
         let result = index_file::open(disk.fs, disk.layout, disk.log, segment).and_then(|index| {
-            *source = if index.content().offloaded().is_some() { Source::Stub } else { Source::Local };
-            let is_readable = *source == Source::Local || due == Due::Filter(segment);
+            *source =
+                if index.content().offloaded().is_some() { IndexSource::Stub } else { IndexSource::Local };
+            let is_readable = *source == IndexSource::Local || due == Due::Filter(segment);
             if is_readable { read(&index).map(|()| true) } else { Ok(false) }
         });
         result.unwrap_or_else(|error| {
             index_file::warn_unfiltered(segment, &error);
-            *source = Source::Failed;
+            *source = IndexSource::Failed;
             false
         })
     }
@@ -300,22 +306,22 @@ impl<File: FsFile> Keeper<File> {
     fn begin(
         &mut self,
         disk: &Disk<'_, impl Fs<File = File>>,
-        work: Work,
-        plan: &Plan,
+        work: MapWork,
+        plan: &MapPlan,
         filters: &mut Builder,
     ) -> io::Result<()> {
         let (inputs, mut members, loaded_bytes) = match work {
-            Work::Leaf(due) => {
+            MapWork::Leaf(due) => {
                 self.load_leaf(disk, due, filters);
                 return Ok(());
             }
-            Work::Load(position, bytes) => (position..position + 1, Vec::new(), Some(bytes)),
-            Work::Build(members) => (0..0, members, None),
-            Work::Merge(positions) => (positions, Vec::new(), None),
+            MapWork::Load(position, bytes) => (position..position + 1, Vec::new(), Some(bytes)),
+            MapWork::Build(members) => (0..0, members, None),
+            MapWork::Merge(positions) => (positions, Vec::new(), None),
         };
         let inputs = filters.tiers.maps.get(inputs).unwrap_or_default();
         let mut pass = if let Some((map, bytes)) = inputs.first().zip(loaded_bytes) {
-            Pass::new(map.clone(), bytes)
+            MapPass::new(map.clone(), bytes)
         } else {
             members.extend(inputs.iter().flat_map(|map| map.members.iter()));
             let map = IdMap::new(self.next_number, members);
@@ -327,7 +333,7 @@ impl<File: FsFile> Keeper<File> {
             // A map without a first claim keeps the memory of its inputs, if they all have a filter.
             let kept = inputs.iter().map(|map| map.filter.as_ref().map(|it| it.bytes().min(3 * map.ids)));
             let bytes = Some(plan.filter_bytes(&map)).filter(|bytes| *bytes > 0).or(kept.sum());
-            Pass::new(map, bytes.unwrap_or(0).min(self.needs.bytes / 4))
+            MapPass::new(map, bytes.unwrap_or(0).min(self.needs.bytes / 4))
         };
         for map in inputs {
             pass.add_map(map, disk.open_map(map.number).inspect_err(|_| map.is_broken.store(true, Relaxed))?);
@@ -340,7 +346,7 @@ impl<File: FsFile> Keeper<File> {
     fn advance(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> io::Result<bool> {
         let unread =
             self.pass.as_ref().and_then(|(pass, _)| pass.map.members.get(pass.members.len()).copied());
-        if let Some(Member { segment, .. }) = unread
+        if let Some(MapMember { segment, .. }) = unread
             && let Some((mut pass, replaced)) = self.pass.take()
         {
             match self.read_index(disk, Due::Ids(segment), |index| pass.add_segment(index)) {
@@ -353,7 +359,7 @@ impl<File: FsFile> Keeper<File> {
         if pass.writer.is_none() && !replaced.contains(&pass.map.number) {
             remove_if_there(disk.fs, &disk.temporary())?;
             let file = disk.fs.open(&disk.temporary(), OpenMode::Create)?;
-            pass.writer = Some(Writer::new(file, disk.log, pass.map.ids, &pass.members));
+            pass.writer = Some(MapWriter::new(file, disk.log, pass.map.ids, &pass.members));
         }
         if pass.step()? {
             return Ok(false);

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::file::{MapFile, Writer, position_of};
+use super::file::{MapFile, MapWriter, position_of};
 use crate::format::id_map::{key_of, stamp_of};
 use crate::index::id_map::{IdMap, MapFilter};
 use crate::io::FsFile;
@@ -18,7 +18,7 @@ use crate::types::FileNumber;
 const SLICE_ENTRIES: usize = 32_768;
 
 #[derive(Debug)]
-struct Input<File> {
+struct PassInput<File> {
     /// Sorted by key, and with the positions of their segments in the output.
     entries: Vec<u64>,
     taken: usize,
@@ -26,7 +26,7 @@ struct Input<File> {
     more: Option<(IdMap, MapFile<File>, Vec<u64>)>,
 }
 
-impl<File: FsFile> Input<File> {
+impl<File: FsFile> PassInput<File> {
     /// The next entries. There are none only at the end.
     fn peek(&mut self) -> io::Result<&[u64]> {
         while self.entries.len() - self.taken < SLICE_ENTRIES
@@ -46,21 +46,21 @@ impl<File: FsFile> Input<File> {
 }
 
 #[derive(Debug)]
-pub(super) struct Pass<File> {
+pub(super) struct MapPass<File> {
     /// The result, without its filter.
     pub(super) map: IdMap,
     /// The segments of the inputs, with their stamps.
     pub(super) members: Vec<(FileNumber, u64)>,
-    inputs: Vec<Input<File>>,
-    pub(super) writer: Option<Writer<File>>,
+    inputs: Vec<PassInput<File>>,
+    pub(super) writer: Option<MapWriter<File>>,
     filter: Option<MapFilter>,
 }
 
-impl<File: FsFile> Pass<File> {
-    pub(super) fn new(map: IdMap, filter_bytes: u64) -> Pass<File> {
+impl<File: FsFile> MapPass<File> {
+    pub(super) fn new(map: IdMap, filter_bytes: u64) -> MapPass<File> {
         let (map, filter) =
             (IdMap { filter: None, ..map }, (filter_bytes > 0).then(|| MapFilter::new(filter_bytes)));
-        Pass { map, members: Vec::new(), inputs: Vec::new(), writer: None, filter }
+        MapPass { map, members: Vec::new(), inputs: Vec::new(), writer: None, filter }
     }
 
     pub(super) fn add_map(&mut self, map: &IdMap, file: MapFile<File>) {
@@ -71,7 +71,7 @@ impl<File: FsFile> Pass<File> {
         });
         let positions = positions.collect();
         let more = Some((IdMap { filter: None, ..map.clone() }, file, positions));
-        self.inputs.push(Input { entries: Vec::new(), taken: 0, more });
+        self.inputs.push(PassInput { entries: Vec::new(), taken: 0, more });
     }
 
     pub(super) fn add_segment(&mut self, index: &Sealed<File>) -> Result<(), IndexError> {
@@ -80,7 +80,7 @@ impl<File: FsFile> Pass<File> {
         index.keys(&mut |key| entries.push(key_of(key) | self.members.len() as u64))?;
         entries.sort_unstable();
         entries.dedup();
-        self.inputs.push(Input { entries, taken: 0, more: None });
+        self.inputs.push(PassInput { entries, taken: 0, more: None });
         Ok(())
     }
 

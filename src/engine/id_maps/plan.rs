@@ -7,9 +7,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Catalog, Needs, Source};
+use super::{IndexSource, Needs, SegmentCatalog};
 use crate::format::id_map::MEMBERS_MAX;
-use crate::index::id_map::{IdMap, Member};
+use crate::index::id_map::{IdMap, MapMember};
 use crate::index::tiers::{Due, Tiers};
 use crate::types::LogTime;
 
@@ -30,18 +30,18 @@ pub(super) const BATCH_IDS: u64 = 1 << 20;
 const MERGED_MAX: usize = 8;
 
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum MapWork {
     Leaf(Due),
     /// Build the filter of the map at this position, with this many bytes.
     Load(usize, u64),
-    Build(Vec<Member>),
+    Build(Vec<MapMember>),
     Merge(Range<usize>),
 }
 
 /// The result of a review.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    pub(super) work: Option<Work>,
+pub(super) struct MapPlan {
+    pub(super) work: Option<MapWork>,
     /// What waits for a map.
     pub(super) unmapped_ids: u64,
     pub(super) unmapped_segments: usize,
@@ -52,14 +52,19 @@ pub(super) struct Plan {
     budget: u64,
 }
 
-pub(super) fn ids_since(catalog: &Catalog, since: LogTime) -> u64 {
+pub(super) fn ids_since(catalog: &SegmentCatalog, since: LogTime) -> u64 {
     catalog.values().filter(|(member, _)| member.last_logged >= since).map(|(member, _)| member.ids).sum()
 }
 
-impl Plan {
+impl MapPlan {
     /// Releases the filters and members that are not needed or do not fit, and chooses the next work. `batch` is the
     /// number of segments that get a map however few ids they have, or `None` while no file can be written.
-    pub(super) fn review(catalog: &Catalog, needs: &Needs, batch: Option<usize>, tiers: &mut Tiers) -> Plan {
+    pub(super) fn review(
+        catalog: &SegmentCatalog,
+        needs: &Needs,
+        batch: Option<usize>,
+        tiers: &mut Tiers,
+    ) -> MapPlan {
         let (budget, mut ids) = (needs.bytes, 0);
         let first_old = catalog.values().rfind(|(member, _)| {
             ids += member.ids;
@@ -77,7 +82,7 @@ impl Plan {
         let unmapped = catalog.values().filter(|(member, _)| tiers.map_of(member.segment).is_none());
         let (recent, old): (Vec<_>, Vec<_>) = unmapped.partition(|(member, _)| member.last_logged >= window);
         let (mut left, mut leaves) = (budget, std::mem::take(&mut tiers.leaves));
-        let mut serve = |segments: &[&(Member, Source)], left: &mut u64, spared: u64| {
+        let mut serve = |segments: &[&(MapMember, IndexSource)], left: &mut u64, spared: u64| {
             let mut missing = None;
             for (member, source) in
                 segments.iter().rev().filter(|it| it.0.last_logged >= window.min(searched))
@@ -93,8 +98,8 @@ impl Plan {
                     continue;
                 }
                 *left -= bytes;
-                let is_due = leaf.is_none() && *source != Source::Failed;
-                missing = missing.or(is_due.then_some(Work::Leaf(Due::Filter(member.segment))));
+                let is_due = leaf.is_none() && *source != IndexSource::Failed;
+                missing = missing.or(is_due.then_some(MapWork::Leaf(Due::Filter(member.segment))));
                 tiers.leaves.extend(leaf.map(|leaf| (member.segment, leaf)));
             }
             missing
@@ -107,7 +112,7 @@ impl Plan {
             tiers.maps.iter().filter(|map| map.last_logged >= first).map(|map| map.ids).sum();
         let share = left.min(budget - budget / 16) as f64 / first_ids.max(1) as f64;
         let wanted_bytes = (first_ids as f64 * BYTES_MAX / FILL) as u64;
-        let mut plan = Plan { wanted_bytes, first, share, budget, ..Plan::default() };
+        let mut plan = MapPlan { wanted_bytes, first, share, budget, ..MapPlan::default() };
         let mut excess =
             tiers.maps.iter().map(IdMap::filter_bytes).sum::<u64>().saturating_sub(left + budget / 8);
         let (mut load, mut resize, mut spare) = (None, None, None);
@@ -126,7 +131,7 @@ impl Plan {
                 // Even with ample memory, a filter shrinks as its ids expire.
                 let has_surplus = bytes as f64 > map.ids as f64 * BYTES_MAX / FILL + 128.0;
                 if wanted > 0 && (is_too_large || has_surplus || bytes < wanted - wanted / 6) {
-                    next.get_or_insert(Work::Load(position, wanted));
+                    next.get_or_insert(MapWork::Load(position, wanted));
                 }
                 continue;
             }
@@ -137,7 +142,7 @@ impl Plan {
             }
             let wanted = map.ids * if available > 16 * map.ids { 3 } else { 2 };
             if bytes == 0 && map.last_logged >= window.min(searched) && wanted + budget / 4 < available {
-                spare.get_or_insert(Work::Load(position, wanted));
+                spare.get_or_insert(MapWork::Load(position, wanted));
                 left -= wanted;
             }
             left -= map.filter_bytes();
@@ -145,8 +150,8 @@ impl Plan {
         let old_leaf = serve(&old, &mut left, 0);
 
         let waiting =
-            old.iter().chain(&recent).filter(|it| it.0.last_logged >= horizon && it.1 == Source::Local);
-        let waiting: Vec<Member> = waiting.map(|(member, _)| *member).collect();
+            old.iter().chain(&recent).filter(|it| it.0.last_logged >= horizon && it.1 == IndexSource::Local);
+        let waiting: Vec<MapMember> = waiting.map(|(member, _)| *member).collect();
         plan.unmapped_segments = waiting.len();
         plan.unmapped_ids = waiting.iter().map(|member| member.ids).sum();
         let batch_ids = (budget / 32).clamp(BATCH_IDS / 16, BATCH_IDS);
@@ -155,9 +160,9 @@ impl Plan {
             merge(&tiers.maps, ids_max).or_else(|| build(&waiting, batch, batch_ids))
         });
         let lacks_second =
-            |it: &&Member| tiers.leaves.get(&it.segment).is_some_and(|leaf| leaf.second.is_none());
+            |it: &&MapMember| tiers.leaves.get(&it.segment).is_some_and(|leaf| leaf.second.is_none());
         let second = waiting.iter().rfind(lacks_second).filter(|_| plan.unmapped_ids * 8 + 4096 < budget);
-        let second = second.map(|member| Work::Leaf(Due::Leaf(member.segment)));
+        let second = second.map(|member| MapWork::Leaf(Due::Leaf(member.segment)));
         plan.work = [recent_leaf, load, write, second, resize, spare, old_leaf].into_iter().flatten().next();
         plan
     }
@@ -171,13 +176,13 @@ impl Plan {
 }
 
 /// The oldest waiting segments, if they are enough for a map.
-fn build(waiting: &[Member], segments: usize, batch_ids: u64) -> Option<Work> {
+fn build(waiting: &[MapMember], segments: usize, batch_ids: u64) -> Option<MapWork> {
     let mut ids = 0;
     let (_, count) = waiting.iter().zip(1..).find(|(member, count)| {
         ids += member.ids;
         ids >= batch_ids || *count == segments
     })?;
-    Some(Work::Build(waiting.get(..count)?.to_vec()))
+    Some(MapWork::Build(waiting.get(..count)?.to_vec()))
 }
 
 /// Adjacent maps that are worth writing again.
@@ -185,7 +190,7 @@ fn build(waiting: &[Member], segments: usize, batch_ids: u64) -> Option<Work> {
 /// A merge must triple the size of its largest input, so an id is written only a few times. No map exceeds `ids_max`,
 /// a quarter of the window, so that old ids leave with their whole file. Close to that size, a smaller gain is enough,
 /// which keeps the number of maps near ten. A map is also rewritten when half of its ids are obsolete.
-fn merge(maps: &[IdMap], ids_max: u64) -> Option<Work> {
+fn merge(maps: &[IdMap], ids_max: u64) -> Option<MapWork> {
     let counts = (1..=MERGED_MAX).rev();
     let mut runs = counts.flat_map(|count| maps.windows(count).enumerate());
     let (start, run) = runs.find(|(_, run)| {
@@ -198,5 +203,5 @@ fn merge(maps: &[IdMap], ids_max: u64) -> Option<Work> {
             _ => gains && ids <= ids_max && members as u64 <= MEMBERS_MAX,
         }
     })?;
-    Some(Work::Merge(start..start + run.len()))
+    Some(MapWork::Merge(start..start + run.len()))
 }

@@ -28,7 +28,7 @@ struct Node {
     needs: Needs,
     index: Index,
     filters: Builder,
-    keeper: Option<Keeper<<SimFs as Fs>::File>>,
+    keeper: Option<IdMapManager<<SimFs as Fs>::File>>,
 }
 
 impl Node {
@@ -53,7 +53,7 @@ impl Node {
         }
         let disk = Disk { fs: &self.fs, layout: &self.layout, log: LOG, keep_free: 0 };
         let setup = (Arc::default(), self.needs, 2);
-        self.keeper = Some(Keeper::open(&disk, setup, self.index.members(), &mut self.filters));
+        self.keeper = Some(IdMapManager::open(&disk, setup, self.index.members(), &mut self.filters));
         self.index.set_tiers(self.filters.tiers());
     }
 
@@ -229,7 +229,7 @@ fn headers_and_equal_keys_can_span_pages() {
         let members: Vec<_> = (1..=count).map(|number| (FileNumber(number), 1)).collect();
         let entries: Vec<_> = (1..=count).map(|position| key >> 16 << 16 | position).collect();
         let file = node.fs.open(&node.layout.id_map(count), OpenMode::Create).unwrap();
-        let mut writer = Writer::new(file, LOG, count, &members);
+        let mut writer = MapWriter::new(file, LOG, count, &members);
         writer.extend(&entries).and_then(|()| writer.finish()).unwrap();
         let mut file = MapFile::open(&node.fs, (&node.layout, LOG), count, OpenMode::Read).unwrap();
         assert!(file.find(key).unwrap().iter().eq(members.iter().map(|member| &member.0)));

@@ -70,7 +70,7 @@ impl Excerpt {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum MendProgress {
     More,
     /// The excerpt lacks these bytes, or they are invalid there too.
     Needs {
@@ -82,7 +82,7 @@ pub(crate) enum Step {
 
 /// How the end of the segment is recognized.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum SegmentEnd {
     /// It receives no more frames, and has this many runs.
     Runs(u64),
     /// Frames that begin before this byte must be valid. A later one may be a torn write.
@@ -96,7 +96,7 @@ pub(crate) struct Mend<F> {
     layout: Layout,
     pub(crate) log: LogId,
     pub(crate) segment: FileNumber,
-    end: End,
+    end: SegmentEnd,
     /// From the index: the first run of each frame, by the frame's position.
     first_runs: Option<SortedMap<u64, (PartitionId, Offset)>>,
     /// The next frame's position and chain value, and the runs and the watermark before it.
@@ -127,7 +127,7 @@ impl<F: Fs> Mend<F> {
             layout: layout.clone(),
             log,
             segment,
-            end: End::Runs(runs),
+            end: SegmentEnd::Runs(runs),
             first_runs: first_runs(),
             position: 0,
             chain: 0,
@@ -151,7 +151,7 @@ impl<F: Fs> Mend<F> {
             }
         };
         Some(Mend {
-            end: End::Byte(last_frame.max(position + 1)),
+            end: SegmentEnd::Byte(last_frame.max(position + 1)),
             ..Mend::sealed(fs, layout, log, segment, 0)
         })
     }
@@ -162,7 +162,7 @@ impl<F: Fs> Mend<F> {
     }
 
     /// Verifies and repairs the next frames, durably. The file must not be removed or recycled during the call.
-    pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<Step> {
+    pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<MendProgress> {
         let path = self.layout.path(FileKind::Segment, self.segment);
         // A missing file or an unreadable header is repaired below.
         if Content::open(&self.fs, &path, OpenMode::Read).is_ok_and(|content| content.is_compressed()) {
@@ -175,15 +175,15 @@ impl<F: Fs> Mend<F> {
         if window.file().bytes()? != window.file_bytes() {
             return Err(invalid(&path, "the file could not be decompressed for its repair"));
         }
-        let (until, mut step) = (self.position + STEP_BYTES, Step::More);
-        while step == Step::More && self.position < until {
+        let (until, mut step) = (self.position + STEP_BYTES, MendProgress::More);
+        while step == MendProgress::More && self.position < until {
             step = self.mend_frame(&mut window, copy)?;
         }
         window.file().sync_data()?;
         Ok(step)
     }
 
-    fn mend_header(&mut self, copy: &Excerpt) -> io::Result<Step> {
+    fn mend_header(&mut self, copy: &Excerpt) -> io::Result<MendProgress> {
         let path = self.layout.path(FileKind::Segment, self.segment);
         let file = match self.fs.open(&path, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -194,13 +194,13 @@ impl<F: Fs> Mend<F> {
         };
         let own = file.as_ref().and_then(|file| decode(&read_exact(file, 0, BLOCK)?));
         let Some(header) = own.or_else(|| decode(copy.get(0, BLOCK)?)) else {
-            return Ok(Step::Needs { position: 0, bytes: BLOCK });
+            return Ok(MendProgress::Needs { position: 0, bytes: BLOCK });
         };
         if let Some(file) = file {
             let length = file.bytes()?;
             // It may be a compressed file whose header could not be read just now, and must not be overwritten then.
             if own.is_none() && length != header.file_bytes && expand(&self.fs, &self.layout, &path, true)? {
-                return Ok(Step::More);
+                return Ok(MendProgress::More);
             }
             if length > header.file_bytes {
                 return Err(invalid(&path, "the file is longer than its header states"));
@@ -219,10 +219,10 @@ impl<F: Fs> Mend<F> {
         }
         self.has_written |= own.is_none();
         (self.position, self.chain) = (BLOCK, chain_after(&header.encode()));
-        Ok(Step::More)
+        Ok(MendProgress::More)
     }
 
-    fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<Step> {
+    fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<MendProgress> {
         let position = self.position;
         // An unreadable sector elsewhere in the window says nothing about this frame.
         let mut read = |bytes| {
@@ -248,12 +248,12 @@ impl<F: Fs> Mend<F> {
             }
         }
         match self.end {
-            End::Byte(end) if position >= end => return Ok(Step::Done),
-            End::Runs(runs) if self.runs >= runs => {
+            SegmentEnd::Byte(end) if position >= end => return Ok(MendProgress::Done),
+            SegmentEnd::Runs(runs) if self.runs >= runs => {
                 self.has_written |= scrub(window.file(), position, window.file_bytes())? > 0;
-                return Ok(Step::Done);
+                return Ok(MendProgress::Done);
             }
-            End::Byte(_) | End::Runs(_) => {}
+            SegmentEnd::Byte(_) | SegmentEnd::Runs(_) => {}
         }
         // A misdirected write can leave a valid header of another position.
         let own = own.filter(|own| own.chain == self.chain);
@@ -264,7 +264,7 @@ impl<F: Fs> Mend<F> {
             Some((header, frame)) if header.kind != FrameKind::Seal && self.is_valid(&header, frame) => {
                 self.pass(window.file(), header, Some(frame))
             }
-            _ => Ok(Step::Needs { position, bytes }),
+            _ => Ok(MendProgress::Needs { position, bytes }),
         }
     }
 
@@ -291,7 +291,12 @@ impl<F: Fs> Mend<F> {
     }
 
     /// Moves past a frame, after writing `blocks` with its header chained to the previous one.
-    fn pass(&mut self, file: &F::File, header: FrameHeader, blocks: Option<&[u8]>) -> io::Result<Step> {
+    fn pass(
+        &mut self,
+        file: &F::File,
+        header: FrameHeader,
+        blocks: Option<&[u8]>,
+    ) -> io::Result<MendProgress> {
         let mut encoded = [0; FRAME_HEADER_BYTES];
         FrameHeader { chain: self.chain, ..header }.encode(&mut encoded);
         if let Some(rest) = blocks.and_then(|blocks| blocks.get(FRAME_HEADER_BYTES..)) {
@@ -303,7 +308,7 @@ impl<F: Fs> Mend<F> {
         (self.chain, self.watermark) = (chain_after(&encoded), header.watermark);
         self.position += header.frame_bytes();
         self.runs += u64::from(header.records);
-        Ok(if header.kind == FrameKind::Seal { Step::Done } else { Step::More })
+        Ok(if header.kind == FrameKind::Seal { MendProgress::Done } else { MendProgress::More })
     }
 }
 

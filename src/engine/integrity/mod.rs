@@ -4,8 +4,8 @@ mod mend;
 mod survey;
 mod suspects;
 
-pub(crate) use self::mend::{Excerpt, Flaw, Mend, Step};
+pub(crate) use self::mend::{Excerpt, Flaw, Mend, MendProgress};
 pub(crate) use self::survey::{
-    FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
+    FrameId, ValidPrefix, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };
 pub(crate) use self::suspects::{Suspect, Suspects};

@@ -28,7 +28,7 @@ impl FrameId {
 
 /// The valid beginning of a segment or cursor file.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct ValidPrefix {
     /// The byte after the last valid frame.
     pub(crate) end: u64,
     pub(crate) records: u64,
@@ -38,15 +38,15 @@ pub(crate) struct Survey {
     pub(crate) ends_cleanly: bool,
 }
 
-impl Survey {
+impl ValidPrefix {
     pub(crate) fn of(
         fs: &impl Fs,
         layout: &Layout,
         log: LogId,
         kind: FileKind,
         number: FileNumber,
-    ) -> Survey {
-        let mut survey = Survey::default();
+    ) -> ValidPrefix {
+        let mut survey = ValidPrefix::default();
         let mut read = || -> io::Result<bool> {
             let mut walk = open_walk(fs, layout, log, kind, number)?;
             survey.end = walk.resume().position;

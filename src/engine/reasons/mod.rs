@@ -12,7 +12,7 @@ pub(crate) mod read;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use self::read::{Files, ReasonRead};
+use self::read::{ReasonFiles, ReasonRead};
 use super::Layout;
 use super::commit::{Engine, LOAD};
 use super::machine::Machine;
@@ -96,7 +96,7 @@ impl LongReasons {
 
 /// The reasons in one cursor frame or checkpoint.
 #[derive(Debug)]
-struct Written {
+struct WrittenReasons {
     /// They can be read when this commit is durable.
     seq: Seq,
     file: RecordFile,
@@ -106,9 +106,9 @@ struct Written {
 /// The engine's part. Without `files` it is off, and the state keeps whole reasons.
 #[derive(Default)]
 pub(super) struct Reasons {
-    files: Option<Arc<dyn Files>>,
+    files: Option<Arc<dyn ReasonFiles>>,
     /// Locations that the state has not learned yet, oldest first.
-    written: VecDeque<Written>,
+    written: VecDeque<WrittenReasons>,
     totals: ReasonTotals,
     /// `removed_bytes` at the start of the older and the newer kept checkpoint.
     removed_before: [u64; 2],
@@ -125,7 +125,7 @@ impl Reasons {
         }
         let body_end = frame.position + FRAME_HEADER_BYTES as u64 + u64::from(frame.body_bytes);
         ends.iter_mut().for_each(|(_, end)| *end += body_end - records.len() as u64);
-        self.written.push_back(Written { seq, file: RecordFile::Cursor(file), ends });
+        self.written.push_back(WrittenReasons { seq, file: RecordFile::Cursor(file), ends });
     }
 
     /// Notes the reasons of a checkpoint that is now durable.
@@ -133,7 +133,11 @@ impl Reasons {
         self.removed_before = [self.removed_before[1], copied.removed_before];
         self.other_bytes = file_bytes.saturating_sub(copied.bytes);
         if self.files.is_some() && !copied.ends.is_empty() {
-            self.written.push_back(Written { seq, file: RecordFile::Checkpoint(seq), ends: copied.ends });
+            self.written.push_back(WrittenReasons {
+                seq,
+                file: RecordFile::Checkpoint(seq),
+                ends: copied.ends,
+            });
         }
     }
 

@@ -21,7 +21,7 @@ const BATCH_REASONS: usize = 256;
 const GAP_BYTES: u64 = 8 << 10;
 
 /// The cursor files and checkpoints of a directory. Each read opens its file, so no obsolete file stays open.
-pub(super) trait Files: Send + Sync {
+pub(super) trait ReasonFiles: Send + Sync {
     fn read(&self, file: RecordFile, position: u64, bytes: usize) -> io::Result<Bytes>;
 
     fn path(&self, file: RecordFile) -> std::path::PathBuf;
@@ -29,9 +29,9 @@ pub(super) trait Files: Send + Sync {
     fn root(&self) -> &Path;
 }
 
-impl Files for Directory {
+impl ReasonFiles for Directory {
     fn read(&self, file: RecordFile, position: u64, bytes: usize) -> io::Result<Bytes> {
-        self.open_to_read(&Files::path(self, file))?.read_at(position, bytes)
+        self.open_to_read(&ReasonFiles::path(self, file))?.read_at(position, bytes)
     }
 
     fn path(&self, file: RecordFile) -> std::path::PathBuf {
@@ -109,7 +109,7 @@ impl ReasonRead {
         self.texts.get_or_init(|| self.run(directory));
     }
 
-    fn run(&self, files: &dyn Files) -> Vec<Text> {
+    fn run(&self, files: &dyn ReasonFiles) -> Vec<Text> {
         let mut sorted: Vec<(usize, &StoredReason)> = self.wanted.iter().enumerate().collect();
         sorted.shared_sort_by_key(|(_, reason)| reason.place);
         let are_close = |(_, a): &(usize, &StoredReason), (_, b): &(usize, &StoredReason)| {
@@ -149,7 +149,7 @@ fn verified(reason: &StoredReason, bytes: &[u8]) -> Option<Arc<str>> {
 }
 
 /// Tries both locations. If both fail, an error that may pass takes precedence.
-fn read_alone(files: &dyn Files, reason: &StoredReason) -> Text {
+fn read_alone(files: &dyn ReasonFiles, reason: &StoredReason) -> Text {
     let read = |place: ReasonPlace| {
         let position = start(reason, place);
         verified(reason, &files.read(place.file, position, reason.bytes)?).ok_or_else(|| {
@@ -165,16 +165,16 @@ fn read_alone(files: &dyn Files, reason: &StoredReason) -> Text {
 }
 
 /// A batch as the ring takes it. The ring calls `read_at` on an I/O thread, which leaves the results in the batch.
-struct Job {
-    files: Arc<dyn Files>,
+struct ReasonJob {
+    files: Arc<dyn ReasonFiles>,
     read: Arc<ReasonRead>,
 }
 
-pub(super) fn job(files: Arc<dyn Files>, read: Arc<ReasonRead>) -> Arc<dyn ReadAt> {
-    Arc::new(Job { files, read })
+pub(super) fn job(files: Arc<dyn ReasonFiles>, read: Arc<ReasonRead>) -> Arc<dyn ReadAt> {
+    Arc::new(ReasonJob { files, read })
 }
 
-impl ReadAt for Job {
+impl ReadAt for ReasonJob {
     fn read_at(&self, _: u64, _: usize) -> io::Result<Bytes> {
         self.read.texts.get_or_init(|| self.read.run(&*self.files));
         Ok(Bytes::new())
@@ -185,7 +185,7 @@ impl ReadAt for Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for ReasonJob {
     /// A batch that the ring rejected ends too.
     fn drop(&mut self) {
         let rejected = |_| Err(io::Error::other("no I/O thread is available for the read"));
@@ -207,7 +207,7 @@ mod tests {
     /// Two files, each with its contents or the error of reading it.
     struct Two([Result<&'static str, io::ErrorKind>; 2], AtomicUsize);
 
-    impl Files for Two {
+    impl ReasonFiles for Two {
         fn read(&self, file: RecordFile, position: u64, bytes: usize) -> io::Result<Bytes> {
             self.1.fetch_add(1, Relaxed);
             let contents =

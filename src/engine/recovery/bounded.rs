@@ -84,15 +84,15 @@ pub(super) struct Unbounded;
 impl<M> MemoryGuard<M> for Unbounded {}
 
 /// Asks a guard at intervals.
-pub(super) struct Checks<'a, M> {
+pub(super) struct MemoryChecks<'a, M> {
     pub(super) guard: &'a mut dyn MemoryGuard<M>,
     unchecked: u32,
     has_failed: bool,
 }
 
-impl<'a, M> Checks<'a, M> {
-    pub(super) fn new(guard: &'a mut dyn MemoryGuard<M>) -> Checks<'a, M> {
-        Checks { guard, unchecked: 0, has_failed: false }
+impl<'a, M> MemoryChecks<'a, M> {
+    pub(super) fn new(guard: &'a mut dyn MemoryGuard<M>) -> MemoryChecks<'a, M> {
+        MemoryChecks { guard, unchecked: 0, has_failed: false }
     }
 
     /// Counts one entry that is about to be applied, and returns whether it may be. After `false`, recovery must fail.
@@ -141,7 +141,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// A later start could append to such a segment again until the commit that left it is durable, so this waits for a
     /// watermark that covers that commit.
     pub(super) fn shed_rows(&mut self) {
-        while let Some((segment, _)) = self.left.front().copied().filter(|(_, seq)| *seq <= self.vouched) {
+        while let Some((segment, _)) = self.left.front().copied().filter(|(_, seq)| *seq <= self.durable_seq)
+        {
             if self.machine.is_dropped(segment) {
                 self.left.pop_front();
                 continue;

@@ -48,7 +48,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                         self.last_seq = seq;
                         self.log_time = info.log_time;
                         self.report.checkpoint = seq;
-                        self.vouched = self.vouched.max(info.until);
+                        self.durable_seq = self.durable_seq.max(info.until);
                         self.checkpoint = Some(info);
                     }
                     self.checkpoints.insert(0, (seq, FileNumber(info.cursor_file)));

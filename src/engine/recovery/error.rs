@@ -105,7 +105,7 @@ pub enum RecoveryError {
     /// The tail rule refuses.
     #[error(
         "{path}: damage at byte {position}, seq {seq}: {} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}",
-        damage_kind(*.verdict)
+        describe_verdict(*.verdict)
     )]
     Refused {
         /// The file.
@@ -138,7 +138,7 @@ pub(super) fn undecodable(path: &Path, found: &Found, error: DecodeError) -> Rec
     }
 }
 
-fn damage_kind(verdict: Verdict) -> &'static str {
+fn describe_verdict(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Corruption => "committed data is corrupt or missing",
         Verdict::Impossible => "the frames that follow cannot be the result of a crash",

@@ -12,7 +12,7 @@ use crate::types::{FileNumber, LogId};
 
 /// A file of the log whose header was checked. It is open while it is walked and no longer: there may be more files than
 /// the process has descriptors, and memory for windows.
-pub(super) struct Listed<File> {
+pub(super) struct ListedFile<File> {
     pub(super) number: FileNumber,
     pub(super) path: PathBuf,
     pub(super) header: FileHeader,
@@ -20,17 +20,17 @@ pub(super) struct Listed<File> {
     walk: Option<Walk<File>>,
 }
 
-impl<File: FsFile> Listed<File> {
+impl<File: FsFile> ListedFile<File> {
     pub(super) fn open<F: Fs<File = File>>(
         fs: &F,
         layout: &Layout,
         log: LogId,
         kind: FileKind,
         number: FileNumber,
-    ) -> Result<Listed<File>, RecoveryError> {
+    ) -> Result<ListedFile<File>, RecoveryError> {
         let path = layout.path(kind, number);
-        let walk = Listed::begin(fs, &path, log, kind, number)?;
-        Ok(Listed {
+        let walk = ListedFile::begin(fs, &path, log, kind, number)?;
+        Ok(ListedFile {
             number,
             path,
             header: *walk.header(),
@@ -40,8 +40,8 @@ impl<File: FsFile> Listed<File> {
     }
 
     /// Stands in for a file whose header is corrupt. It can be removed, but not walked.
-    pub(super) fn unreadable(path: PathBuf, header: FileHeader) -> Listed<File> {
-        Listed { number: header.number, path, header, was_compressed: false, walk: None }
+    pub(super) fn unreadable(path: PathBuf, header: FileHeader) -> ListedFile<File> {
+        ListedFile { number: header.number, path, header, was_compressed: false, walk: None }
     }
 
     fn begin<F: Fs<File = File>>(
@@ -59,7 +59,7 @@ impl<File: FsFile> Listed<File> {
     pub(super) fn walk<F: Fs<File = File>>(&mut self, fs: &F) -> Result<&mut Walk<File>, RecoveryError> {
         let walk = match self.walk.take() {
             Some(walk) => walk,
-            None => Listed::begin(fs, &self.path, self.header.log, self.header.kind, self.number)?,
+            None => ListedFile::begin(fs, &self.path, self.header.log, self.header.kind, self.number)?,
         };
         Ok(self.walk.insert(walk))
     }

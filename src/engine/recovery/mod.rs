@@ -45,10 +45,10 @@ use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::tail::Verdict;
 use crate::log::walk::{Found, OpenError, Walk};
-use bounded::{Checks, MemoryGuard, Unbounded};
+use bounded::{MemoryChecks, MemoryGuard, Unbounded};
 pub use error::RecoveryError;
 use error::{impossible, undecodable};
-use listed::Listed;
+use listed::ListedFile;
 use marks::{Mark, hit};
 use redo::Redo;
 
@@ -175,8 +175,8 @@ struct Recovery<'a, M, F: Fs> {
     superblock: (Superblock, usize),
     progress: Progress<'a>,
     machine: M,
-    segments: Vec<Listed<F::File>>,
-    cursors: Vec<Listed<F::File>>,
+    segments: Vec<ListedFile<F::File>>,
+    cursors: Vec<ListedFile<F::File>>,
     /// Index of the segment that the next message frame is expected in.
     segment_at: usize,
     /// Index of the cursor file in which replay stopped.
@@ -194,7 +194,7 @@ struct Recovery<'a, M, F: Fs> {
     last_seq: Seq,
     log_time: LogTime,
     epoch: Epoch,
-    vouched: Seq,
+    durable_seq: Seq,
     redo: Redo,
     /// Where the lanes go on after the last whole group: index of the file and place in it.
     segment_end: Option<(usize, Resume)>,
@@ -210,7 +210,7 @@ struct Recovery<'a, M, F: Fs> {
     unindexed: Vec<FileNumber>,
     /// Segments whose index files were built anew.
     rebuilt: Vec<FileNumber>,
-    checks: Checks<'a, M>,
+    checks: MemoryChecks<'a, M>,
     /// Segments that replay has left, each with the first commit after it.
     left: VecDeque<(FileNumber, Seq)>,
     /// Replayed segments that have an index file instead of rows in memory.
@@ -250,7 +250,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             last_seq: Seq(0),
             log_time: LogTime(0),
             epoch: superblock.0.epoch,
-            vouched: superblock.0.clean_seq.max(superblock.0.checkpoint),
+            durable_seq: superblock.0.clean_seq.max(superblock.0.checkpoint),
             redo: Redo::new(&superblock.0),
             segment_end: None,
             cursor_end: None,
@@ -262,7 +262,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             ids: Vec::new(),
             unindexed: Vec::new(),
             rebuilt: Vec::new(),
-            checks: Checks::new(guard),
+            checks: MemoryChecks::new(guard),
             left: VecDeque::new(),
             shed: Vec::new(),
             report: Report::default(),
@@ -271,18 +271,18 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         recovery.checks.guard.prepare(&mut recovery.machine);
         let mut corrupt = Vec::new();
         for kind in [FileKind::Segment, FileKind::Cursor] {
-            let (numbers, strangers) = layout.numbers(fs, kind)?;
-            for name in strangers {
+            let (numbers, unknown_names) = layout.numbers(fs, kind)?;
+            for name in unknown_names {
                 tracing::warn!(
                     "ignoring {}, which is not a file of this log; move it out of the data directory",
                     layout.dir(kind).join(name).display()
                 );
             }
             for number in numbers {
-                let mut listed = match Listed::open(fs, layout, log, kind, number) {
+                let mut listed = match ListedFile::open(fs, layout, log, kind, number) {
                     Err(error @ RecoveryError::File { error: OpenError::Header(_), .. }) => {
                         corrupt.push((kind, number, error));
-                        Listed::unreadable(
+                        ListedFile::unreadable(
                             layout.path(kind, number),
                             settings.header(kind, log, number, Epoch(0), Seq(0)),
                         )
@@ -335,7 +335,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             return Err(self.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
         }
         self.checks.complete(&mut self.machine)?;
-        self.judge_tail(version, replayable)?;
+        self.resolve_tail(version, replayable)?;
         self.redo.write(self.fs, self.layout)?;
         self.finish(version)
     }
@@ -398,7 +398,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     /// are then of no use: they do not add up to any state.
     fn check_caught_up(&mut self) -> Result<(), RecoveryError> {
         let Some(info) = self.checkpoint.filter(|info| self.last_seq < info.until) else { return Ok(()) };
-        let (path, position, or) = self.first_damage()?;
+        let (path, position, or) = self.first_invalid_frame()?;
         Err(RecoveryError::Refused {
             path,
             position,
@@ -613,14 +613,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 continue;
             };
             self.count(found.body.len() as u64);
-            self.vouched = self.vouched.max(found.header.watermark);
+            self.durable_seq = self.durable_seq.max(found.header.watermark);
             self.epoch = self.epoch.max(found.header.epoch);
             self.redo.note(&found);
             self.check_written()?;
             match found.header.kind {
                 FrameKind::Commit if found.header.seq <= self.last_seq => hit(Mark::GroupCovered),
                 FrameKind::Commit => {
-                    if !self.replay_group(&path, &found)? {
+                    if !self.replay_commit(&path, &found)? {
                         hit(Mark::MessagesTorn);
                         self.redo.discard(found.header.seq);
                         self.cursor_end = Some((self.cursor_at, before));
@@ -667,7 +667,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     }
 
     /// Applies one group; `false` if its messages are not whole.
-    fn replay_group(&mut self, path: &Path, found: &Found) -> Result<bool, RecoveryError> {
+    fn replay_commit(&mut self, path: &Path, found: &Found) -> Result<bool, RecoveryError> {
         let seq = found.header.seq;
         if seq != self.last_seq.next() {
             let error =
@@ -729,7 +729,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 // What is left of this file are noops and a seal; they were written before or beside what follows.
                 let walk = open.walk(self.fs)?;
                 while let Some(found) = walk.next_frame()? {
-                    self.vouched = self.vouched.max(found.header.watermark);
+                    self.durable_seq = self.durable_seq.max(found.header.watermark);
                     self.redo.note_written(found.header.watermark);
                     if found.header.kind == FrameKind::Commit {
                         return Ok(None);
@@ -751,7 +751,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                 return Ok(None);
             }
             let Some(found) = self.redo.next_frame(walk, seq, reference)? else { return Ok(None) };
-            self.vouched = self.vouched.max(found.header.watermark);
+            self.durable_seq = self.durable_seq.max(found.header.watermark);
             self.epoch = self.epoch.max(found.header.epoch);
             if found.position < reference.position && found.header.kind == FrameKind::Noop {
                 continue;

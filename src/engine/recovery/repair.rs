@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::marks::{Mark, hit};
-use super::{Listed, Recovered, Recovery, RecoveryError};
+use super::{ListedFile, Recovered, Recovery, RecoveryError};
 use crate::engine::commit::Parts;
 use crate::engine::lane::{Lane, Prepared};
 use crate::engine::machine::{Impossible, Machine};
@@ -28,8 +28,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// Fails if replay stopped at a frame of a newer version. Returns the ends of the segment and cursor lanes.
     pub(super) fn reject_newer_frames(&mut self) -> Result<[(usize, u64); 2], RecoveryError> {
         // A group that was not whole moved the segment's walk past it: go back to the end of the last whole one.
-        let (segment_at, segment_from) = self.lane_end(FileKind::Segment)?;
-        let (cursor_at, cursor_from) = self.lane_end(FileKind::Cursor)?;
+        let (segment_at, segment_from) = self.append_position(FileKind::Segment)?;
+        let (cursor_at, cursor_from) = self.append_position(FileKind::Cursor)?;
         for open in self.segments.get_mut(segment_at).into_iter().chain(self.cursors.get_mut(cursor_at)) {
             if let Some(error) = open.walk(self.fs)?.newer_frame()? {
                 return Err(RecoveryError::Newer { path: open.path.clone(), error });
@@ -46,19 +46,19 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             position: at.position,
             seq,
             verdict: Verdict::Corruption,
-            detail: format!("commits up to seq {} are known to be durable", self.vouched.max(seq)),
+            detail: format!("commits up to seq {} are known to be durable", self.durable_seq.max(seq)),
         })
     }
 
     /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
-    pub(super) fn judge_tail(
+    pub(super) fn resolve_tail(
         &mut self,
         version: u16,
         replayable: &std::ops::Range<Seq>,
     ) -> Result<(), RecoveryError> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
-        let mut found = Findings { vouched: self.vouched, ..Findings::default() };
+        let mut found = Findings { vouched: self.durable_seq, ..Findings::default() };
         // A member writes both files in batches, and Raft applies again what a torn batch has lost.
         let is_member = !self.layout.raft_files(self.fs)?.is_empty();
         let batched = if is_member { UNWRITTEN_COMMITS_MAX } else { 0 };
@@ -130,7 +130,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 }
             }
             Verdict::Corruption | Verdict::Impossible | Verdict::NotATornWrite => {
-                let (path, position, or) = self.first_damage()?;
+                let (path, position, or) = self.first_invalid_frame()?;
                 return Err(RecoveryError::Refused {
                     path,
                     position,
@@ -197,9 +197,9 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     ///
     /// The roll to the last segment may be lost although a record that came behind it, and that dropped the segment
     /// before, is not: nothing may ever be appended to a segment that is dropped.
-    fn lane_end(&mut self, kind: FileKind) -> Result<(usize, u64), RecoveryError> {
+    fn append_position(&mut self, kind: FileKind) -> Result<(usize, u64), RecoveryError> {
         if kind == FileKind::Segment {
-            let is_dropped = |open: &Listed<F::File>| self.machine.is_dropped(open.number);
+            let is_dropped = |open: &ListedFile<F::File>| self.machine.is_dropped(open.number);
             while self.segments.get(self.segment_at).is_some_and(is_dropped) {
                 hit(Mark::DroppedEnd);
                 self.segment_at += 1;
@@ -228,7 +228,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         while let Some(found) = walk.next_frame()? {
             match found.header.kind {
                 FrameKind::Noop => {
-                    self.vouched = self.vouched.max(found.header.watermark);
+                    self.durable_seq = self.durable_seq.max(found.header.watermark);
                     self.redo.note_written(found.header.watermark);
                     resume = walk.resume();
                 }
@@ -240,11 +240,11 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// File and byte of the first thing that is not whole, for a refusal; and what it may be instead, as words.
-    pub(super) fn first_damage(&mut self) -> Result<(PathBuf, u64, String), RecoveryError> {
+    pub(super) fn first_invalid_frame(&mut self) -> Result<(PathBuf, u64, String), RecoveryError> {
         if let Some((path, position)) = self.torn_messages.take() {
             return Ok((path, position, String::new()));
         }
-        let (at, from) = self.lane_end(FileKind::Cursor)?;
+        let (at, from) = self.append_position(FileKind::Cursor)?;
         let Some(open) = self.cursors.get_mut(at) else {
             return Ok((self.layout.dir(FileKind::Cursor), 0, String::new()));
         };
@@ -313,7 +313,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 
     /// The log ends in a compressed segment only if durable commits were lost, as before a replay from the Raft log.
-    fn make_writable(&self, listed: &Listed<F::File>) -> io::Result<()> {
+    fn make_writable(&self, listed: &ListedFile<F::File>) -> io::Result<()> {
         if listed.was_compressed {
             expand(self.fs, self.layout, &listed.path, false)?;
         }
@@ -404,7 +404,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         let mut readers = Readers::new(self.fs, self.layout);
         readers.add(segments.active.number(), segments.active.file_bytes());
         self.segments.iter().for_each(|open| readers.add(open.number, open.header.file_bytes));
-        self.report.vouched = self.vouched.min(self.last_seq);
+        self.report.vouched = self.durable_seq.min(self.last_seq);
         let mut unindexed = self.unindexed;
         let active = segments.active.number();
         // What was replayed is in memory; whatever is in front of the active file is not written any more.
@@ -449,7 +449,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 FileKind::Segment => (&mut self.segments, self.segment_at),
                 FileKind::Cursor | FileKind::Checkpoint => (&mut self.cursors, self.cursor_at),
             };
-            let is_outdated = |open: &Listed<F::File>| {
+            let is_outdated = |open: &ListedFile<F::File>| {
                 let header = &open.header;
                 (header.file_bytes, header.max_frame_bytes, header.pipeline_depth)
                     != (wanted.file_bytes, wanted.max_frame_bytes, wanted.pipeline_depth)

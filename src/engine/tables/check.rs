@@ -15,14 +15,14 @@ use crate::io::FsFile;
 const READ_BYTES: u64 = 128 << 10;
 
 /// Divides a file into its parts: the blocks, the index, the padding and the footer.
-struct Parts<'a> {
+struct TableParts<'a> {
     table: u64,
     bytes: u64,
     blocks: &'a BlockIndex,
     index: Range<u64>,
 }
 
-impl Parts<'_> {
+impl TableParts<'_> {
     fn padding(&self) -> Range<u64> {
         self.index.end..self.bytes - FOOTER_BYTES
     }
@@ -76,7 +76,7 @@ pub(crate) fn check_copy(
     let index = index_range(&read_block(file, table, footer..bytes)?, footer).map_err(malformed)?;
     let blocks =
         BlockIndex::decode(&read_block(file, table, index.clone())?, index.start).map_err(malformed)?;
-    let parts = Parts { table, bytes, blocks: &blocks, index };
+    let parts = TableParts { table, bytes, blocks: &blocks, index };
     while position < bytes {
         let range = parts.around(position..position + READ_BYTES);
         position = range.end;
@@ -99,9 +99,9 @@ impl Table {
             // A row with many spans or cursors makes a large block.
             let (contents, bytes) = [(0, 8 << 10), (1, 8 << 10), (0, 8 << 20), (1, 8 << 20)]
                 .into_iter()
-                .find_map(|(copy, most)| {
+                .find_map(|(copy, max_bytes)| {
                     let file = self.open(copy).ok()?;
-                    let bytes = file.bytes().ok()?.checked_sub(position)?.min(most);
+                    let bytes = file.bytes().ok()?.checked_sub(position)?.min(max_bytes);
                     find_block(self.file.number, position, &file.read_at(position, bytes as usize).ok()?)
                 })?;
             position += bytes as u64;
@@ -125,7 +125,7 @@ impl Table {
         if end <= position {
             return Ok(Bytes::new());
         }
-        let parts = Parts {
+        let parts = TableParts {
             table: self.file.number,
             bytes: self.file.bytes,
             blocks: self.index()?,

@@ -15,7 +15,7 @@ use crate::types::PartitionId;
 
 /// What to read from one table.
 #[derive(Debug)]
-pub(crate) struct Query {
+pub(crate) struct TableQuery {
     pub(crate) table: Arc<Table>,
     pub(crate) ids: Vec<PartitionId>,
     /// Hashes of names, ascending and distinct.
@@ -26,15 +26,15 @@ pub(crate) struct Query {
 
 /// What one table has. Its rows can be out of date.
 #[derive(Debug)]
-pub(crate) struct Hits {
+pub(crate) struct TableHits {
     pub(crate) table: u64,
     pub(crate) names: Vec<(u64, io::Result<PartitionId>)>,
     /// One for each id and each name that was found, in ascending order.
     pub(crate) rows: Vec<(PartitionId, io::Result<Bytes>)>,
 }
 
-impl Query {
-    pub(crate) fn run(&self) -> Hits {
+impl TableQuery {
+    pub(crate) fn run(&self) -> TableHits {
         let (table, mut hashes, mut names) = (&self.table, self.names.clone(), Vec::new());
         if !self.is_filtered {
             table.retain_possible(&mut hashes);
@@ -56,13 +56,13 @@ impl Query {
             let missing = || Err(table.invalid(format!("partition {id} is missing; run `combctl verify`")));
             (PartitionId(id), found.next_if(|(key, _)| *key == id).map_or_else(missing, |(_, row)| row))
         });
-        Hits { table: table.file.number, names, rows: rows.collect() }
+        TableHits { table: table.file.number, names, rows: rows.collect() }
     }
 }
 
 /// The results of a batch.
 #[derive(Clone, Default)]
-pub(crate) struct Fetched(Arc<Mutex<Option<Option<Vec<Hits>>>>>);
+pub(crate) struct Fetched(Arc<Mutex<Option<Option<Vec<TableHits>>>>>);
 
 impl Fetched {
     pub(crate) fn has_ended(&self) -> bool {
@@ -70,17 +70,17 @@ impl Fetched {
     }
 
     /// `Some` once the batch has ended, and `Some(None)` if no thread could run it.
-    pub(crate) fn take(&self) -> Option<Option<Vec<Hits>>> {
+    pub(crate) fn take(&self) -> Option<Option<Vec<TableHits>>> {
         self.0.lock().take()
     }
 }
 
 /// The ring calls `read_at` on an I/O thread.
-struct Job(Vec<Query>, Fetched);
+struct FetchJob(Vec<TableQuery>, Fetched);
 
-impl ReadAt for Job {
+impl ReadAt for FetchJob {
     fn read_at(&self, _: u64, _: usize) -> io::Result<Bytes> {
-        let hits = self.0.iter().map(Query::run).collect();
+        let hits = self.0.iter().map(TableQuery::run).collect();
         *self.1.0.lock() = Some(Some(hits));
         Ok(Bytes::new())
     }
@@ -90,7 +90,7 @@ impl ReadAt for Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for FetchJob {
     fn drop(&mut self) {
         self.1.0.lock().get_or_insert(None);
     }
@@ -98,9 +98,9 @@ impl Drop for Job {
 
 impl<R: Ring> Engine<R> {
     /// Starts a batch. Its end wakes the storage thread.
-    pub(crate) fn fetch_partitions(&mut self, queries: Vec<Query>) -> Fetched {
+    pub(crate) fn fetch_partitions(&mut self, queries: Vec<TableQuery>) -> Fetched {
         let fetched = Fetched::default();
-        self.run_read(&(Arc::new(Job(queries, fetched.clone())) as Arc<dyn ReadAt>), None);
+        self.run_read(&(Arc::new(FetchJob(queries, fetched.clone())) as Arc<dyn ReadAt>), None);
         fetched
     }
 }

@@ -193,8 +193,8 @@ impl Table {
         });
     }
 
-    pub(crate) fn scan(self: &Arc<Table>, section: Section) -> io::Result<Scan> {
-        Ok(Scan {
+    pub(crate) fn scan(self: &Arc<Table>, section: Section) -> io::Result<TableScan> {
+        Ok(TableScan {
             blocks: self.index()?.blocks(section),
             table: Arc::clone(self),
             entries: Entries::default(),
@@ -211,13 +211,13 @@ pub(crate) fn read_block(file: &dyn FsFile, table: u64, range: Range<u64>) -> io
 
 /// The entries of a section, in order.
 #[derive(Debug)]
-pub(crate) struct Scan {
+pub(crate) struct TableScan {
     table: Arc<Table>,
     blocks: Range<usize>,
     entries: Entries,
 }
 
-impl Scan {
+impl TableScan {
     /// After an error, the next call continues with the next block.
     pub(crate) fn next(&mut self) -> io::Result<Option<(u64, Bytes)>> {
         loop {

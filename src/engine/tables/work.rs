@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::listed_in;
 use super::read::Table;
-use super::write::{Writer, Written};
+use super::write::{TableWriter, Written};
 use crate::engine::commit::Engine;
 use crate::engine::maintenance::Maintenance;
 use crate::engine::removal::Obsolete;
@@ -22,7 +22,7 @@ use crate::types::Seq;
 
 #[derive(Debug)]
 pub(crate) enum TableJob {
-    Write(Box<Writer>),
+    Write(Box<TableWriter>),
     LoadFilter(Arc<Table>),
     /// The state no longer uses this table.
     Release(u64),
@@ -46,7 +46,7 @@ pub(crate) type TableQueues = Arc<Mutex<(Vec<TableJob>, Vec<TableNews>)>>;
 #[derive(Debug, Default)]
 pub(in crate::engine) struct TableWork {
     queues: TableQueues,
-    writers: Vec<Writer>,
+    writers: Vec<TableWriter>,
     released: Vec<u64>,
     listed: SortedMap<Seq, Vec<TableFile>>,
     pub(super) lost: Vec<u64>,
@@ -106,7 +106,7 @@ impl<F: Fs> Maintenance<F> {
     }
 
     /// A table may use the reserve, but must leave space for the cursor file that the next commits need.
-    fn check_space(&mut self, writer: &Writer) -> io::Result<()> {
+    fn check_space(&mut self, writer: &TableWriter) -> io::Result<()> {
         if writer.has_begun() {
             return Ok(());
         }

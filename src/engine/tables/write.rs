@@ -6,7 +6,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 use super::Directory;
-use super::read::{Scan, Table};
+use super::read::{Table, TableScan};
 use crate::format::index::Filter;
 use crate::format::table::ids::IdSet;
 use crate::format::table::manifest::TableFile;
@@ -29,27 +29,27 @@ pub(crate) struct Rows {
 }
 
 /// A table that is merged, with the partitions that are taken from it.
-struct Input {
+struct MergeInput {
     table: Arc<Table>,
     live: IdSet,
-    scan: Option<Scan>,
+    scan: Option<TableScan>,
     head: Option<(u64, Bytes)>,
 }
 
-enum Source {
+enum RowSource {
     Rows(Rows),
-    Tables(Section, Vec<Input>),
+    Tables(Section, Vec<MergeInput>),
 }
 
 /// A durable table and its filter.
 pub(crate) type Written = (Arc<Table>, Filter);
 
 /// A table in progress. Dropping it removes the files, unless it is complete.
-pub(crate) struct Writer {
+pub(crate) struct TableWriter {
     directory: Directory,
     /// Until the table is complete, its size is an estimate.
     pub(crate) file: TableFile,
-    source: Source,
+    source: RowSource,
     builder: Builder,
     filter: Option<Filter>,
     /// The rows and the names that were written.
@@ -59,16 +59,16 @@ pub(crate) struct Writer {
     copies: Vec<Box<dyn FsFile>>,
 }
 
-impl fmt::Debug for Writer {
+impl fmt::Debug for TableWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.file.fmt(f)
     }
 }
 
-impl Writer {
-    fn new(directory: &Directory, file: TableFile, source: Source) -> Writer {
+impl TableWriter {
+    fn new(directory: &Directory, file: TableFile, source: RowSource) -> TableWriter {
         let (directory, builder) = (directory.clone(), Builder::new(file.number));
-        Writer {
+        TableWriter {
             directory,
             file,
             source,
@@ -80,30 +80,35 @@ impl Writer {
         }
     }
 
-    pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> Writer {
+    pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> TableWriter {
         let rows = source.entries.len() as u64;
         let file = TableFile { number, rows, bytes: source.bytes.len() as u64 + rows * NAME_BYTES };
-        Writer::new(directory, file, Source::Rows(source))
+        TableWriter::new(directory, file, RowSource::Rows(source))
     }
 
-    pub(crate) fn of_tables(directory: &Directory, number: u64, tables: Vec<(Arc<Table>, IdSet)>) -> Writer {
+    pub(crate) fn of_tables(
+        directory: &Directory,
+        number: u64,
+        tables: Vec<(Arc<Table>, IdSet)>,
+    ) -> TableWriter {
         let rows = tables.iter().map(|(_, live)| live.len()).sum();
         let bytes =
             tables.iter().map(|(table, live)| table.file.bytes / table.file.rows.max(1) * live.len()).sum();
-        let inputs = tables.into_iter().map(|(table, live)| Input { table, live, scan: None, head: None });
-        Writer::new(
+        let inputs =
+            tables.into_iter().map(|(table, live)| MergeInput { table, live, scan: None, head: None });
+        TableWriter::new(
             directory,
             TableFile { number, rows, bytes },
-            Source::Tables(Section::Rows, inputs.collect()),
+            RowSource::Tables(Section::Rows, inputs.collect()),
         )
     }
 
     pub(super) fn is_merge(&self) -> bool {
-        matches!(self.source, Source::Tables(..))
+        matches!(self.source, RowSource::Tables(..))
     }
 
     pub(super) fn reads(&self, table: u64) -> bool {
-        matches!(&self.source, Source::Tables(_, inputs) if inputs.iter().any(|it| it.table.file.number == table))
+        matches!(&self.source, RowSource::Tables(_, inputs) if inputs.iter().any(|it| it.table.file.number == table))
     }
 
     pub(super) fn has_begun(&self) -> bool {
@@ -120,7 +125,7 @@ impl Writer {
         // 16 bits for each name.
         let size = u32::try_from(self.file.rows * 4 / 3).unwrap_or(u32::MAX);
         let mut filter = self.filter.take().unwrap_or_else(|| Filter::for_messages(size));
-        if let Source::Rows(rows) = &mut self.source {
+        if let RowSource::Rows(rows) = &mut self.source {
             let rows = std::mem::take(rows);
             self.add_rows(rows, &mut filter)?;
         } else if !self.merge_some(&mut filter)? {
@@ -165,9 +170,9 @@ impl Writer {
 
     /// Returns whether all inputs are used up.
     fn merge_some(&mut self, filter: &mut Filter) -> io::Result<bool> {
-        let Source::Tables(section, inputs) = &mut self.source else { return Ok(true) };
+        let RowSource::Tables(section, inputs) = &mut self.source else { return Ok(true) };
         // An unreadable block may hold only outdated rows. If not, the counts differ at the end.
-        let mut next = |scan: &mut Scan| loop {
+        let mut next = |scan: &mut TableScan| loop {
             match scan.next() {
                 Ok(entry) => break entry,
                 Err(error) => self.skipped = Some(error),
@@ -178,7 +183,8 @@ impl Writer {
         }
         for _ in 0..STEP_ENTRIES {
             let heads = inputs.iter_mut().filter_map(|input| Some((input.head.as_ref()?.0, input)));
-            let Some((key, Input { live, scan: Some(scan), head, .. })) = heads.min_by_key(|(key, _)| *key)
+            let Some((key, MergeInput { live, scan: Some(scan), head, .. })) =
+                heads.min_by_key(|(key, _)| *key)
             else {
                 inputs.iter_mut().for_each(|input| input.scan = None);
                 return Ok(std::mem::replace(section, Section::Names) == Section::Names);
@@ -211,7 +217,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for TableWriter {
     fn drop(&mut self) {
         // After an error, the next start removes the file.
         self.copies.iter().for_each(|copy| drop(self.directory.fs.remove_file(copy.path())));

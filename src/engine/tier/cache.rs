@@ -18,41 +18,41 @@ use crate::sync::Mutex;
 use crate::types::FileNumber;
 
 /// A chunk by its number in a file. The chunks of messages sort in log order.
-pub(super) type Key = (Half, FileNumber, usize);
+pub(super) type ChunkKey = (Half, FileNumber, usize);
 
 /// The scratch file, divided into slots of one chunk.
-pub(super) struct Slots {
+pub(super) struct ScratchSlots {
     pub(super) file: Scratch,
     /// The positions of the free slots, and the end of the file.
     free: Mutex<(Vec<u64>, u64)>,
 }
 
-impl Slots {
-    pub(super) fn new(file: Scratch) -> Slots {
-        Slots { file, free: Mutex::default() }
+impl ScratchSlots {
+    pub(super) fn new(file: Scratch) -> ScratchSlots {
+        ScratchSlots { file, free: Mutex::default() }
     }
 
-    pub(super) fn store(self: &Arc<Slots>, data: &[u8]) -> io::Result<Block> {
+    pub(super) fn store(self: &Arc<ScratchSlots>, data: &[u8]) -> io::Result<ChunkData> {
         let position = {
             let (free, end) = &mut *self.free.lock();
             free.pop().unwrap_or_else(|| std::mem::replace(end, *end + CHUNK_BYTES))
         };
-        let block = Block::Disk { slots: Arc::clone(self), position, bytes: data.len() as u64 };
+        let block = ChunkData::Disk { slots: Arc::clone(self), position, bytes: data.len() as u64 };
         self.file.write(position, data).map(|()| block)
     }
 }
 
 /// The contents of a chunk.
-pub(super) enum Block {
-    Disk { slots: Arc<Slots>, position: u64, bytes: u64 },
+pub(super) enum ChunkData {
+    Disk { slots: Arc<ScratchSlots>, position: u64, bytes: u64 },
     Memory(Bytes),
 }
 
-impl Block {
+impl ChunkData {
     pub(super) fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self {
-            Block::Disk { slots, position, .. } => slots.file.read(position + at, buffer),
-            Block::Memory(data) => {
+            ChunkData::Disk { slots, position, .. } => slots.file.read(position + at, buffer),
+            ChunkData::Memory(data) => {
                 io::Read::read_exact(&mut data.get(at as usize..).unwrap_or_default(), buffer)
             }
         }
@@ -61,45 +61,45 @@ impl Block {
     /// Its size on disk and in memory.
     fn size(&self) -> (u64, u64) {
         match self {
-            Block::Disk { bytes, .. } => (*bytes, 0),
-            Block::Memory(data) => (0, data.len() as u64),
+            ChunkData::Disk { bytes, .. } => (*bytes, 0),
+            ChunkData::Memory(data) => (0, data.len() as u64),
         }
     }
 }
 
-impl Drop for Block {
+impl Drop for ChunkData {
     fn drop(&mut self) {
-        if let Block::Disk { slots, position, .. } = self {
+        if let ChunkData::Disk { slots, position, .. } = self {
             slots.file.discard(*position, CHUNK_BYTES);
             slots.free.lock().0.push(*position);
         }
     }
 }
 
-struct Entry {
-    block: Arc<Block>,
+struct CachedChunk {
+    block: Arc<ChunkData>,
     last_use: u64,
     /// Messages were read from it.
     is_read: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Cache {
-    entries: SortedMap<Key, Entry>,
-    by_use: SortedMap<u64, Key>,
+pub(super) struct ChunkCache {
+    entries: SortedMap<ChunkKey, CachedChunk>,
+    by_use: SortedMap<u64, ChunkKey>,
     uses: u64,
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,
     /// Removed chunks. Freeing them is disk I/O, which a fetcher does outside the lock.
-    pub(super) removed: Vec<Arc<Block>>,
+    pub(super) removed: Vec<Arc<ChunkData>>,
 }
 
-impl Cache {
-    pub(super) fn contains(&self, key: Key) -> bool {
+impl ChunkCache {
+    pub(super) fn contains(&self, key: ChunkKey) -> bool {
         self.entries.contains_key(&key)
     }
 
-    pub(super) fn get(&mut self, key: Key) -> Option<Arc<Block>> {
+    pub(super) fn get(&mut self, key: ChunkKey) -> Option<Arc<ChunkData>> {
         let entry = self.entries.get_mut(&key)?;
         // One of the most recent entries need not move.
         if key.0 == Half::Index && entry.last_use + 4 <= self.uses {
@@ -110,25 +110,25 @@ impl Cache {
         Some(Arc::clone(&entry.block))
     }
 
-    pub(super) fn is_read(&self, key: Key) -> bool {
+    pub(super) fn is_read(&self, key: ChunkKey) -> bool {
         self.entries.get(&key).is_some_and(|entry| entry.is_read)
     }
 
     /// Returns whether this is the first read of a cached chunk.
-    pub(super) fn mark_read(&mut self, key: Key) -> bool {
+    pub(super) fn mark_read(&mut self, key: ChunkKey) -> bool {
         self.entries.get_mut(&key).is_some_and(|entry| !std::mem::replace(&mut entry.is_read, true))
     }
 
-    pub(super) fn insert(&mut self, key: Key, block: Block) {
+    pub(super) fn insert(&mut self, key: ChunkKey, block: ChunkData) {
         self.remove(key);
         self.uses += 1;
         self.disk_bytes += block.size().0;
         self.memory_bytes += block.size().1;
         self.by_use.insert(self.uses, key);
-        self.entries.insert(key, Entry { block: Arc::new(block), last_use: self.uses, is_read: false });
+        self.entries.insert(key, CachedChunk { block: Arc::new(block), last_use: self.uses, is_read: false });
     }
 
-    fn remove(&mut self, key: Key) {
+    fn remove(&mut self, key: ChunkKey) {
         let Some(entry) = self.entries.remove(&key) else { return };
         self.by_use.remove(&entry.last_use);
         self.disk_bytes -= entry.block.size().0;
@@ -154,10 +154,10 @@ impl Cache {
     /// Evicts chunks until the cache is within both limits. Returns whether it is.
     pub(super) fn shrink(&mut self, disk_bytes: u64, memory_bytes: u64) -> bool {
         while self.disk_bytes > disk_bytes || self.memory_bytes > memory_bytes {
-            let helps = |entry: &Entry| match *entry.block {
+            let helps = |entry: &CachedChunk| match *entry.block {
                 _ if Arc::strong_count(&entry.block) > 1 => false,
-                Block::Disk { .. } => self.disk_bytes > disk_bytes,
-                Block::Memory(_) => self.memory_bytes > memory_bytes,
+                ChunkData::Disk { .. } => self.disk_bytes > disk_bytes,
+                ChunkData::Memory(_) => self.memory_bytes > memory_bytes,
             };
             match self.by_use.values().find(|key| self.entries.get(*key).is_some_and(helps)) {
                 Some(&key) => self.remove(key),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::copies::{Objects, Receipt, download, is_damage, read_chunks};
-use super::offload::Node;
+use super::offload::TieredNode;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::io::{Fs, ReadAt as _};
 use crate::sorted::{SortedMap, SortedSet};
@@ -30,7 +30,7 @@ pub(crate) type Spot = (u64, Half, usize);
 
 /// What is wrong with one archive.
 #[derive(Default)]
-pub(crate) struct Faults {
+pub(crate) struct ArchiveFaults {
     /// The segments with a missing or corrupt object, each with the name of one such object.
     pub(crate) lost: SortedMap<u64, String>,
     /// Why it could not be listed or read.
@@ -39,12 +39,12 @@ pub(crate) struct Faults {
     pub(crate) segments: usize,
 }
 
-pub(crate) struct Check {
+pub(crate) struct ArchiveCheck {
     /// The last chunk that the pass has read.
     cursor: Option<Spot>,
     pub(crate) suspects: SortedSet<Spot>,
     /// The result of the last check, by the URL of the archive.
-    pub(crate) archives: SortedMap<String, Faults>,
+    pub(crate) archives: SortedMap<String, ArchiveFaults>,
     /// The number of objects that it listed.
     pub(crate) listed: usize,
     /// The number of segments that it repaired.
@@ -56,13 +56,19 @@ fn spots(copy: &RemoteCopy) -> impl Iterator<Item = Spot> {
     Half::BOTH.into_iter().flat_map(of)
 }
 
-impl Check {
-    pub(crate) fn new(suspects: SortedSet<Spot>) -> Check {
-        Check { cursor: None, suspects, archives: SortedMap::new(), listed: 0, repaired: 0 }
+impl ArchiveCheck {
+    pub(crate) fn new(suspects: SortedSet<Spot>) -> ArchiveCheck {
+        ArchiveCheck { cursor: None, suspects, archives: SortedMap::new(), listed: 0, repaired: 0 }
     }
 
     /// Checks all copies. `samples` continues the pass, and `is_owner` allows repairs in the configured archive.
-    pub(crate) fn run(&mut self, node: &Node<impl Fs>, objects: &dyn Objects, samples: bool, is_owner: bool) {
+    pub(crate) fn run(
+        &mut self,
+        node: &TieredNode<impl Fs>,
+        objects: &dyn Objects,
+        samples: bool,
+        is_owner: bool,
+    ) {
         // These copies were complete before the listings begin.
         let copies = node.tier.fetcher.copies();
         let urls: SortedSet<&str> =
@@ -139,7 +145,7 @@ impl Check {
 
 /// Uploads the lost objects that this node has, and removes them from `lost`. Returns whether it uploaded anything.
 fn repair(
-    node: &Node<impl Fs>,
+    node: &TieredNode<impl Fs>,
     objects: &dyn Objects,
     copy: &RemoteCopy,
     lost: &mut Vec<String>,
@@ -174,7 +180,12 @@ fn repair(
 }
 
 /// The verified bytes of an object, from a file that no stub has replaced yet or from the cache.
-fn local_bytes(node: &Node<impl Fs>, copy: &RemoteCopy, half: Half, chunks: &Range<usize>) -> Option<Bytes> {
+fn local_bytes(
+    node: &TieredNode<impl Fs>,
+    copy: &RemoteCopy,
+    half: Half,
+    chunks: &Range<usize>,
+) -> Option<Bytes> {
     let (stored, range) = (copy.file(half), copy.file(half).range(chunks));
     let is_valid = |data: &Bytes| stored.matches(chunks, data);
     let file = node

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::cache::{Block, Cache, Key, Slots};
+use super::cache::{ChunkCache, ChunkData, ChunkKey, ScratchSlots};
 use super::check::{REQUESTS_MAX, Spot};
 use super::copies::{Objects, download, is_damage};
 use crate::format::stub::{CHUNK_BYTES, Chunk, Half, RemoteCopy};
@@ -39,7 +39,7 @@ const READING_US: u64 = 150_000;
 const PACING_US: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Limits {
+pub(crate) struct FetchLimits {
     pub(crate) cache_bytes: u64,
     /// The cache shrinks to leave this much of its disk free.
     pub(crate) keep_free_bytes: u64,
@@ -61,15 +61,15 @@ pub(crate) enum Need {
 
 /// Chunks that stay in the cache.
 #[derive(Default)]
-pub(crate) struct Held(SmallVec<[(Key, Arc<Block>); 3]>);
+pub(crate) struct HeldChunks(SmallVec<[(ChunkKey, Arc<ChunkData>); 3]>);
 
-impl Held {
+impl HeldChunks {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-struct Wanted {
+struct ChunkRequest {
     copy: Arc<RemoteCopy>,
     /// The lowest is fetched first.
     rank: (Need, u64),
@@ -79,22 +79,22 @@ struct Wanted {
 }
 
 #[derive(Default)]
-struct State {
+struct FetchState {
     clock: Clock,
     meters: Arc<Meters>,
-    limits: Limits,
-    slots: Option<Arc<Slots>>,
+    limits: FetchLimits,
+    slots: Option<Arc<ScratchSlots>>,
     /// What the cache may take on the disk now.
     disk_limit: u64,
     copies: SortedMap<FileNumber, Arc<RemoteCopy>>,
     stored_bytes: u64,
-    cache: Cache,
-    wanted: SortedMap<Key, Wanted>,
+    cache: ChunkCache,
+    wanted: SortedMap<ChunkKey, ChunkRequest>,
     requests: u64,
     /// The segments that were read recently, each with the time until which that counts.
     reading: SortedMap<FileNumber, u64>,
     /// Recent failures, each with the time until which it stands.
-    failed: SortedMap<Key, (u64, Unavailable)>,
+    failed: SortedMap<ChunkKey, (u64, Unavailable)>,
     /// The last fetch could not reach the store.
     is_down: bool,
     /// Segments with a missing or corrupt object.
@@ -116,12 +116,12 @@ fn serves(chunk: &Chunk, range: &Range<u64>) -> bool {
 }
 
 /// The chunks that a read needs, each with whether it holds bytes of the range.
-fn needed(copy: &RemoteCopy, half: Half, range: &Range<u64>) -> impl Iterator<Item = (Key, bool)> {
+fn needed(copy: &RemoteCopy, half: Half, range: &Range<u64>) -> impl Iterator<Item = (ChunkKey, bool)> {
     let chunks = copy.file(half).chunks.iter().enumerate().filter(|(_, it)| it.opens || serves(it, range));
     chunks.map(move |(number, chunk)| ((half, copy.segment, number), serves(chunk, range)))
 }
 
-impl State {
+impl FetchState {
     fn capacity(&self) -> u64 {
         if self.disk_limit > 0 { self.disk_limit } else { self.limits.memory_bytes }
     }
@@ -132,13 +132,13 @@ impl State {
             && self.clock.boot_us() >= self.progress_us + STALL_US
     }
 
-    fn failure(&self, key: Key) -> Option<Unavailable> {
+    fn failure(&self, key: ChunkKey) -> Option<Unavailable> {
         let recent = self.failed.get(&key).filter(|(until_us, _)| self.clock.boot_us() < *until_us);
         recent.map(|(_, failure)| failure.clone())
     }
 
     /// Why a chunk is not there yet.
-    fn obstacle(&self, key: Key) -> Unavailable {
+    fn obstacle(&self, key: ChunkKey) -> Unavailable {
         match self.failure(key) {
             Some(failure) => failure,
             None if self.is_closed => Unavailable::Failed("this node is stopping".to_owned()),
@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Returns the request if it is new.
-    fn request(&mut self, copy: &Arc<RemoteCopy>, key: Key, need: Need) -> Option<&mut Wanted> {
+    fn request(&mut self, copy: &Arc<RemoteCopy>, key: ChunkKey, need: Need) -> Option<&mut ChunkRequest> {
         if let Some(wanted) = self.wanted.get_mut(&key) {
             wanted.rank.0 = wanted.rank.0.min(need);
             return None;
@@ -169,8 +169,12 @@ impl State {
             self.progress_us = self.clock.boot_us();
         }
         self.requests += 1;
-        let wanted =
-            Wanted { copy: Arc::clone(copy), rank: (need, self.requests), is_fetching: false, pacing: None };
+        let wanted = ChunkRequest {
+            copy: Arc::clone(copy),
+            rank: (need, self.requests),
+            is_fetching: false,
+            pacing: None,
+        };
         Some(self.wanted.entry(key).or_insert(wanted))
     }
 
@@ -195,7 +199,7 @@ impl State {
         Some((self.clock.boot_us() + PACING_US, behind.take(2 * cached).last().unwrap_or(nearest)..=nearest))
     }
 
-    fn is_paced(&self, wanted: &Wanted) -> bool {
+    fn is_paced(&self, wanted: &ChunkRequest) -> bool {
         wanted.pacing.as_ref().filter(|_| !wanted.is_fetching).is_some_and(|(end_us, segments)| {
             let now_us = self.clock.boot_us();
             now_us < *end_us && self.reading.range(segments.clone()).any(|(_, until_us)| now_us < *until_us)
@@ -203,7 +207,7 @@ impl State {
     }
 
     /// Requests the chunks after one that is read for the first time, in proportion to those read before it.
-    fn read_ahead(&mut self, copy: &Arc<RemoteCopy>, (half, segment, chunk): Key) {
+    fn read_ahead(&mut self, copy: &Arc<RemoteCopy>, (half, segment, chunk): ChunkKey) {
         let keys = |copy: &Arc<RemoteCopy>, end: usize| {
             let segment = copy.segment;
             (0..end.min(copy.file(half).chunks.len())).rev().map(move |chunk| (half, segment, chunk))
@@ -250,7 +254,7 @@ impl State {
         Some((copy, half, first..chunk + (chunk..group + GROUP_CHUNKS).take_while(take).count()))
     }
 
-    fn fail(&mut self, keys: Range<Key>, error: &io::Error) {
+    fn fail(&mut self, keys: Range<ChunkKey>, error: &io::Error) {
         let was_failing = self.is_down || self.damaged.contains(&keys.start.1);
         if !was_failing {
             tracing::error!("cannot read segment {} from the archive: {error}", keys.start.1);
@@ -290,7 +294,7 @@ impl State {
 /// The queue of fetches and their cache. Its lock is never held during I/O.
 #[derive(Default)]
 pub(crate) struct Fetcher {
-    state: Mutex<State>,
+    state: Mutex<FetchState>,
     requested: Condvar,
     finished: Condvar,
     /// Wakes the storage thread.
@@ -299,7 +303,11 @@ pub(crate) struct Fetcher {
     storing: Mutex<()>,
 }
 
-fn wait<'a>(signal: &Condvar, state: MutexGuard<'a, State>, timeout: Duration) -> MutexGuard<'a, State> {
+fn wait<'a>(
+    signal: &Condvar,
+    state: MutexGuard<'a, FetchState>,
+    timeout: Duration,
+) -> MutexGuard<'a, FetchState> {
     signal.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0
 }
 
@@ -310,9 +318,9 @@ impl Fetcher {
     }
 
     /// Without a file, chunks are cached only in memory.
-    pub(crate) fn configure(&self, limits: Limits, file: Option<Scratch>) {
+    pub(crate) fn configure(&self, limits: FetchLimits, file: Option<Scratch>) {
         let mut state = self.state.lock();
-        (state.limits, state.slots) = (limits, file.map(|file| Arc::new(Slots::new(file))));
+        (state.limits, state.slots) = (limits, file.map(|file| Arc::new(ScratchSlots::new(file))));
         drop(state);
         self.make_space(0);
     }
@@ -397,7 +405,7 @@ impl Fetcher {
         half: Half,
         range: &Range<u64>,
         need: Need,
-        held: &mut Held,
+        held: &mut HeldChunks,
     ) -> Result<(), Unavailable> {
         let (mut state, mut result) = (self.state.lock(), Ok(()));
         let requests = state.requests;
@@ -435,7 +443,7 @@ impl Fetcher {
 
     pub(super) fn awaited(&self, copy: &RemoteCopy, range: &Range<u64>) -> Result<(), Unavailable> {
         let state = self.state.lock();
-        let is_awaited = |key: &Key| {
+        let is_awaited = |key: &ChunkKey| {
             state.wanted.get(key).is_some_and(|it| it.rank.0 == Need::Now) || state.failure(*key).is_some()
         };
         let awaited = needed(copy, Half::Messages, range).map(|(key, _)| key).find(is_awaited);
@@ -448,7 +456,7 @@ impl Fetcher {
             .any(|(key, _)| state.wanted.get(&key).is_some_and(|wanted| !state.is_paced(wanted)))
     }
 
-    pub(super) fn cached(&self, key: Key) -> Option<Arc<Block>> {
+    pub(super) fn cached(&self, key: ChunkKey) -> Option<Arc<ChunkData>> {
         self.state.lock().cache.get(key)
     }
 
@@ -499,7 +507,7 @@ impl Fetcher {
     }
 
     /// Returns the file, if it can take this many more bytes.
-    fn make_space(&self, bytes: u64) -> Option<Arc<Slots>> {
+    fn make_space(&self, bytes: u64) -> Option<Arc<ScratchSlots>> {
         let slots = self.state.lock().slots.clone();
         let free_bytes = slots.as_ref().map_or(0, |slots| slots.file.free_bytes());
         let mut state = self.state.lock();
@@ -516,13 +524,13 @@ impl Fetcher {
         slots.filter(|_| fits)
     }
 
-    fn store(&self, key: Key, data: &[u8]) -> io::Result<()> {
+    fn store(&self, key: ChunkKey, data: &[u8]) -> io::Result<()> {
         let _storing = self.storing.lock();
         let stored = self.make_space(data.len() as u64).and_then(|slots| slots.store(data).ok());
-        let block = stored.unwrap_or_else(|| Block::Memory(Bytes::copy_from_slice(data)));
+        let block = stored.unwrap_or_else(|| ChunkData::Memory(Bytes::copy_from_slice(data)));
         let mut state = self.state.lock();
         let memory_bytes = state.limits.memory_bytes.saturating_sub(data.len() as u64);
-        if matches!(block, Block::Memory(_)) && !state.cache.shrink(u64::MAX, memory_bytes) {
+        if matches!(block, ChunkData::Memory(_)) && !state.cache.shrink(u64::MAX, memory_bytes) {
             return Err(io::Error::other(
                 "the whole cache is in use; raise tiering.cache_bytes or free disk space",
             ));
@@ -561,11 +569,11 @@ mod tests {
     fn wait_us(earlier: u64, read_for_us: u64) -> u64 {
         let (fetcher, (clock, hands)) = (Fetcher::default(), Clock::manual(0, 0));
         fetcher.observe(clock.clone(), Arc::default());
-        fetcher.configure(Limits { memory_bytes: 19 * CHUNK_BYTES, ..Limits::default() }, None);
+        fetcher.configure(FetchLimits { memory_bytes: 19 * CHUNK_BYTES, ..FetchLimits::default() }, None);
         (1..=20).for_each(|segment| fetcher.add(&copy(segment)));
         let (mut state, key) = (fetcher.state.lock(), |chunk| (Half::Messages, FileNumber(19), chunk));
         for chunk in 0..4 {
-            state.cache.insert(key(chunk), Block::Memory(Bytes::new()));
+            state.cache.insert(key(chunk), ChunkData::Memory(Bytes::new()));
             state.cache.mark_read(key(chunk));
         }
         state.read_ahead(&copy(19), key(3));

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::{fmt, io};
 
-pub(crate) use self::fetch::{Fetcher, Held, Limits, Need};
-use self::offload::Survey;
+pub(crate) use self::fetch::{FetchLimits, Fetcher, HeldChunks, Need};
+use self::offload::SegmentSurvey;
 pub(crate) use self::reader::Wait;
 use self::reader::{OpenFiles, RemoteReader};
 use super::Layout;
@@ -66,7 +66,7 @@ pub(crate) fn stubs_in(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<RemoteCo
 struct Exchange {
     /// Verified copies that reads should use from now on.
     verified: Vec<RemoteCopy>,
-    survey: Option<Survey>,
+    survey: Option<SegmentSurvey>,
     /// Remote segments with a corrupt stub or local index.
     corrupt: SortedSet<FileNumber>,
 }
@@ -156,7 +156,7 @@ impl Tier {
     }
 
     /// Keeps a run in the cache until `held` is dropped. A local run needs nothing.
-    pub(crate) fn hold(&self, run: &Run, need: Need, held: &mut Held) -> Result<(), Unavailable> {
+    pub(crate) fn hold(&self, run: &Run, need: Need, held: &mut HeldChunks) -> Result<(), Unavailable> {
         let Some(reader) = self.get(run.place.segment) else { return Ok(()) };
         self.fetcher.hold(&reader.copy, Half::Messages, &extent(run), need, held)
     }
@@ -224,7 +224,7 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Answers the offloader, if it has asked. `survey` gets a test for whether a request still reads a local segment.
-    pub(crate) fn answer_offloader(&self, survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> Survey) {
+    pub(crate) fn answer_offloader(&self, survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> SegmentSurvey) {
         let tier = self.tier();
         if !tier.wants_survey.load(SeqCst) {
             return;

@@ -37,14 +37,14 @@ const PAUSES_US: (u64, u64) = (500_000, 60_000_000);
 
 /// When a segment is due. With both limits at 0, none is.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Policy {
+pub(crate) struct OffloadPolicy {
     pub(crate) local_bytes: u64,
     pub(crate) local_seconds: u64,
     /// With less free space, segments leave before they reach a limit.
     pub(crate) free_bytes: u64,
 }
 
-impl Policy {
+impl OffloadPolicy {
     pub(crate) fn is_enabled(&self) -> bool {
         self.local_bytes > 0 || self.local_seconds > 0
     }
@@ -61,7 +61,7 @@ pub(crate) enum Trust {
 }
 
 /// A sealed and indexed segment, as the storage thread sees it.
-pub(crate) struct Seen {
+pub(crate) struct SurveyedSegment {
     pub(crate) number: FileNumber,
     /// Of its newest message.
     pub(crate) age_seconds: u64,
@@ -70,9 +70,9 @@ pub(crate) struct Seen {
     pub(crate) is_read: bool,
 }
 
-pub(crate) struct Survey {
+pub(crate) struct SegmentSurvey {
     /// Oldest first.
-    pub(crate) segments: Vec<Seen>,
+    pub(crate) segments: Vec<SurveyedSegment>,
     /// The longest deduplication window of any queue.
     pub(crate) dedup_seconds: u64,
     /// The partitions of the cold ledger, which every new operation searches.
@@ -81,7 +81,7 @@ pub(crate) struct Survey {
 
 /// What the offloader remembers of a segment.
 #[derive(Default)]
-struct Known {
+struct OffloadState {
     /// Set from step 1 to step 3.
     receipt: Option<Box<Receipt>>,
     /// `None` until the index of a remote segment was examined.
@@ -110,7 +110,7 @@ pub(crate) fn write_stub(
 
 /// The data directory of a running node.
 #[derive(Clone)]
-pub(crate) struct Node<F> {
+pub(crate) struct TieredNode<F> {
     pub(crate) fs: F,
     pub(crate) layout: Layout,
     pub(crate) log: LogId,
@@ -123,9 +123,9 @@ pub(crate) struct Node<F> {
 pub(crate) type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
 
 pub(crate) struct Offloader<F> {
-    node: Node<F>,
-    policy: Policy,
-    known: SortedMap<FileNumber, Known>,
+    node: TieredNode<F>,
+    policy: OffloadPolicy,
+    known: SortedMap<FileNumber, OffloadState>,
     /// The older kept checkpoint, and the segment in which its replay starts.
     replay: (Seq, FileNumber),
     /// The transfers that this step may still make.
@@ -133,7 +133,7 @@ pub(crate) struct Offloader<F> {
 }
 
 impl<F: Fs> Offloader<F> {
-    pub(crate) fn new(node: Node<F>, policy: Policy) -> Offloader<F> {
+    pub(crate) fn new(node: TieredNode<F>, policy: OffloadPolicy) -> Offloader<F> {
         Offloader { node, policy, known: SortedMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
     }
 
@@ -203,14 +203,14 @@ impl<F: Fs> Offloader<F> {
         for segment in self.due(&survey, trust)? {
             self.attempt(segment, |node, known| {
                 if node.is_pinned(segment, Seq(0)) {
-                    return Ok(Step::Idle);
+                    return Ok(OffloadProgress::Idle);
                 }
                 let Some(receipt) = node.secure(objects, own, segment, uploader)? else {
-                    return Ok(Step::Awaited);
+                    return Ok(OffloadProgress::Awaited);
                 };
                 tier.exchange.lock().verified.push(receipt.copy().clone());
                 known.receipt = Some(Box::new(receipt));
-                Ok(Step::Taken)
+                Ok(OffloadProgress::Taken)
             });
         }
         for copy in tier.fetcher.copies().iter().filter(|copy| copy.archive != own && trust == Trust::Full) {
@@ -219,16 +219,20 @@ impl<F: Fs> Offloader<F> {
         Ok(has_changed || self.budget < budget)
     }
 
-    fn attempt(&mut self, segment: FileNumber, work: impl FnOnce(&Node<F>, &mut Known) -> io::Result<Step>) {
+    fn attempt(
+        &mut self,
+        segment: FileNumber,
+        work: impl FnOnce(&TieredNode<F>, &mut OffloadState) -> io::Result<OffloadProgress>,
+    ) {
         let (node, known) = (&self.node, self.known.entry(segment).or_default());
         if self.budget == 0 || node.clock.boot_us() < known.retry_us {
             return;
         }
         let (is_repeated, result) = (known.pause_us > 0, work(node, known));
         known.pause_us = match result {
-            Ok(Step::Idle) => return,
-            Ok(Step::Taken) => 0,
-            Ok(Step::Awaited) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1 / 10),
+            Ok(OffloadProgress::Idle) => return,
+            Ok(OffloadProgress::Taken) => 0,
+            Ok(OffloadProgress::Awaited) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1 / 10),
             Err(_) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1),
         };
         known.retry_us = node.clock.boot_us() + known.pause_us;
@@ -241,17 +245,22 @@ impl<F: Fs> Offloader<F> {
     }
 
     /// The local segments that should leave and that no start would replay, oldest first.
-    fn due(&mut self, survey: &Survey, trust: Trust) -> io::Result<Vec<FileNumber>> {
-        let (Node { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
+    fn due(&mut self, survey: &SegmentSurvey, trust: Trust) -> io::Result<Vec<FileNumber>> {
+        let (TieredNode { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
         if !policy.is_enabled() {
             return Ok(Vec::new());
         }
-        let policy =
-            if trust == Trust::Full { policy } else { Policy { local_bytes: 0, local_seconds: 0, ..policy } };
+        let policy = if trust == Trust::Full {
+            policy
+        } else {
+            OffloadPolicy { local_bytes: 0, local_seconds: 0, ..policy }
+        };
         let directory = layout.dir(FileKind::Segment);
         let sizes: SortedMap<_, _> =
             fs.list(&directory)?.into_iter().map(|it| (directory.join(it.name), it.bytes)).collect();
-        let size = |seen: &Seen, half| sizes.get(&path_of(layout, seen.number, half)).copied().unwrap_or(0);
+        let size = |seen: &SurveyedSegment, half| {
+            sizes.get(&path_of(layout, seen.number, half)).copied().unwrap_or(0)
+        };
         let total: u64 =
             survey.segments.iter().flat_map(|seen| Half::BOTH.map(|half| size(seen, half))).sum();
         let over_limit = if policy.local_bytes > 0 { total.saturating_sub(policy.local_bytes) } else { 0 };
@@ -299,14 +308,14 @@ impl<F: Fs> Offloader<F> {
     }
 }
 
-enum Step {
+enum OffloadProgress {
     Idle,
     Taken,
     /// Another node has to upload the segment first.
     Awaited,
 }
 
-impl<F: Fs> Node<F> {
+impl<F: Fs> TieredNode<F> {
     pub(super) fn open(&self, segment: FileNumber, half: Half) -> io::Result<F::File> {
         self.fs.open(&path_of(&self.layout, segment, half), OpenMode::Cached)
     }
@@ -354,10 +363,10 @@ impl<F: Fs> Node<F> {
     fn settle(
         &self,
         objects: &dyn Objects,
-        (survey, seen): (&Survey, &Seen),
+        (survey, seen): (&SegmentSurvey, &SurveyedSegment),
         copy: &RemoteCopy,
-        known: &mut Known,
-    ) -> io::Result<Step> {
+        known: &mut OffloadState,
+    ) -> io::Result<OffloadProgress> {
         let (segment, needs_ids) = (seen.number, seen.age_seconds <= survey.dedup_seconds);
         let is_pinned = || self.is_pinned(segment, copy.last_seq);
         let read_receipt =
@@ -377,7 +386,7 @@ impl<F: Fs> Node<F> {
         };
         if let Some(receipt) = &known.receipt {
             if seen.is_read || is_pinned() {
-                return Ok(Step::Idle);
+                return Ok(OffloadProgress::Idle);
             }
             assert!(
                 receipt.copy() == copy && objects.own() == Some(&copy.archive),
@@ -388,7 +397,7 @@ impl<F: Fs> Node<F> {
                 objects.read(&copy.archive, &copy.object_name(Half::Messages, chunks.start), Some(0..1))?;
             }
             if !self.install(receipt.stub(Half::Messages))? {
-                return Ok(Step::Idle);
+                return Ok(OffloadProgress::Idle);
             }
             tracing::info!(%segment, bytes = copy.messages.bytes, "offloaded a segment");
             known.receipt = None;
@@ -397,7 +406,7 @@ impl<F: Fs> Node<F> {
             known.has_index = None;
             known.is_corrupt = !(self.install(receipt.stub(Half::Messages))? && stub_index(&receipt)?);
         } else if has_index == (needs_ids || known.has_ledger) || is_pinned() {
-            return Ok(Step::Idle);
+            return Ok(OffloadProgress::Idle);
         } else if has_index {
             let note = &mut |span: crate::format::index::SpanRow| {
                 known.has_ledger |= survey.ledger.contains(&span.partition)
@@ -416,7 +425,7 @@ impl<F: Fs> Node<F> {
                 self.change(copy, || index_file::store(&self.fs, &self.layout, segment, builder))?;
             known.has_index = Some(restored);
         }
-        Ok(Step::Taken)
+        Ok(OffloadProgress::Taken)
     }
 
     /// Copies a segment from another archive into this node's own, and then points the stubs at it.
@@ -426,9 +435,9 @@ impl<F: Fs> Node<F> {
         own: &str,
         copy: &RemoteCopy,
         may_upload: bool,
-    ) -> io::Result<Step> {
+    ) -> io::Result<OffloadProgress> {
         if self.is_pinned(copy.segment, copy.last_seq) {
-            return Ok(Step::Idle);
+            return Ok(OffloadProgress::Idle);
         }
         let upload = || {
             let source = match Receipt::read(objects, &copy.archive, &copy.name()) {
@@ -441,7 +450,7 @@ impl<F: Fs> Node<F> {
             source.clone().moved_to(own).upload(objects, read)
         };
         let Some(receipt) = Receipt::secure(objects, own, &copy.name(), may_upload.then_some(upload))? else {
-            return Ok(Step::Awaited);
+            return Ok(OffloadProgress::Awaited);
         };
         objects.check_in_place(own)?;
         // The stub of the messages comes last, because it tells the next start that this is done.
@@ -451,7 +460,7 @@ impl<F: Fs> Node<F> {
         {
             self.tier.exchange.lock().verified.push(receipt.copy().clone());
         }
-        Ok(Step::Taken)
+        Ok(OffloadProgress::Taken)
     }
 
     fn install(&self, stub: &Stub) -> io::Result<bool> {

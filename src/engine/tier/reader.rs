@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Fetcher, Held, Need};
+use super::{Fetcher, HeldChunks, Need};
 use crate::cache::Cache;
 use crate::format::stub::{CHUNK_BYTES, Half, RemoteCopy};
 use crate::io::{AlignedBuf, FsFile, ReadAt, Unavailable};
@@ -120,7 +120,7 @@ impl RemoteReader {
 impl ReadAt for RemoteReader {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let (CachedFile { fetcher, id: (half, _), .. }, mut held, mut attempts) =
-            (&self.file, Held::default(), 0);
+            (&self.file, HeldChunks::default(), 0);
         let range = position..position.saturating_add(bytes as u64);
         if range.end > self.copy.file(*half).logical_bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -142,7 +142,7 @@ impl ReadAt for RemoteReader {
             if error.kind() != io::ErrorKind::NotFound {
                 self.discard_cached();
             }
-            (held, attempts) = (Held::default(), attempts + 1);
+            (held, attempts) = (HeldChunks::default(), attempts + 1);
             if attempts == READ_ATTEMPTS {
                 return Err(Unavailable::Failed(format!("cannot read the local cache: {error}")).into());
             }
@@ -151,7 +151,7 @@ impl ReadAt for RemoteReader {
 
     /// Starts the fetches for all runs of a response together.
     fn with_cache(&self, reads: &mut dyn FnMut(&mut crate::io::CachedRead<'_>)) {
-        let mut held = Held::default();
+        let mut held = HeldChunks::default();
         reads(&mut |position, buffer| {
             let range = position..position + buffer.len() as u64;
             // The read that follows reports a failure.
@@ -178,10 +178,10 @@ impl ReadAt for RemoteReader {
 /// A reader that keeps chunks in the cache.
 struct Holding {
     file: Arc<dyn ReadAt>,
-    _held: Held,
+    _held: HeldChunks,
 }
 
-impl Held {
+impl HeldChunks {
     /// Keeps the chunks for as long as the returned reader exists.
     pub(crate) fn with(self, file: Arc<dyn ReadAt>) -> Arc<dyn ReadAt> {
         Arc::new(Holding { file, _held: self })

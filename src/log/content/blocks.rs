@@ -23,11 +23,11 @@ pub(super) struct Blocks {
     /// The actual size, which is less than the header's if the file is truncated.
     stored_bytes: u64,
     /// Loaded on demand, because a start reads only the headers of most segments.
-    tables: OnceLock<Tables>,
+    tables: OnceLock<BlockTables>,
     decoded_bytes: AtomicU64,
 }
 
-struct Tables {
+struct BlockTables {
     bounds: Vec<Bound>,
     /// The position of every `STRIDE`th bound. A search of the whole table would miss the CPU cache at most steps.
     sparse: Vec<u32>,
@@ -36,9 +36,9 @@ struct Tables {
 
 const STRIDE: usize = 32;
 
-impl Tables {
-    fn new(bounds: Vec<Bound>, dictionary: Dictionary) -> Tables {
-        Tables {
+impl BlockTables {
+    fn new(bounds: Vec<Bound>, dictionary: Dictionary) -> BlockTables {
+        BlockTables {
             sparse: bounds.iter().step_by(STRIDE).map(|bound| bound.original).collect(),
             bounds,
             dictionary,
@@ -98,7 +98,7 @@ impl Blocks {
         Ok(Some(self.read_available(file, part.position, part.bytes)?).filter(|bytes| part.matches(bytes)))
     }
 
-    fn tables(&self, file: &dyn ReadAt) -> io::Result<&Tables> {
+    fn tables(&self, file: &dyn ReadAt) -> io::Result<&BlockTables> {
         if let Some(tables) = self.tables.get() {
             return Ok(tables);
         }
@@ -108,11 +108,11 @@ impl Blocks {
             failed => self.part(file, copy)?.map_or(failed, |bytes| Ok(Some(bytes)))?,
         };
         let tables = match dictionary.and_then(|bytes| Dictionary::new(&self.header, &bytes)) {
-            None => Tables::new(Vec::new(), Dictionary::default()),
+            None => BlockTables::new(Vec::new(), Dictionary::default()),
             Some(dictionary) => {
                 let table = self.read_available(file, table.position, table.bytes);
                 let bounds = table.ok().and_then(|table| self.header.bounds(&table));
-                Tables::new(bounds.map_or_else(|| self.scan(file), Ok)?, dictionary)
+                BlockTables::new(bounds.map_or_else(|| self.scan(file), Ok)?, dictionary)
             }
         };
         Ok(self.tables.get_or_init(|| tables))

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use self::blocks::Blocks;
 #[cfg(feature = "unstable")]
 pub use self::write::compress_segment;
-pub(crate) use self::write::{Inline, Runner, Staged, expand};
+pub(crate) use self::write::{CompressionRunner, Inline, Replacement, expand};
 use super::offloaded::Offloaded;
 use crate::format::DecodeError;
 use crate::format::compressed::Header;

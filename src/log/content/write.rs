@@ -36,7 +36,7 @@ const EXCERPTS: u64 = 32;
 const EXCERPT_BYTES: u64 = 16 << 10;
 
 /// Whether the saving is worth the cost of decoding.
-fn pays(stored_bytes: u64, original_bytes: u64) -> bool {
+fn saves_enough(stored_bytes: u64, original_bytes: u64) -> bool {
     stored_bytes * 100 <= original_bytes * 85
 }
 
@@ -45,7 +45,7 @@ fn invalid(error: impl ToString) -> io::Error {
 }
 
 /// Decides where the CPU-bound parts of a compression run. An error abandons the compression.
-pub(crate) trait Runner {
+pub(crate) trait CompressionRunner {
     /// Part of the temporary name, so that two runners can work on one file.
     const NAME: &str;
 
@@ -55,7 +55,7 @@ pub(crate) trait Runner {
 /// Runs them on the calling thread.
 pub(crate) struct Inline;
 
-impl Runner for Inline {
+impl CompressionRunner for Inline {
     const NAME: &str = "compressed";
 
     fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
@@ -64,7 +64,7 @@ impl Runner for Inline {
 }
 
 /// The replacement of a file, under a temporary name. It is removed unless it is installed.
-pub(crate) struct Staged<F: Fs> {
+pub(crate) struct Replacement<F: Fs> {
     fs: F,
     file: F::File,
     temporary: PathBuf,
@@ -72,20 +72,20 @@ pub(crate) struct Staged<F: Fs> {
     pub(crate) path: PathBuf,
 }
 
-impl<F: Fs> Drop for Staged<F> {
+impl<F: Fs> Drop for Replacement<F> {
     fn drop(&mut self) {
         // If this fails, the next attempt or the next start removes the file.
         let _ = self.fs.remove(&self.temporary);
     }
 }
 
-impl<F: Fs> Staged<F> {
-    fn create(fs: &F, layout: &Layout, path: &Path, form: &str) -> io::Result<Staged<F>> {
+impl<F: Fs> Replacement<F> {
+    fn create(fs: &F, layout: &Layout, path: &Path, form: &str) -> io::Result<Replacement<F>> {
         let name = path.file_name().unwrap_or_default().display();
         let temporary = layout.spare_dir().join(format!("{name}.{form}.tmp"));
         // If a leftover stays, the creation reports it.
         let _ = fs.remove(&temporary);
-        Ok(Staged {
+        Ok(Replacement {
             fs: fs.clone(),
             file: fs.open(&temporary, OpenMode::Create)?,
             temporary,
@@ -94,7 +94,7 @@ impl<F: Fs> Staged<F> {
         })
     }
 
-    fn sync(mut self) -> io::Result<Staged<F>> {
+    fn sync(mut self) -> io::Result<Replacement<F>> {
         self.file.sync_data()?;
         self.is_durable = true;
         Ok(self)
@@ -108,12 +108,12 @@ impl<F: Fs> Staged<F> {
     }
 
     /// Compresses a segment that has an index. `None` if that saves too little.
-    pub(crate) fn segment<R: Runner>(
+    pub(crate) fn segment<R: CompressionRunner>(
         fs: &F,
         layout: &Layout,
         (log, segment): (LogId, FileNumber),
         runner: &R,
-    ) -> io::Result<Option<Staged<F>>> {
+    ) -> io::Result<Option<Replacement<F>>> {
         let path = layout.path(FileKind::Segment, segment);
         let index =
             Sealed::open(fs.open(&layout.index(segment), OpenMode::Read)?, log, segment).map_err(invalid)?;
@@ -123,7 +123,7 @@ impl<F: Fs> Staged<F> {
         let header = *walk.header();
         let Some(dictionary) = sample(walk.content(), log, runner)? else { return Ok(None) };
         let encoder = Encoder::new(&header.encode(), header.file_bytes, dictionary)?;
-        let mut writer = Writer::new(Staged::create(fs, layout, &path, R::NAME)?, encoder);
+        let mut writer = CompressedWriter::new(Replacement::create(fs, layout, &path, R::NAME)?, encoder);
         let (mut runs, mut is_sealed) = (0, false);
         while !is_sealed && let Some(found) = walk.next_frame()? {
             writer = writer.flush_if_due(runner)?;
@@ -142,17 +142,17 @@ impl<F: Fs> Staged<F> {
     }
 
     /// Compresses the index of a segment. `None` if that saves too little.
-    pub(crate) fn index<R: Runner>(
+    pub(crate) fn index<R: CompressionRunner>(
         fs: &F,
         layout: &Layout,
         (log, segment): (LogId, FileNumber),
         runner: &R,
-    ) -> io::Result<Option<Staged<F>>> {
+    ) -> io::Result<Option<Replacement<F>>> {
         let path = layout.index(segment);
         let index = Sealed::open(fs.open(&path, OpenMode::Read)?, log, segment).map_err(invalid)?;
         let info = index.info();
         let encoder = Encoder::new(&info.encode(), info.file_bytes(), Vec::new())?;
-        let mut writer = Writer::new(Staged::create(fs, layout, &path, R::NAME)?, encoder);
+        let mut writer = CompressedWriter::new(Replacement::create(fs, layout, &path, R::NAME)?, encoder);
         let (mut number, mut pages) = (0, Bytes::new());
         for (section, width) in [
             (Section::Runs, RunRow::BYTES),
@@ -185,30 +185,30 @@ impl<F: Fs> Staged<F> {
 }
 
 /// Builds the dictionary of a segment, unless a sample shows that it does not compress.
-fn sample(file: &impl FsFile, log: LogId, runner: &impl Runner) -> io::Result<Option<Vec<u8>>> {
+fn sample(file: &impl FsFile, log: LogId, runner: &impl CompressionRunner) -> io::Result<Option<Vec<u8>>> {
     let (bytes, block) = (file.bytes()?, BLOCK_BYTES as u64);
     let step = (bytes / EXCERPTS).next_multiple_of(block).max(EXCERPT_BYTES);
     let read = |position| file.read_at(position, EXCERPT_BYTES.min(bytes - position) as usize);
     let excerpts = (block..bytes).step_by(step as usize).map(read).collect::<io::Result<Vec<_>>>()?;
     runner.run(move || {
         let total = |size: fn(&[u8]) -> usize| excerpts.iter().map(|bytes| size(bytes) as u64).sum();
-        pays(total(compressed::compressed_size), total(<[u8]>::len))
+        saves_enough(total(compressed::compressed_size), total(<[u8]>::len))
             .then(|| compressed::dictionary(log, &excerpts))
     })
 }
 
 /// Has slices encoded in batches, and writes the result.
-struct Writer<F: Fs> {
-    staged: Staged<F>,
+struct CompressedWriter<F: Fs> {
+    staged: Replacement<F>,
     encoder: Encoder,
     batch: Vec<Slice>,
     batch_bytes: usize,
     position: u64,
 }
 
-impl<F: Fs> Writer<F> {
-    fn new(staged: Staged<F>, encoder: Encoder) -> Writer<F> {
-        Writer { staged, encoder, batch: Vec::new(), batch_bytes: 0, position: BLOCK_BYTES as u64 }
+impl<F: Fs> CompressedWriter<F> {
+    fn new(staged: Replacement<F>, encoder: Encoder) -> CompressedWriter<F> {
+        CompressedWriter { staged, encoder, batch: Vec::new(), batch_bytes: 0, position: BLOCK_BYTES as u64 }
     }
 
     fn push(&mut self, bytes: Bytes, shape: Shape) {
@@ -240,14 +240,14 @@ impl<F: Fs> Writer<F> {
         self.zeros(found.header.frame_bytes() as usize - frame.len());
     }
 
-    fn flush_if_due(self, runner: &impl Runner) -> io::Result<Writer<F>> {
+    fn flush_if_due(self, runner: &impl CompressionRunner) -> io::Result<CompressedWriter<F>> {
         if self.batch_bytes >= BATCH_BYTES { self.flush(runner) } else { Ok(self) }
     }
 
-    fn flush(self, runner: &impl Runner) -> io::Result<Writer<F>> {
-        let Writer { staged, mut encoder, batch, position, .. } = self;
+    fn flush(self, runner: &impl CompressionRunner) -> io::Result<CompressedWriter<F>> {
+        let CompressedWriter { staged, mut encoder, batch, position, .. } = self;
         let encode = move || batch.iter().try_for_each(|slice| encoder.push(slice)).map(|()| encoder);
-        let mut writer = Writer { position, ..Writer::new(staged, runner.run(encode)??) };
+        let mut writer = CompressedWriter { position, ..CompressedWriter::new(staged, runner.run(encode)??) };
         writer.write()?;
         Ok(writer)
     }
@@ -262,10 +262,10 @@ impl<F: Fs> Writer<F> {
         Ok(())
     }
 
-    fn finish(self, runner: &impl Runner) -> io::Result<Option<Staged<F>>> {
+    fn finish(self, runner: &impl CompressionRunner) -> io::Result<Option<Replacement<F>>> {
         let mut writer = self.flush(runner)?;
         let header = writer.encoder.finish()?;
-        if !pays(header.stored_bytes(), header.original_bytes.into()) {
+        if !saves_enough(header.stored_bytes(), header.original_bytes.into()) {
             return Ok(None);
         }
         writer.write()?;
@@ -285,8 +285,8 @@ impl<F: Fs> Writer<F> {
 /// A file is corrupt, or cannot be read or written.
 #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only the tools use it"))]
 pub fn compress_segment<F: Fs>(fs: &F, layout: &Layout, log: LogId, segment: FileNumber) -> io::Result<()> {
-    Staged::segment(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)?;
-    Staged::index(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Staged::install)
+    Replacement::segment(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Replacement::install)?;
+    Replacement::index(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Replacement::install)
 }
 
 /// Replaces a compressed file with its content, so that it can be written. Returns whether it was compressed.
@@ -298,7 +298,7 @@ pub(crate) fn expand<F: Fs>(fs: &F, layout: &Layout, path: &Path, is_repair: boo
         return Ok(false);
     }
     content.load()?;
-    let (staged, bytes) = (Staged::create(fs, layout, path, "expanded")?, content.bytes()?);
+    let (staged, bytes) = (Replacement::create(fs, layout, path, "expanded")?, content.bytes()?);
     for position in (0..bytes).step_by(READ_BYTES) {
         let length = READ_BYTES.min((bytes - position) as usize);
         let read = || content.read_at(position, length);

@@ -11,15 +11,15 @@ use crate::io::FsFile;
 use crate::types::{Offset, PartitionId};
 
 /// Partition and offset: the sort order of the section.
-type Key = (u64, u64);
+type RunKey = (u64, u64);
 
 /// Sorts after every run. It stands for an empty cell, and for the first key of a page that has not been read.
-const NO_KEY: Key = (u64::MAX, u64::MAX);
+const NO_KEY: RunKey = (u64::MAX, u64::MAX);
 
 /// The search state of one index file: 16 bytes per page of 78 runs, and one page.
 #[derive(Debug, Default)]
 pub(crate) struct RunSearch {
-    first_keys: Vec<Key>,
+    first_keys: Vec<RunKey>,
     /// The page that was read last. Consumers of a backlog often ask for neighbouring partitions next.
     current: Option<usize>,
     rows: Bytes,
@@ -70,7 +70,11 @@ impl RunSearch {
     }
 
     /// The last page whose first key is not above `key`.
-    fn page_of<File: FsFile>(&mut self, file: &Sealed<File>, key: Key) -> Result<Option<usize>, IndexError> {
+    fn page_of<File: FsFile>(
+        &mut self,
+        file: &Sealed<File>,
+        key: RunKey,
+    ) -> Result<Option<usize>, IndexError> {
         if let [first, .., last] = self.cells()
             && (key_of(first)..key_of(last)).contains(&key)
         {
@@ -89,7 +93,7 @@ impl RunSearch {
         Ok(low.checked_sub(1))
     }
 
-    fn first_key<File: FsFile>(&mut self, file: &Sealed<File>, page: usize) -> Result<Key, IndexError> {
+    fn first_key<File: FsFile>(&mut self, file: &Sealed<File>, page: usize) -> Result<RunKey, IndexError> {
         if self.first_keys.get(page) == Some(&NO_KEY) {
             self.load(file, page)?;
         }
@@ -113,6 +117,6 @@ impl RunSearch {
     }
 }
 
-fn key_of(cell: &[u8; RunRow::BYTES]) -> Key {
+fn key_of(cell: &[u8; RunRow::BYTES]) -> RunKey {
     RunRow::sort_key(cell).unwrap_or(NO_KEY)
 }

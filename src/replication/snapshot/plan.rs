@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::incoming::{Manifest, incoming};
 use crate::engine::export::{ImageFile, Import, log_files};
 use crate::engine::integrity::{
-    FrameId, Survey, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
+    FrameId, ValidPrefix, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };
 use crate::engine::tables::check::check_copy;
 use crate::engine::{Content, Layout, history, superblock};
@@ -109,7 +109,7 @@ impl<F: Fs> Plan<F> {
         if is_trusted && runs.is_some() && has_valid_header(fs, layout, log, segment) {
             return Ok(Examined::Usable(Kept::InPlace { has_index: true }));
         }
-        let own = Survey::of(fs, layout, log, FileKind::Segment, segment);
+        let own = ValidPrefix::of(fs, layout, log, FileKind::Segment, segment);
         let has_index = runs == Some(own.records);
         let keep = |layout: &Layout, kept, frame| {
             fs.open(&layout.path(FileKind::Segment, segment), OpenMode::Write)?.sync_data()?;
@@ -125,7 +125,7 @@ impl<F: Fs> Plan<F> {
             }
             _ => {}
         }
-        let received = Survey::of(fs, &incoming(layout), log, FileKind::Segment, segment);
+        let received = ValidPrefix::of(fs, &incoming(layout), log, FileKind::Segment, segment);
         match received.last_commit.filter(|_| is_finished && received.is_sealed) {
             Some(frame) => keep(&incoming(layout), Kept::Incoming, frame),
             None => Ok(Examined::Unusable),
@@ -222,12 +222,12 @@ impl<F: Fs> Plan<F> {
             return Ok(if is_valid { Verdict::Valid } else { Verdict::Corrupt });
         }
         let (new, is_finished) =
-            (Survey::of(fs, &incoming, log, kind, number), finished_segment(file).is_some());
+            (ValidPrefix::of(fs, &incoming, log, kind, number), finished_segment(file).is_some());
         if !new.ends_cleanly || (!is_finished && new.end != file.bytes) {
             return Ok(Verdict::Corrupt);
         }
         let old = (self.is_own && kind == FileKind::Segment)
-            .then(|| Survey::of(fs, &self.cx.layout, log, kind, number));
+            .then(|| ValidPrefix::of(fs, &self.cx.layout, log, kind, number));
         let Some(frame) = old.and_then(|old| old.last_commit) else { return Ok(Verdict::Valid) };
         if frame.position < new.end {
             let block = Content::open(fs, &incoming.path(kind, number), OpenMode::Read)?

@@ -37,7 +37,7 @@ use crate::broker::staging::task::{AnyTask, Call, Progress, Release};
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
-use crate::engine::tier::{Held, Need};
+use crate::engine::tier::{HeldChunks, Need};
 use crate::index::Lookup;
 use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
@@ -77,7 +77,7 @@ pub(super) struct Job {
     asked: Vec<FileNumber>,
     pub(super) pins: Pins,
     /// Offloaded messages that are being loaded for it.
-    held: Held,
+    held: HeldChunks,
     /// `AwaitingFetch::fetches` when its lookups were sent.
     fetches: u64,
     has_met_outage: bool,
@@ -92,7 +92,7 @@ impl Job {
             bytes: 0,
             finds: Vec::new(),
             asked: Vec::new(),
-            held: Held::default(),
+            held: HeldChunks::default(),
             fetches: 0,
             has_met_outage: false,
             pins: None,
@@ -680,7 +680,7 @@ impl<R: Ring> Storage<R> {
     fn finish_loads(&mut self) {
         for (key, result) in self.core.journal.take_loaded() {
             let Some(mut job) = self.pending.remove(key) else { continue };
-            job.held = Held::default();
+            job.held = HeldChunks::default();
             if let Some(cause) = result.as_ref().err().and_then(Unavailable::of) {
                 self.await_fetch(job, Vec::new(), cause.clone());
                 continue;

@@ -5,7 +5,7 @@ use std::io;
 use super::{BATCH, OpenTable, RETRY_US, Store};
 use crate::broker::state::{Partition, State};
 use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{Rows, Writer, Written};
+use crate::engine::tables::write::{Rows, TableWriter, Written};
 use crate::format::attribute::Attribute;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::policy::Audience;
@@ -239,7 +239,7 @@ impl State {
     }
 
     /// Returns the writer of a table when its rows are complete.
-    fn continue_pass(&mut self, now: LogTime) -> Option<Writer> {
+    fn continue_pass(&mut self, now: LogTime) -> Option<TableWriter> {
         let mut pass = self.store.flush.pass?;
         let ids: Vec<_> = self
             .store
@@ -274,7 +274,7 @@ impl State {
         }
         let number = store.new_number();
         store.flush.writing = Some((number, store.flush.memory_bytes()));
-        Some(Writer::of_rows(store.directory.as_ref()?, number, std::mem::take(&mut store.flush.rows)))
+        Some(TableWriter::of_rows(store.directory.as_ref()?, number, std::mem::take(&mut store.flush.rows)))
     }
 
     /// Whether a partition may leave memory.

@@ -15,7 +15,7 @@ use crate::broker::protocol::step::{Wait, Wanted};
 use crate::broker::state::names::NAMES_TOGETHER;
 use crate::broker::state::{Partition, Queue, State};
 use crate::engine::machine::Impossible;
-use crate::engine::tables::fetch::{Hits, Query};
+use crate::engine::tables::fetch::{TableHits, TableQuery};
 use crate::format::table::ids::IdSet;
 use crate::format::table::letters::is_letter;
 use crate::types::{LogTime, PartitionId};
@@ -212,13 +212,13 @@ impl State {
     }
 
     /// The reads for a batch without duplicates, whose names are pinned.
-    pub(in crate::broker) fn queries(&self, wanted: &Wanted) -> Vec<Query> {
+    pub(in crate::broker) fn queries(&self, wanted: &Wanted) -> Vec<TableQuery> {
         let queries = self.store.tables.iter().map(|open| {
             let names = wanted
                 .names
                 .iter()
                 .filter(|hash| open.filter.as_ref().is_none_or(|filter| filter.may_hold(**hash)));
-            Query {
+            TableQuery {
                 table: Arc::clone(&open.table),
                 ids: Vec::new(),
                 names: names.copied().collect(),
@@ -241,11 +241,11 @@ impl State {
     pub(in crate::broker) fn finish_load(
         &mut self,
         wanted: &Wanted,
-        hits: Vec<Hits>,
+        hits: Vec<TableHits>,
         now: LogTime,
     ) -> Failures {
         let (mut failures, mut undecided) = (Failures::default(), HashSet::new());
-        for Hits { table, names, rows } in hits {
+        for TableHits { table, names, rows } in hits {
             let Some(at) = self.store.tables.iter().position(|open| open.number() == table) else {
                 undecided.extend(names.iter().map(|(hash, _)| *hash));
                 continue;
@@ -301,7 +301,7 @@ impl State {
 
     pub(super) fn read_now(&mut self, wanted: &Wanted) -> Result<(), String> {
         self.store.loads.blocking += 1;
-        let hits = self.queries(wanted).iter().map(Query::run).collect();
+        let hits = self.queries(wanted).iter().map(TableQuery::run).collect();
         self.finish_load(wanted, hits, LogTime(0)).of(wanted).cloned().map_or(Ok(()), Err)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{OpenTable, RETRY_US, Store};
 use crate::engine::tables::work::{TableJob, TableNews};
-use crate::engine::tables::write::Writer;
+use crate::engine::tables::write::TableWriter;
 use crate::format::table::ids::IdSet;
 use crate::meters::debts::Debt;
 use crate::sorted::SharedSort as _;
@@ -117,7 +117,7 @@ impl Store {
         {
             let number = self.new_number();
             self.merge.running = Some((number, inputs.iter().map(|(table, _)| table.file.number).collect()));
-            self.jobs.push(TableJob::Write(Box::new(Writer::of_tables(&directory, number, inputs))));
+            self.jobs.push(TableJob::Write(Box::new(TableWriter::of_tables(&directory, number, inputs))));
         }
     }
 

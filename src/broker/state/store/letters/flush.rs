@@ -8,7 +8,7 @@ use crate::broker::state::store::{OpenTable, RETRY_US, Store};
 use crate::broker::state::{DeadLetter, LetterKey, Partition, State};
 use crate::engine::reasons::read::{ReasonRead, is_lost};
 use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{Rows, Writer, Written};
+use crate::engine::tables::write::{Rows, TableWriter, Written};
 use crate::format::delta::DeadLetterDef;
 use crate::format::reason;
 use crate::format::table::ids::IdSet;
@@ -162,7 +162,7 @@ impl State {
                     Some(directory) => {
                         self.store
                             .jobs
-                            .push(TableJob::Write(Box::new(Writer::of_rows(directory, number, rows))));
+                            .push(TableJob::Write(Box::new(TableWriter::of_rows(directory, number, rows))));
                         self.store.letters.flush = Some(Flush { keys, bytes, phase: Phase::Writing(number) });
                     }
                     None => keys.iter().for_each(|key| self.store.letters.summary.newest = key.0),
