@@ -1,30 +1,34 @@
-//! The body of a cursor frame: which messages its group appended, and the records.
+//! Encodes and decodes the body of a commit's frame in a cursor file. This module does no I/O and does not interpret
+//! records.
 //!
-//! The cursor frame is the commit record: a message frame without it never happened.
+//! The body has three parts: a reference to the commit's message frame in a segment, an optional copy of that frame,
+//! and the records. The reference includes the hash of the message frame's body, which ties the two files together.
+//! Recovery applies a commit only if both frames are valid, and ignores a message frame without its cursor frame.
 //!
-//! Must not: do I/O, know what records mean.
+//! A small message frame is copied into the cursor frame so that the commit needs only one sync. The segment is then
+//! written later, and `engine::recovery::redo` restores the frame from the copy after a crash.
 
 use crate::format::DecodeError;
 use crate::format::delta::Deltas;
 use crate::format::frame::MessageRef;
 use crate::io::AlignedBuf;
 
-/// Appends the body of a cursor frame to its buffer.
+/// Appends the body of a cursor frame to `data`: the reference to the message frame, if any, and the encoded records.
 pub fn write_body(data: &mut AlignedBuf, messages: Option<&MessageRef>, deltas: &[u8]) {
     write_parts(data, messages, &[], deltas);
 }
 
-/// The same with a copy of the message frame, unless that is empty.
+/// Like [`write_body`], and includes `copy`, a copy of the message frame, unless it is empty.
 ///
-/// The copied header must never start a block, where it could pass for a frame of the cursor file with the same number.
-/// It is always at byte 160 of its block.
+/// The copied header must never start a block, because recovery could then mistake it for a frame of the cursor file
+/// with the same number as the segment. It is always at byte 160 of its block.
 pub(crate) fn write_parts(data: &mut AlignedBuf, messages: Option<&MessageRef>, copy: &[u8], deltas: &[u8]) {
     for part in [&MessageRef::encoded(messages, !copy.is_empty()), copy, deltas] {
         data.extend_from_slice(part);
     }
 }
 
-/// The copy of a message frame in a body, and where it belongs.
+/// Returns the copy of the message frame in a cursor frame's body, if there is one, and its location in the segment.
 pub(crate) fn read_copy(body: &[u8]) -> Option<(MessageRef, &[u8])> {
     let mut records = body;
     let reference = MessageRef::decode_option(&mut records).ok()??;
@@ -32,10 +36,10 @@ pub(crate) fn read_copy(body: &[u8]) -> Option<(MessageRef, &[u8])> {
     (!copy.is_empty()).then_some((reference, copy))
 }
 
-/// Takes a body apart.
+/// Splits the body of a cursor frame into the message reference and the records.
 ///
 /// # Errors
-/// The message reference is not one.
+/// The message reference is malformed.
 pub fn read_body(mut body: &[u8]) -> Result<(Option<MessageRef>, Deltas<'_>), DecodeError> {
     let messages = MessageRef::decode_option(&mut body)?;
     Ok((messages, Deltas::new(body)))

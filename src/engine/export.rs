@@ -33,7 +33,7 @@ use crate::types::{FileNumber, LogId, LogTime, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Bytes of zeros written at a time.
+/// The size of one write while an imported file is filled with zeros or copied.
 const FILL_BYTES: u64 = 1 << 20;
 
 /// Maximum size of an imported file.
@@ -58,12 +58,12 @@ impl ImageFile {
         ImageFile { name, bytes, file_bytes }
     }
 
-    /// Its number, if it is a partition table.
+    /// Returns the table number, if this file is a partition table.
     pub(crate) fn table(&self) -> Option<u64> {
         crate::log::files::table_number(self.name.strip_prefix("checkpoints/")?)
     }
 
-    /// The files that an import makes of it.
+    /// Returns the paths that an import writes for this file: two for a partition table, otherwise one.
     pub(crate) fn paths(&self, layout: &Layout) -> Vec<PathBuf> {
         self.table()
             .map_or_else(|| vec![layout.root().join(&self.name)], |number| layout.table(number).into())
@@ -89,11 +89,11 @@ impl ImageFile {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Export {
-    /// Keeps the files in place.
+    /// The pin that keeps the image's files from being removed.
     pub pin: Pin,
     /// The last commit in the image.
     pub seq: Seq,
-    /// The log time of that commit.
+    /// The log time of the last commit in the image.
     pub log_time: LogTime,
     /// One encoded superblock slot, for [`Import::finish`].
     pub superblock: Vec<u8>,
@@ -124,7 +124,8 @@ impl Export {
                 .ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))
         };
         let ((block, _), _) = read_superblock()?;
-        // A segment with an index no longer changes, and its seal cannot vouch for more than a watermark read afterwards.
+        // List the indexed segments before reading the watermark. They no longer change, so the watermark in their
+        // seals cannot exceed the image's seq, and they can be copied whole.
         let finished = layout.indexes(fs)?;
         let mut source = ImageBuilder { fs, layout, log: block.log, seq: watermark(), files: Vec::new() };
         pins.unwritten().wait(source.seq)?;
@@ -133,7 +134,8 @@ impl Export {
         source.add_segments(&start, &end, &finished)?;
         let (seq, checkpoint) = (source.seq, start.info.seq);
         let block = Superblock { checkpoint, previous_checkpoint: Seq(0), clean_seq: seq, ..block };
-        // Read after the watermark: a cluster member raises its version before it writes a record of that version.
+        // Read the format version after the watermark, because a cluster member raises its version before it writes a
+        // record of that version.
         let (_, format) = read_superblock()?;
         let export = Export {
             format,
@@ -283,10 +285,10 @@ impl<F: Fs> ImageBuilder<'_, F> {
             let older = self.read_checkpoint(block.previous_checkpoint);
             older.map_err(|_| invalid(&self.layout.checkpoint(block.checkpoint), error))
         })?;
-        // The superblock names a checkpoint only when `until` is durable, which can be just before that is published.
+        // The checkpoint's commits are durable, but the watermark that was read may not show that yet.
         self.seq = self.seq.max(start.info.until);
         self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
-        // Pins are released in the order of the numbers.
+        // Sort the tables, because the caller releases pinned files in the order of their numbers.
         start.tables.shared_sort_by_key(|table| table.number);
         for table in &start.tables {
             self.add(&self.layout.table(table.number)[0], table.bytes, table.bytes);
@@ -356,14 +358,15 @@ impl<F: Fs> ImageBuilder<'_, F> {
                 continue;
             }
             let mut walk = open_walk(self.fs, self.layout, self.log, FileKind::Segment, number)?;
-            // A stub is copied as it is.
+            // A stub is copied as a stub, so use its own size and not that of the offloaded file.
             let size = |file: &Content<F::File>| {
                 if file.offloaded().is_some() { file.stored().bytes() } else { file.bytes() }
             };
             let file_bytes = size(walk.content())?;
             let mut bytes = BLOCK;
             if number == end.segment {
-                // Recovery would take a seal after the last messages for a torn write.
+                // End the file after the image's last messages, because recovery would treat a later seal as a torn
+                // write.
                 bytes = end.position;
             } else if number < end.segment && finished.binary_search(&number).is_ok() {
                 bytes = file_bytes;
@@ -381,7 +384,7 @@ impl<F: Fs> ImageBuilder<'_, F> {
             match is_covered.then(|| size(&Content::open(self.fs, &index, OpenMode::Read)?)) {
                 Some(Ok(bytes)) if bytes > 0 && bytes.is_multiple_of(BLOCK) => self.add(&index, bytes, bytes),
                 Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                // Recovery builds the index.
+                // The index file is left out, and recovery of the image builds it.
                 _ => {}
             }
         }
@@ -408,7 +411,7 @@ pub(crate) fn open_walk<F: Fs>(
     })
 }
 
-/// The cause of an `InvalidData` error.
+/// The path and description inside an `InvalidData` error that `invalid` has created.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {problem}", path.display())]
 pub(crate) struct Invalid {

@@ -20,18 +20,18 @@ use crate::types::WallTime;
 /// How often an idle daemon looks for expired files.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum files that expire at a time, so that other maintenance does not wait long.
+/// The maximum number of files that one call of `expire` deletes, so that other maintenance does not wait long.
 const EXPIRY_BATCH: usize = 16;
 
 /// A file in the history directory.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Retired {
-    /// When the log stopped using it.
+    /// The time at which the file was moved into the history.
     pub time: WallTime,
-    /// Where it is.
+    /// The file's path in the history directory.
     pub path: PathBuf,
-    /// Where it was.
+    /// The path that the file had while the log used it.
     pub original: PathBuf,
 }
 
@@ -70,7 +70,8 @@ pub(crate) struct History {
     directory: PathBuf,
     window_us: u64,
     clock: Clock,
-    /// Each with the time of the boot clock at which it expires, which a step of the wall clock does not move.
+    /// The files, oldest first, each with its expiry time on the boot clock, which changes of the wall clock do not
+    /// affect.
     files: VecDeque<(Retired, u64)>,
 }
 
@@ -94,7 +95,7 @@ impl History {
         self.files.is_empty()
     }
 
-    /// The wall time at which the newest file expires, or 0.
+    /// Returns the wall-clock time at which the newest file expires, or 0 if there are no files.
     pub(super) fn end_us(&self) -> u64 {
         self.files.back().map_or(0, |(file, _)| file.time.0.saturating_add(self.window_us))
     }
@@ -113,7 +114,7 @@ impl History {
                 }
             }
         }
-        // Older files cannot be restored without this one.
+        // This file is not kept, and older restore points depend on it, so delete the rest of the history too.
         while self.delete_oldest(fs) {}
         false
     }
@@ -162,7 +163,7 @@ impl History {
         }
     }
 
-    /// Returns `false` if the history is empty.
+    /// Deletes the oldest file. Returns `false` if the history is empty.
     fn delete_oldest<F: Fs>(&mut self, fs: &F) -> bool {
         let Some((file, _)) = self.files.pop_front() else { return false };
         // Some file systems report the space as free only after the sync.

@@ -1,7 +1,9 @@
-//! Writing the index file of a sealed segment: from its rows while they are in memory, from the segment otherwise.
+//! Writes the index file of a sealed segment. `log::sealed` describes the file and reads it.
 //!
-//! Invariant: a file under its final name is whole and durable. What it says follows from the segment alone, so it may
-//! be removed and written again at any time.
+//! Normally [`write()`] builds it from the rows in memory, right after the seal. If the file is lost or corrupt,
+//! [`rebuild`] builds it by reading the segment. The file is synced under a temporary name and then renamed, so a file
+//! under its final name is complete and durable. Its contents depend only on the segment, so it can be rebuilt at any
+//! time.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,37 +22,37 @@ use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::{Found, OpenError, Walk};
 use crate::types::{FileNumber, IdHash, LogId, MessageId};
 
-/// Bytes written at a time.
+/// The size of one write to the index file.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// Why an index file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexFileError {
-    /// The operating system said no.
+    /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
     /// The segment cannot be opened.
     #[error("{}: {error}", path.display())]
     Segment {
-        /// The segment's file.
+        /// The path of the segment.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the segment cannot be opened.
         error: OpenError,
     },
-    /// The segment is damaged.
+    /// The segment has a corrupt frame.
     #[error("{} is damaged at byte {position}: {detail}", path.display())]
     Damaged {
-        /// The segment's file.
+        /// The path of the segment.
         path: PathBuf,
-        /// Where.
+        /// The byte position of the corrupt frame.
         position: u64,
-        /// How.
+        /// What is wrong with the frame.
         detail: String,
     },
 }
 
 impl IndexFileError {
-    /// A segment cannot be opened. Where the operating system said no, nothing is known to be wrong with it.
+    /// Converts an error from opening a segment. An I/O error stays one, because it does not imply corruption.
     pub(super) fn segment(path: &Path, error: OpenError) -> IndexFileError {
         match error {
             OpenError::Io(error) => IndexFileError::Io(error),
@@ -60,7 +62,8 @@ impl IndexFileError {
 }
 
 impl<File: FsFile> Walk<File> {
-    /// The next frame with messages of a segment that is not written any more; `None` at its end.
+    /// Returns the next message frame of a segment that is no longer written, or `None` at its end. An invalid frame
+    /// before the end is an error.
     pub(super) fn next_message_frame(&mut self, path: &Path) -> Result<Option<Found>, IndexFileError> {
         while let Some(found) = self.next_frame()? {
             match found.header.kind {
@@ -80,10 +83,10 @@ impl<File: FsFile> Walk<File> {
     }
 }
 
-/// Writes the index file of a segment from its rows, and gives its filters.
+/// Writes the index file of a segment from its rows in memory, and returns the segment's Bloom filters.
 ///
 /// # Errors
-/// What the operating system said.
+/// An I/O operation failed.
 pub fn write<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -119,11 +122,11 @@ pub fn write<F: Fs>(
     Ok(leaf)
 }
 
-/// Reads what is due for the tiers of filters and puts it there: one segment's worth. Whether the tiers changed; `None`
-/// when nothing is due.
+/// Loads the next Bloom filter that `tiers` wants from its index file. Returns `Some(true)` if it added one, and `None`
+/// if none is wanted.
 ///
 /// # Errors
-/// The index file of the segment does not answer. It is not built anew here: whoever looks an id up in it does that.
+/// The index file cannot be read. It is not rebuilt here; the next lookup in it does that.
 pub fn read_due<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -151,7 +154,7 @@ pub(super) fn read_leaf(
     tiers: &mut tiers::Builder,
 ) -> Result<(), IndexError> {
     let info = *index.info();
-    // A stub has the filter, but not the ids.
+    // A stub holds the index file's filter but not its ids, so the second filter cannot be built.
     let leaf = if matches!(due, Due::Filter(_)) || index.content().offloaded().is_some() {
         Leaf::new(index.filter()?, info.messages, info.last_logged)
     } else {
@@ -170,10 +173,10 @@ pub(super) fn warn_unfiltered(segment: FileNumber, error: &IndexError) {
     );
 }
 
-/// Writes the index file of a segment from the segment. Only frames that chain up to its end count.
+/// Rebuilds the index file of a segment by reading and verifying all of the segment's frames.
 ///
 /// # Errors
-/// What the operating system said, or where the segment is damaged.
+/// An I/O operation failed, or the segment is corrupt.
 pub fn rebuild<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -183,7 +186,7 @@ pub fn rebuild<F: Fs>(
     Ok(store(fs, layout, segment, scan(fs, layout, log, segment)?)?)
 }
 
-/// Collects the rows of a segment's index from the segment.
+/// Reads a segment and collects the rows for its index file.
 pub(crate) fn scan(
     fs: &impl Fs,
     layout: &Layout,
@@ -205,11 +208,11 @@ pub(crate) fn scan(
     Ok(builder)
 }
 
-/// Writes the index file of a segment that was copied to another log, from the one that it had: for a segment that is
-/// damaged, and cannot give its own.
+/// Writes the index file of a segment that was copied to another log, using its old index file `from`. This works even
+/// if the segment is corrupt and cannot be scanned.
 ///
 /// # Errors
-/// That index does not answer, or what the operating system said.
+/// The old index file cannot be read, or the new one cannot be written.
 pub fn carry<F: Fs, File: FsFile>(
     from: &Sealed<File>,
     fs: &F,
@@ -230,11 +233,11 @@ pub(super) fn builder_from(
     Ok(builder)
 }
 
-/// Writes the index file of a segment from frames of it that need not be whole: for one that is damaged, and whose index is as
-/// well. Runs that cannot be read are left out; recovery misses them if they count.
+/// Writes the index file of a corrupt segment from those `frames` that could be salvaged. Unreadable runs are left out,
+/// and recovery reports them as missing if they are live.
 ///
 /// # Errors
-/// The first one of `frames`, or what the operating system said.
+/// `frames` yields an error, or the file cannot be written.
 pub fn gather<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -245,8 +248,8 @@ pub fn gather<F: Fs>(
     gather_spans(fs, layout, log, segment, frames, (&[], 0))
 }
 
-/// Like [`gather`], with placeholders for the messages of `spans` that the frames lack, and for as many deleted ones
-/// as make the total `messages`.
+/// Like [`gather`], and adds placeholders for the messages of `spans` that the frames lack. Further placeholders for
+/// deleted messages bring the total to `messages`.
 pub(crate) fn gather_spans(
     fs: &impl Fs,
     layout: &Layout,
@@ -291,14 +294,15 @@ fn add_frame(builder: &mut Builder, found: &Found) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Writes the file under a temporary name and gives it its own once it is durable.
+/// Writes an index file under a temporary name, syncs it and renames it into place.
 pub(super) fn store<F: Fs>(fs: &F, layout: &Layout, segment: FileNumber, builder: Builder) -> io::Result<()> {
     let path = layout.index(segment);
     let temporary = layout.spare_dir().join(format!("{:016}.idx.tmp", segment.0));
     remove_if_there(fs, &temporary)?;
     let written = fs.open(&temporary, OpenMode::Create).and_then(|file| fill(&file, builder));
     let named = written.and_then(|()| match fs.rename(&temporary, &path) {
-        // The index of an offloaded segment must never be missing.
+        // Replace an existing file atomically if possible, because the index of an offloaded segment must never be
+        // missing.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match fs.replace(&temporary, &path) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 remove_if_there(fs, &path).and_then(|()| fs.rename(&temporary, &path))
@@ -308,7 +312,7 @@ pub(super) fn store<F: Fs>(fs: &F, layout: &Layout, segment: FileNumber, builder
         renamed => renamed,
     });
     if let Err(error) = named {
-        // What could not be written must not keep its space: the disk is probably full.
+        // Remove the incomplete file to release its space, because the disk is probably full.
         if let Err(error) = remove_if_there(fs, &temporary) {
             tracing::warn!("cannot remove {}: {error}", temporary.display());
         }

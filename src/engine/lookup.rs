@@ -1,10 +1,9 @@
-//! Index lookups, and single messages out of packed runs: answered on a thread of their own, so that
-//! the storage thread never waits for a disk or a page fault and never inflates anything.
+//! Runs index lookups on a separate thread, so that the storage thread never waits for a disk read or a page fault. The
+//! same thread decompresses single messages out of compressed runs.
 //!
-//! Invariant: an answer is whole or an error. A damaged or missing index file is built anew from its segment, once per
-//! batch, before anything is answered from it.
-//!
-//! Must not: change the state.
+//! The storage thread sends an [`Ask`] with a key of its choice, and later collects a [`LookedUp`] with the same key.
+//! The lookup thread does not change the broker's state. A result is either complete or an error. If an index file is
+//! corrupt or missing, the thread rebuilds it from its segment, at most once per batch, and retries the lookup.
 
 mod files;
 mod worker;
@@ -22,43 +21,43 @@ use crate::index::{Found, Lookup};
 use crate::io::Unavailable;
 use crate::types::{FileNumber, Offset};
 
-/// Default maximum of open index files.
+/// The default maximum number of open index files.
 const OPEN_MAX: usize = 64;
 
-/// Questions under one key.
+/// A request to the lookup thread.
 #[derive(Debug)]
 pub enum Ask {
-    /// Answer these.
+    /// Run a batch of index lookups.
     Look {
-        /// Names the asker.
+        /// Identifies the request, and is returned with the results.
         key: u64,
-        /// The questions.
+        /// The lookups to run, in order.
         lookups: Vec<Lookup>,
     },
-    /// Read a message of a packed run.
+    /// Extract one message from a compressed run.
     Unpack {
-        /// Names the asker.
+        /// Identifies the request, and is returned with the result.
         key: u64,
-        /// The message.
+        /// The message to extract.
         message: Unpack,
     },
-    /// A segment is gone: close its index.
+    /// Close the index file of a segment, because it was dropped or replaced.
     Forget(FileNumber),
 }
 
-/// A message of a packed run.
+/// Identifies one message in a compressed run.
 #[derive(Debug)]
 pub struct Unpack {
-    /// The run.
+    /// The header of the run.
     pub run: RunHeader,
-    /// Where what stands behind its header is.
+    /// The location of the run's body, in memory or in a file.
     pub source: Bytesource,
-    /// The message.
+    /// The offset of the message in its partition.
     pub offset: Offset,
 }
 
 impl Unpack {
-    /// Its entry.
+    /// Reads and decompresses the run, and returns the message encoded as an uncompressed entry.
     fn entry(self) -> io::Result<Bytes> {
         let place = format!("{:?}", self.source);
         let body = match self.source {
@@ -80,32 +79,33 @@ impl Unpack {
     }
 }
 
-/// A question and its answer, or why there is none.
+/// A lookup together with its result or error text.
 pub type Answer = (Lookup, Result<Found, String>);
 
-/// Starts the error of an answer that needs the archive. `Answer` is a released type, so the text carries the kind.
+/// The prefix of an error text that means the archive is needed and unavailable. `Answer` is a released type, so it
+/// cannot gain an error variant.
 const REMOTE: &str = "remote: ";
 
-/// Why a lookup failed, if the archive is the cause.
+/// Parses a lookup's error text, and returns the cause if the archive was unavailable.
 pub(crate) fn remote_cause(error: &str) -> Option<Unavailable> {
     error.strip_prefix(REMOTE).map(Unavailable::from_text)
 }
 
-/// What was asked for under a key.
+/// A response from the lookup thread, with the key of its request.
 #[derive(Debug)]
 pub enum LookedUp {
-    /// What index files say.
+    /// The results of an [`Ask::Look`].
     Index(u64, Vec<Answer>),
-    /// The entry of a message.
+    /// The encoded message for an [`Ask::Unpack`].
     Entry(u64, io::Result<Bytes>),
 }
 
-/// The engine's end.
+/// The storage thread's handle for sending requests to the lookup thread and collecting the responses.
 #[derive(Debug)]
 pub struct Lookups {
     asks: mpsc::Sender<Ask>,
     answers: mpsc::Receiver<LookedUp>,
-    /// Answers that were not taken yet.
+    /// Lookup results that have been received but not yet taken by the caller.
     indexes: Vec<(u64, Vec<Answer>)>,
     entries: Vec<(u64, io::Result<Bytes>)>,
     unanswered: usize,
@@ -114,7 +114,7 @@ pub struct Lookups {
 const GONE: &str = "the index lookup thread has stopped; restart the daemon";
 
 impl Lookups {
-    /// The engine's end of these channels.
+    /// Creates the handle from the channels to and from a [`LookupWorker`].
     #[must_use]
     pub fn new(asks: mpsc::Sender<Ask>, answers: mpsc::Receiver<LookedUp>) -> Lookups {
         Lookups { asks, answers, indexes: Vec::new(), entries: Vec::new(), unanswered: 0 }
@@ -138,11 +138,12 @@ impl Lookups {
     }
 
     pub(super) fn forget(&mut self, segment: FileNumber) {
-        // A thread that is gone has no file open.
+        // If the send fails, the thread has ended and has no file to close.
         let _ = self.asks.send(Ask::Forget(segment));
     }
 
-    /// Like `forget`, for other threads. The lookup thread runs until the function is dropped.
+    /// Returns a function with which other threads can do what `forget` does. It keeps the lookup thread running until
+    /// it is dropped.
     pub(super) fn closer(&self) -> impl Fn(FileNumber) + Send + Sync + use<> {
         let asks = self.asks.clone();
         move |segment| drop(asks.send(Ask::Forget(segment)))

@@ -1,4 +1,8 @@
-//! What the engine asks of the state it makes durable.
+//! The interface between the engine and the state that it makes durable.
+//!
+//! The engine does not know about queues or consumer groups. It stores records and runs, and the broker's state
+//! implements [`Machine`] to apply them. The same methods run in a live daemon and in recovery, so replay reproduces
+//! the state. [`Snapshot`] does the reverse, and turns the state into the records of a checkpoint.
 
 use thiserror::Error;
 
@@ -13,17 +17,18 @@ use crate::format::run::RunHeader;
 use crate::index::runs::Place;
 use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset, WallTime};
 
-/// A record that no writer writes: a bug or tampering. Recovery refuses.
+/// A record that contradicts the state, which indicates a bug or tampering. Recovery fails on it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("impossible record: {0}")]
 pub struct Impossible(pub String);
 
 impl Impossible {
-    /// Marks a record that failed only because of a read. The type is released, so the text carries the kind.
+    /// The text that marks an error as caused by a failed read, not by the record. `Impossible` is a released type, so
+    /// it cannot gain a field for this.
     pub(crate) const NOT_LOADED: &str = "cannot be loaded";
 }
 
-/// State that is changed by records and by nothing else, live and in recovery alike.
+/// A state machine that changes only by applying records and runs, both in a running daemon and in recovery.
 pub trait Machine {
     /// Applies one record of a cursor frame or checkpoint.
     ///
@@ -42,7 +47,7 @@ pub trait Machine {
     /// Sets or removes a row. The default is for machines that keep no rows.
     fn apply_row(&mut self, _record: &RowRecord<'_>) {}
 
-    /// All rows, or those after `previous`, ordered by table and key.
+    /// Iterates over all rows, or those after `previous`, ordered by table and key.
     fn rows_after<'a>(
         &'a self,
         _previous: Option<(Space, &'a [u8])>,
@@ -60,7 +65,7 @@ pub trait Machine {
     #[doc(hidden)]
     fn place_reason(&mut self, _id: DeadLetterId, _place: ReasonPlace) {}
 
-    /// The location of a reason that `place_reason` has truncated.
+    /// Returns the location of a dead letter's reason, if `place_reason` has left only its prefix in memory.
     #[doc(hidden)]
     fn stored_reason(&self, _id: DeadLetterId) -> Option<StoredReason> {
         None
@@ -86,8 +91,8 @@ pub trait Machine {
         None
     }
 
-    /// Applies one run of a message frame. `ids` holds hash and id of each message. A run that the state covers
-    /// already (it is below a checkpoint) is only indexed; one of a deleted partition is passed over.
+    /// Applies one run of a message frame. `ids` holds the transaction id hash and message id of each message. A run
+    /// that the loaded checkpoint already includes is only indexed, and a run of a deleted partition is skipped.
     ///
     /// # Errors
     /// The run contradicts the state.
@@ -98,14 +103,14 @@ pub trait Machine {
         place: Place,
     ) -> Result<(), Impossible>;
 
-    /// Takes in that the index file of a segment is there.
+    /// Registers a segment from the header of its index file.
     fn attach_segment(&mut self, info: &IndexInfo);
 
-    /// Takes in what the index file of a segment says about a stretch of a partition, in place of its runs. One of a
-    /// deleted partition is passed over.
+    /// Adds a span from a segment's index file, instead of applying its runs. A span of a deleted partition is skipped.
     fn attach_span(&mut self, segment: FileNumber, span: &SpanRow);
 
-    /// Like `attach_span`. `bytes_from` gives the size of the span's runs from the one that holds an offset, if it is known.
+    /// Like `attach_span`. Given an offset, `bytes_from` returns the size of the span's runs from the one that contains
+    /// it, if that is known.
     fn attach_sized_span(
         &mut self,
         segment: FileNumber,
@@ -115,40 +120,40 @@ pub trait Machine {
         self.attach_span(segment, span);
     }
 
-    /// Whether a record said that a segment holds nothing that counts any more: its files may be gone.
+    /// Returns whether a record has dropped the segment, in which case its files may already be removed.
     fn is_dropped(&self, segment: FileNumber) -> bool;
 
-    /// The log that it is the state of, before anything is applied. Its id is a secret of the daemon, and the same at
-    /// every start.
+    /// Sets the id of the log, before any record is applied. The id is secret and stays the same across restarts.
     fn set_log(&mut self, _log: LogId) {}
 
-    /// The newest format version that its checkpoints may use. It is lower than this build's only in a cluster that
+    /// Returns the newest format version that checkpoints may use. It is lower than this build's only in a cluster that
     /// still has older members.
     fn format_version(&self) -> u16 {
         FORMAT_VERSION
     }
 
-    /// Forgets what `apply` noted for waiters: recovery has none, and calls this after each group.
+    /// Clears the notifications that `apply` has queued for waiting requests. Recovery has no such requests, and calls
+    /// this after each commit.
     fn forget_notes(&mut self);
 
-    /// Checks, once recovery is through, that what the records promise is there: every kept offset has its run.
+    /// Checks at the end of recovery that every retained offset has a run in a segment.
     ///
     /// # Errors
     /// Messages are missing.
     fn verify(&self) -> Result<(), Impossible>;
 
-    /// Recovery only: whether what is applied may be about things that the state knows from later, or not at all,
-    /// because a checkpoint's records were taken while groups went on (`engine::checkpoint`). A state that nobody
-    /// told otherwise is not catching up.
+    /// Turns catch-up mode on or off; it is off by default, and only recovery uses it. A checkpoint is captured while
+    /// commits continue (`engine::checkpoint`), so its records reflect different times. In this mode, the machine must
+    /// accept records that concern objects which it knows in a later state or not at all.
     fn set_catching_up(&mut self, catching_up: bool);
 
-    /// Hands out the deltas of this state (`Snapshot` adds the attributes), from where `cursor` stands, at most `budget` of them, and moves
-    /// it. Whether that was the last of them.
+    /// Passes up to `budget` deltas of this state to `each`, starting at `cursor` and advancing it. Returns whether the
+    /// scan is complete. [`Snapshot`] adds the attributes and rows.
     ///
-    /// The state may change between two calls. Everything that is there from the first call to the last is handed out,
-    /// once at least, as it is at that moment; what comes or goes meanwhile may be or not. Applied in order to an empty
-    /// state that is catching up, and with everything applied behind them that was applied here since the first call,
-    /// the records rebuild this state.
+    /// The state may change between calls. Every object that exists throughout the scan is emitted at least once, with
+    /// its value at that moment. Objects that are created or deleted during the scan may or may not be emitted.
+    /// Applying the emitted records to an empty state in catch-up mode, followed by all commits since the first call,
+    /// rebuilds this state.
     fn snapshot_slice(
         &self,
         cursor: &mut SnapshotCursor,
@@ -156,20 +161,21 @@ pub trait Machine {
         each: &mut dyn FnMut(&Delta<'_>),
     ) -> bool;
 
-    /// Hands out records that rebuild this state when they are applied to an empty one, runs and attributes excepted.
+    /// Passes all deltas of this state to `each` in one call. Runs, attributes and rows are not included.
     fn snapshot(&self, each: &mut dyn FnMut(&Delta<'_>)) {
         self.snapshot_slice(&mut SnapshotCursor::default(), usize::MAX, each);
     }
 }
 
-/// Where a snapshot stands. What the parts mean is the machine's business.
+/// The position of an incremental snapshot. The machine defines the meaning of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotCursor {
-    /// Which of its tables.
+    /// The machine's collection that is being scanned.
     pub table: u8,
-    /// In a table that is walked downwards: what lies below this position is yet to come. Unset: all of it.
+    /// For a collection that is scanned downwards: the positions below this one remain. `None` means that all remain.
     pub below: Option<usize>,
-    /// In a table that is walked upwards by time and id: what lies above this is yet to come. Unset: all of it.
+    /// For a collection that is scanned upwards by time and id: the keys above this one remain. `None` means that all
+    /// remain.
     pub after: Option<(WallTime, u128)>,
 }
 

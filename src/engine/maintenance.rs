@@ -1,7 +1,8 @@
-//! The maintenance thread: everything slow that must not be on the storage thread. Prepares files, writes
-//! checkpoints and the superblock, removes files that nothing needs.
+//! The maintenance thread, which does the slow file operations that must not block the storage thread.
 //!
-//! It talks to the storage thread by messages and shares no state with it.
+//! It preallocates log files, writes checkpoints, index files and the superblock, loads Bloom filters, and removes
+//! obsolete files. The storage thread sends [`Job`]s over a channel. They run one at a time in that order, and each
+//! returns one [`Outcome`].
 
 use std::io;
 use std::sync::{Arc, mpsc};
@@ -26,175 +27,177 @@ use crate::log::files::{Blank, Layout, prepare_as};
 use crate::log::sealed::IndexError;
 use crate::types::{Epoch, FileNumber, LogId, Seq};
 
-/// Something to do.
+/// A request from the storage thread to the maintenance thread.
 #[derive(Debug)]
 pub enum Job<File> {
-    /// Prepare the next file of a lane.
+    /// Preallocate the next segment or cursor file.
     Prepare {
-        /// Segment or cursor file.
+        /// Whether to create a segment or a cursor file.
         kind: FileKind,
-        /// Its number.
+        /// The number of the new file.
         number: FileNumber,
-        /// Highest seq staged.
+        /// The highest seq staged so far, which is recorded in the file's header.
         after: Seq,
-        /// So many bytes have to be free beside it.
+        /// The number of bytes that must remain free on the disk after the file is created.
         keep_free: u64,
-        /// It is to help on a full disk, and to be given back.
+        /// Whether the file uses the disk reserve, so that compaction can free space on a full disk. The next dropped
+        /// segment is then deleted instead of recycled.
         relief: bool,
     },
-    /// Begin a checkpoint file under a temporary name; one that was not ended is dropped.
+    /// Start a checkpoint file under a temporary name, and abandon any unfinished one.
     CheckpointBegin {
-        /// Replay goes on behind it.
+        /// The seq of the checkpoint. Replay continues with the next commit.
         seq: Seq,
     },
-    /// Append to it.
+    /// Append data to the checkpoint file in progress.
     CheckpointChunk {
-        /// Which.
+        /// The seq of the checkpoint that the data belongs to.
         seq: Seq,
-        /// The next bytes.
+        /// The encoded records to append.
         bytes: Vec<u8>,
     },
-    /// Give it its end and its name, name it in the superblock, drop what the kept ones make superfluous.
+    /// Complete the checkpoint file, record it in the superblock, and remove the files that are now obsolete.
     CheckpointEnd {
-        /// Which; the watermark covers everything that is in it.
+        /// The seq of the checkpoint. All commits that its records reflect must be durable.
         seq: Seq,
-        /// The last bytes.
+        /// The data that completes the file.
         ending: Box<Ending>,
-        /// First cursor file that replay needs from it on.
+        /// The first cursor file that a replay from this checkpoint needs.
         cursor_file: FileNumber,
     },
     /// Write the index file of a sealed segment.
     Index {
-        /// The segment.
+        /// The number of the sealed segment.
         segment: FileNumber,
-        /// Its rows.
+        /// The segment's index rows, which the storage thread keeps using meanwhile.
         rows: Arc<SegmentRows>,
     },
-    /// Read some frames of a sealed segment, from where the last such job of it ended.
+    /// Read the next message frames of a sealed segment, continuing where the previous `Collect` ended.
     Collect {
-        /// The segment.
+        /// The segment to read.
         segment: FileNumber,
-        /// Begin at its beginning.
+        /// Whether to start at the segment's first frame instead.
         begin: bool,
     },
-    /// List the stretches of messages that a segment has.
+    /// List the stretches of consecutive messages in a segment.
     List(FileNumber),
-    /// Remove a segment that was dropped, once both kept checkpoints are past that.
+    /// Remove a dropped segment as soon as both retained checkpoints include the drop.
     Remove(Dropped<File>),
-    /// Load the filters of these sealed segments, in steps: each answers with what there is to do next.
+    /// Request the Bloom filters of these sealed segments. Later `Filters` jobs load them.
     LoadFilters(Vec<FileNumber>),
-    /// Go on with filters, one segment's worth, and drop those that were replaced: that may take a while.
+    /// Do one step of background work on filters, id maps and tables. It also frees the given replaced filters, which
+    /// is too slow for the storage thread.
     Filters(Option<Arc<Tiers>>),
-    /// Write the clean-shutdown mark and end.
+    /// Record a clean shutdown in the superblock, and end the thread.
     Close {
-        /// Last seq.
+        /// The seq of the last commit.
         seq: Seq,
     },
 }
 
-/// What came of it.
+/// The result of a [`Job`].
 #[derive(Debug)]
 pub enum Outcome<File> {
-    /// A file is ready.
+    /// A new file is preallocated and open for appending.
     Prepared(FileKind, Box<Prepared<File>>),
-    /// A file could not be prepared.
+    /// A new file could not be preallocated.
     NotPrepared {
-        /// Which kind.
+        /// Whether it was a segment or a cursor file.
         kind: FileKind,
-        /// Why.
+        /// The cause of the failure.
         error: io::Error,
-        /// Bytes free on the file system.
+        /// The free space of the file system in bytes.
         free_bytes: u64,
     },
-    /// The index file of a segment is there.
+    /// The index file of a segment is durable.
     Indexed {
-        /// The segment.
+        /// The segment that was indexed.
         segment: FileNumber,
-        /// All filters, with those of the segment.
+        /// The new set of Bloom filters, which includes this segment's.
         filters: Arc<Tiers>,
     },
-    /// A step of work on filters was done.
+    /// A `LoadFilters` or `Filters` job has finished.
     Filtered {
-        /// All filters, if they changed.
+        /// The new set of Bloom filters, if it has changed.
         filters: Option<Arc<Tiers>>,
-        /// There is more to do.
+        /// Whether the storage thread should send another `Filters` job.
         more: bool,
     },
     /// The index file could not be written.
     NotIndexed {
-        /// Of this segment.
+        /// The segment whose index file is still missing.
         segment: FileNumber,
-        /// Why.
+        /// The cause of the failure.
         error: io::Error,
     },
-    /// The file of a checkpoint was begun, or it is abandoned.
+    /// The result of `CheckpointBegin`. After an error, the checkpoint is abandoned.
     CheckpointBegun(io::Result<()>),
-    /// A chunk was appended, or the checkpoint is abandoned.
+    /// The result of `CheckpointChunk`. After an error, the checkpoint is abandoned.
     ChunkTaken(io::Result<()>),
-    /// Frames of a segment.
+    /// The result of `Collect`.
     Collected {
-        /// The segment.
+        /// The segment that was read.
         segment: FileNumber,
-        /// The frames; or why the segment cannot be read.
+        /// The frames, or why the segment cannot be read.
         frames: Result<Frames, IndexFileError>,
-        /// There are more.
+        /// Whether the segment may have more frames.
         more: bool,
     },
-    /// Stretches of messages.
+    /// The result of `List`.
     Listed {
-        /// Of this segment.
+        /// The segment that was listed.
         segment: FileNumber,
-        /// The stretches; or why the index cannot be read.
+        /// The stretches of consecutive messages, or why the index file cannot be read.
         stretches: Result<Vec<Stretch>, IndexError>,
     },
-    /// So many dropped segments wait for checkpoints.
+    /// The result of `Remove`: the number of dropped segments that still wait for a checkpoint.
     Waiting(usize),
-    /// A checkpoint is durable and named.
+    /// A checkpoint is durable and recorded in the superblock.
     Checkpointed {
-        /// It began here.
+        /// The seq of the checkpoint.
         seq: Seq,
-        /// Dropped segments that wait for another one.
+        /// The number of dropped segments that wait for another checkpoint.
         waiting: usize,
     },
-    /// A checkpoint could not be written; the older ones still count.
+    /// A checkpoint could not be written. The earlier checkpoints remain valid.
     NotCheckpointed(io::Error),
     /// The superblock could not be written.
     SuperblockFailed(io::Error),
-    /// The clean mark is durable.
+    /// The clean shutdown is durably recorded in the superblock.
     Closed,
 }
 
-/// The thread's end of the conversation.
+/// The state of the maintenance thread.
 pub struct Maintenance<F: Fs> {
-    /// The file system.
+    /// The file system that holds the data directory.
     pub fs: F,
-    /// Where things are.
+    /// The paths in the data directory.
     pub layout: Layout,
-    /// Sizes.
+    /// The engine's settings, which determine file sizes and the disk reserve.
     pub settings: EngineSettings,
-    /// The log.
+    /// The id of the log, which goes into every new file.
     pub log: LogId,
-    /// This process start.
+    /// The number of the current run of the daemon.
     pub epoch: Epoch,
-    /// The superblock and its slot.
+    /// The current superblock, and the slot of the file that holds it.
     pub superblock: (Superblock, usize),
-    /// First cursor file that each kept checkpoint needs: (seq, file), older first.
+    /// The retained checkpoints, oldest first, each with the first cursor file that its replay needs.
     pub checkpoints: Vec<(Seq, FileNumber)>,
-    /// The checkpoint that is being written; none at first.
+    /// The checkpoint file that is being written, if any.
     pub writing: Option<Writing<F::File>>,
-    /// Segments that go away.
+    /// The dropped segments and other obsolete files that wait for removal.
     pub removal: Removal<F::File>,
-    /// Filters of sealed segments.
+    /// The Bloom filters of sealed segments, of which the storage thread gets copies.
     pub filters: tiers::Builder,
 }
 
 impl<F: Fs> Maintenance<F> {
-    /// Where the engine reports the frame sizes that segments are prepared for.
+    /// Returns the handle through which the engine reports frame sizes, which decide how new segments are zeroed.
     pub(crate) fn frame_sizes(&self) -> FrameSizes {
         self.removal.frame_sizes.clone()
     }
 
-    /// From now on, the filters follow the needs of the storage thread.
+    /// Opens the id maps. From then on, the storage thread's [`Needs`] decide which filters are in memory.
     pub(crate) fn open_id_maps(
         &mut self,
         setup: (Arc<Link>, Needs, usize),
@@ -210,7 +213,7 @@ impl<F: Fs> Maintenance<F> {
         (disk, &mut self.removal.id_maps, &mut self.filters)
     }
 
-    /// Works until the other end is gone or `Close` was done.
+    /// Runs jobs until a channel is closed or `Job::Close` has finished. It calls `waker` after each outcome.
     pub fn run(
         mut self,
         jobs: &mpsc::Receiver<Job<F::File>>,
@@ -259,7 +262,7 @@ impl<F: Fs> Maintenance<F> {
         self.removal.history.make_space(&self.fs, bytes);
     }
 
-    /// Does one job.
+    /// Runs one job on the calling thread.
     pub fn work(&mut self, job: Job<F::File>) -> Outcome<F::File> {
         self.remove_released();
         match job {
@@ -370,7 +373,8 @@ impl<F: Fs> Maintenance<F> {
         keep_free: u64,
     ) -> io::Result<Prepared<F::File>> {
         let header = self.settings.header(kind, self.log, number, self.epoch, after);
-        // What an earlier try left under this name was never handed to the storage thread, so it holds no frame.
+        // A file from an earlier attempt was never given to the storage thread, so it holds no frames and can be
+        // removed.
         remove_if_there(&self.fs, &self.layout.path(kind, number))?;
         let blank = match kind {
             FileKind::Segment => self.removal.frame_sizes.blank(header.file_bytes),
@@ -407,7 +411,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(())
     }
 
-    /// Chunks of a checkpoint that was abandoned are passed over.
+    /// Appends data to the checkpoint in progress. Data for an abandoned checkpoint is ignored.
     fn append(&mut self, seq: Seq, bytes: &[u8]) -> io::Result<()> {
         let Some(mut writing) = self.writing.take_if(|writing| writing.seq == seq) else { return Ok(()) };
         match writing.append(bytes) {
@@ -429,14 +433,16 @@ impl<F: Fs> Maintenance<F> {
             return Err(error);
         }
         writing.end(&self.fs, &self.layout, ending)?;
-        // The one before is the last that is known to be whole: a damaged one is not kept by name.
+        // Keep the last valid checkpoint as the fallback. That is not `block.checkpoint` if recovery found that one
+        // corrupt.
         let previous = self.checkpoints.last().map_or(Seq(0), |(seq, _)| *seq);
         self.removal.version.write(&self.fs, &self.layout, &mut self.superblock, |block| {
             block.previous_checkpoint = previous;
             block.checkpoint = seq;
         })?;
         self.checkpoints.push((seq, cursor_file));
-        // The checkpoint counts from here on, and the engine must learn that: it moves the reasons of dead letters.
+        // The checkpoint is now in effect, so report success even if the cleanup fails. The engine must learn of it,
+        // because the reasons of dead letters are read from the new file.
         if let Err(error) = self.retire_superseded() {
             tracing::error!(
                 "cannot remove the files that a checkpoint made obsolete: {error}; check the disk and the \
@@ -446,7 +452,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(())
     }
 
-    /// Two checkpoints are kept, and the cursor files from the older one on.
+    /// Removes all but the two newest checkpoints, and the cursor files that the older of the two does not need.
     fn retire_superseded(&mut self) -> io::Result<()> {
         while self.checkpoints.len() > 2 {
             let (old, _) = self.checkpoints.remove(0);

@@ -1,14 +1,13 @@
-//! A data directory as it is, with whatever is written to it kept in memory, or in a temporary file if it is large.
+//! A copy-on-write view of a data directory. Writes go to memory, or to a temporary file if they are large.
 //!
-//! Purpose: the library's own recovery can run over it, which cuts, repairs and builds indexes as a start would, and
-//! nothing on disk changes.
+//! Offline tools run the normal recovery on this view. It discards torn writes and rebuilds indexes as a start would,
+//! without changing the directory. The view does not interpret file contents, except that it can supply missing
+//! headers.
 //!
 //! Invariants:
-//! - Nothing is ever written, created, renamed or removed in the directory.
+//! - Nothing in the directory is ever written, created, renamed or removed.
 //! - A compressed file appears uncompressed, so a daemon may compress it at any time.
-//! - Of a directory that a daemon writes to, no more is seen than what was durable when it was opened (`Horizon`).
-//!
-//! Must not: know what the bytes mean, headers excepted that are made up for files without one.
+//! - If a daemon is writing to the directory, a [`Horizon`] limits the view to what was durable when it was opened.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,7 +26,8 @@ use crate::sync::Mutex;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Writes of this size go to the temporary file. Tables and indexes are written in larger parts.
+/// Writes of at least this size go to the temporary file. Tables and index files are written in larger chunks than
+/// this.
 const LARGE_WRITE_BYTES: usize = 256 << 10;
 
 /// Connects a stub to its archive.
@@ -35,33 +35,35 @@ type Attach = fn(&Content<DirectFile>) -> io::Result<()>;
 
 static ATTACH: OnceLock<Attach> = OnceLock::new();
 
-/// Files that have moved away from their original paths.
+/// Locates files that a daemon has moved to the history directory.
 pub trait Retired: std::fmt::Debug + Send + Sync {
-    /// Where a file is now.
+    /// Returns the current path of the retired file whose original path is `path`.
     fn find(&self, path: &Path) -> Option<PathBuf>;
 
-    /// Adds those that were in `dir`.
+    /// Adds to `entries` the retired files that were originally in `dir`.
     fn extend(&self, dir: &Path, entries: &mut Vec<Entry>) -> io::Result<()>;
 }
 
-/// Where what is seen of files ends that are still being written.
+/// Fixes what a [`View`] shows of a directory that may still be changing or may be corrupt.
 #[derive(Clone, Debug, Default)]
 pub struct Horizon {
-    /// Files in these directories, as they were; later ones are not seen.
+    /// Fixed listings of directories. Files that are created in them later are not visible.
     pub listings: HashMap<PathBuf, Vec<Entry>>,
-    /// Behind these bytes the files hold zeros, as before anything was written there.
+    /// The position in each file from which it reads as zeros, which hides later appends.
     pub ends: HashMap<PathBuf, u64>,
-    /// Files that are there, under these headers and as long as those say, whatever the disk has of them.
+    /// Files that appear with the given header and the size that it states, even if they are missing or corrupt on
+    /// disk.
     pub made_up: HashMap<PathBuf, FileHeader>,
-    /// Frames that replace what a file has at their positions, unless those are behind its end.
+    /// Frames that replace the contents of a file at the given positions, unless they start at or after its entry in
+    /// `ends`.
     pub patches: HashMap<PathBuf, Vec<(u64, Bytes)>>,
-    /// Files that were opened before a daemon could remove them: their names may be gone.
+    /// Files that were opened in advance, so that they stay readable if the daemon removes them.
     pub held: HashMap<PathBuf, Arc<Content<DirectFile>>>,
     /// If set, retired files appear at their original paths.
     pub history: Option<Arc<dyn Retired>>,
 }
 
-/// The file system that recovery gets.
+/// A file system that reads a directory on disk and keeps all changes to itself.
 #[derive(Clone, Debug)]
 pub struct View {
     disk: OsFs,
@@ -71,15 +73,16 @@ pub struct View {
 #[derive(Debug)]
 struct OverlayState {
     horizon: Horizon,
-    /// What differs from the disk, by path. `None`: it was removed.
+    /// The files that were opened, created or removed in this view, by path. `None` marks a removed file.
     nodes: Mutex<HashMap<PathBuf, Option<Arc<OverlayFile>>>>,
-    /// Created by the first large write.
+    /// The temporary file, which the first large write creates.
     scratch: OnceLock<Option<Scratch>>,
     scratch_bytes: AtomicU64,
 }
 
 impl OverlayState {
-    /// Appends large data to the temporary file, and returns its position. After a failure the data stays in memory.
+    /// Appends `data` to the temporary file and returns its position. Returns `None` if the data is small or all zeros,
+    /// or if the write fails; the caller then keeps it in memory.
     fn set_aside(&self, data: &[u8]) -> Option<u64> {
         if data.len() < LARGE_WRITE_BYTES || data.iter().all(|byte| *byte == 0) {
             return None;
@@ -95,14 +98,14 @@ impl OverlayState {
 enum ChangedBlock {
     Zeros,
     InMemory(Bytes),
-    /// At this position of the temporary file.
+    /// The content is at this position in the temporary file.
     SetAside(u64),
 }
 
-/// A file that was written to, or made.
+/// A file of the view: an optional file on disk, and the changes made to it.
 #[derive(Debug)]
 struct OverlayFile {
-    /// Where the rest of it is.
+    /// The path on disk from which unchanged blocks are read.
     on_disk: Option<PathBuf>,
     changes: Mutex<FileChanges>,
 }
@@ -110,18 +113,19 @@ struct OverlayFile {
 #[derive(Debug, Default)]
 struct FileChanges {
     bytes: u64,
-    /// By number of the block.
+    /// The changed blocks, by block number.
     blocks: SortedMap<u64, ChangedBlock>,
 }
 
 impl View {
-    /// Lets every view of this process read offloaded files. Otherwise they see only what a start sees.
+    /// Lets every view in this process read offloaded files from the archive. Otherwise only the excerpts in their
+    /// stubs are readable.
     #[cfg(feature = "unstable")]
     pub fn read_offloaded_with(attach: Attach) {
         ATTACH.get_or_init(|| attach);
     }
 
-    /// A view of what is on disk, up to the horizon.
+    /// Creates a view of the files on disk, limited by `horizon`.
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
@@ -151,7 +155,7 @@ impl View {
         view
     }
 
-    /// The same files without what was written to this view.
+    /// Returns a new view of the same files, without the changes made in this one.
     #[cfg(feature = "unstable")]
     #[must_use]
     pub fn unchanged(&self) -> View {
@@ -197,7 +201,7 @@ impl View {
         }
     }
 
-    /// What a file is on disk, as a node that can be changed.
+    /// Returns the view's entry for a file, creating it from the file on disk at first use.
     fn touch(&self, path: &Path) -> io::Result<Arc<OverlayFile>> {
         match self.node(path) {
             Some(Some(node)) => Ok(node),
@@ -222,7 +226,8 @@ fn not_there(doing: &str, path: &Path) -> io::Error {
 pub struct ViewFile {
     path: PathBuf,
     disk: Option<Arc<Content<DirectFile>>>,
-    /// Bytes that the disk is believed for.
+    /// The number of leading bytes that are read from the file on disk. The rest reads as zeros unless it was written
+    /// in the view.
     visible_bytes: u64,
     node: Arc<OverlayFile>,
     shared: Arc<OverlayState>,
@@ -340,7 +345,8 @@ impl Fs for View {
             self.shared.nodes.lock().insert(path.to_owned(), Some(node));
         }
         let node = self.touch(path)?;
-        // What a failed sync left in memory must not be taken for what the medium holds, unless nothing rests on it.
+        // Bypass the page cache unless the caller allows it, because after a failed sync it can hold data that is not
+        // on the disk.
         let mode = if mode == OpenMode::Cached { mode } else { OpenMode::Read };
         let disk = node.on_disk.as_ref().map(|path| self.on_disk(path, mode)).transpose()?;
         let visible_bytes = node.on_disk.as_ref().and_then(|path| self.shared.horizon.ends.get(path));

@@ -24,14 +24,15 @@ struct PinRegistry {
     pins: Mutex<Vec<Weak<PinState>>>,
     held_bytes: AtomicU64,
     closer: Mutex<Option<Weak<Closer>>>,
-    /// The engine has the only other reference.
+    /// Shared only with the engine, so a reference count of 1 means that the engine has stopped.
     unwritten: Arc<Unwritten>,
 }
 
-/// The commits whose frames wait for a batch. A thread that reads the files does not find them yet.
+/// The range of commits that are durable but whose frames still wait to be written in a batch. A thread that reads the
+/// log files does not find them yet.
 #[derive(Debug, Default)]
 pub(crate) struct Unwritten {
-    /// 0 for none.
+    /// The seq of the first unwritten commit, or 0 if there is none.
     first: AtomicU64,
     last: AtomicU64,
 }
@@ -46,12 +47,13 @@ impl Unwritten {
         self.first.store(first.map_or(0, |first| first.0), SeqCst);
     }
 
-    /// The last commit up to `watermark` that the files have.
+    /// Returns the highest seq, at most `watermark`, up to which all commits are in the log files.
     pub(crate) fn written_of(&self, watermark: Seq) -> Seq {
         watermark.min(Seq(self.first.load(SeqCst).wrapping_sub(1)))
     }
 
-    /// Waits until the files have the commits up to `seq` that are durable now. The storage thread must not call it.
+    /// Waits until the durable commits up to `seq` are in the log files. The storage thread must not call it, because
+    /// that thread writes them.
     pub(crate) fn wait(self: &Arc<Self>, seq: Seq) -> io::Result<()> {
         let seq = seq.min(Seq(self.last.load(SeqCst)));
         while Arc::strong_count(self) > 1 && self.written_of(seq) < seq {
@@ -64,7 +66,7 @@ impl Unwritten {
     }
 }
 
-/// Closes the engine's descriptors of a segment and its index.
+/// A callback that closes the engine's descriptors of a segment and its index file.
 pub(crate) type Closer = dyn Fn(FileNumber) + Send + Sync;
 
 #[derive(Debug, Default)]
@@ -77,7 +79,7 @@ struct PinState {
     is_revoked: AtomicBool,
 }
 
-/// The pinned files of one kind.
+/// The inclusive range of file numbers that a pin holds for one kind of file.
 #[derive(Debug)]
 struct PinnedRange {
     first: AtomicU64,
@@ -90,12 +92,12 @@ impl Default for PinnedRange {
     }
 }
 
-/// An obsolete file.
+/// Identifies an obsolete file, to check whether a pin holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FileId {
     pub(super) kind: FileKind,
     pub(super) number: FileNumber,
-    /// For a segment, a commit that is not before the one that dropped it.
+    /// For a segment, the seq of the commit that dropped it, or of a later commit.
     pub(super) dropped: Option<Seq>,
 }
 
@@ -142,8 +144,8 @@ impl Pins {
         work()
     }
 
-    /// Call it after the file of a segment or of its index was replaced, so that reads use the new one and the space
-    /// of the old one is freed.
+    /// Closes the engine's descriptors after a segment or its index file was replaced, so that reads use the new file
+    /// and the old one's space is freed.
     pub(crate) fn replaced(&self, segment: FileNumber) {
         let closer = self.0.closer.lock().clone();
         if let Some(close) = closer.and_then(|closer| closer.upgrade()) {
@@ -166,7 +168,7 @@ impl Pins {
     }
 }
 
-/// The pins, during a removal.
+/// The locked list of pins. No pin can be added while it exists.
 pub(super) struct Locked<'a>(MutexGuard<'a, Vec<Weak<PinState>>>);
 
 impl Locked<'_> {
@@ -178,7 +180,7 @@ impl Locked<'_> {
         self.holders(file).next().is_some()
     }
 
-    /// Revokes the pins on a file whose budget is at most `bytes`.
+    /// Revokes each pin that holds `file` and has a budget of at most `bytes`.
     pub(super) fn revoke(&self, file: FileId, bytes: u64) {
         for pin in self.holders(file).filter(|pin| pin.budget_bytes.load(SeqCst) <= bytes) {
             pin.is_revoked.store(true, SeqCst);
@@ -186,7 +188,7 @@ impl Locked<'_> {
     }
 }
 
-/// Holds files until it is dropped. None of its methods blocks, and neither does dropping it.
+/// A guard that keeps files from being removed until it is dropped. Neither its methods nor dropping it block.
 #[derive(Debug)]
 pub struct Pin(Arc<PinState>);
 
@@ -211,12 +213,12 @@ impl Pin {
         self.release_before(kind, FileNumber(u64::MAX));
     }
 
-    /// Lets maintenance revoke the pin when obsolete files of this total size wait for it.
+    /// Allows the maintenance thread to revoke the pin once the obsolete files held by pins reach this total size.
     pub fn set_budget(&self, bytes: u64) {
         self.0.budget_bytes.store(bytes, SeqCst);
     }
 
-    /// Whether the files are no longer protected. Data that was read before this returned `false` is valid.
+    /// Returns whether the files are no longer protected. Data that was read before this returned `false` is valid.
     #[must_use]
     pub fn is_revoked(&self) -> bool {
         self.0.is_revoked.load(SeqCst)

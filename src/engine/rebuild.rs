@@ -1,6 +1,8 @@
-//! Appends commits from the archive or a Raft log to a copy of a data directory, so that ordinary recovery can replay them.
+//! Appends commits from the archive or a Raft log to a copy of a data directory, so that ordinary recovery can replay
+//! them.
 //!
-//! The result is a work directory: it has the identity of the source, and none of the precautions of a restore.
+//! The result is a temporary working directory. It keeps the log id of the source, and has none of the safeguards that
+//! a restore adds.
 
 use std::io;
 
@@ -19,13 +21,13 @@ use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
 
-/// Frames are written in pieces of about this size.
+/// Frames are buffered and written in chunks of about this size.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// A commit cannot skip more segment numbers than this.
+/// The maximum number of segment numbers that one commit may skip. Each skipped number gets a file.
 const SKIPPED_MAX: u64 = 1 << 16;
 
-/// One group commit.
+/// The records and messages of one commit, independent of their frames.
 #[derive(Clone, Debug)]
 pub(crate) struct CommitContents {
     pub(crate) seq: Seq,
@@ -97,12 +99,12 @@ pub(crate) struct Rebuild<F: Fs> {
     cursors: Output<F>,
     /// The highest segment number that has a file.
     last_file: FileNumber,
-    /// The last commit. It starts as the superblock's clean seq.
+    /// The seq of the last commit in the directory. It starts as the superblock's `clean_seq`.
     pub(crate) seq: Seq,
 }
 
 impl<F: Fs> Rebuild<F> {
-    /// Continues a log without a torn tail whose last messages are in `segment`.
+    /// Opens a log for appending. It must have no torn tail, and its last messages must be in `segment`.
     pub(crate) fn open(fs: F, layout: Layout, segment: FileNumber) -> io::Result<Self> {
         let superblock = superblock::read(&fs, &layout).map_err(io::Error::other)?;
         let superblock = superblock.ok_or_else(|| invalid(&layout.superblock(), "the file is missing"))?;
@@ -118,7 +120,7 @@ impl<F: Fs> Rebuild<F> {
         })
     }
 
-    /// Appends the commit after `self.seq`.
+    /// Appends a commit, which must be the one after `self.seq`.
     pub(crate) fn append(&mut self, group: &CommitContents) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
@@ -135,7 +137,7 @@ impl<F: Fs> Rebuild<F> {
         crate::cursor::write_body(&mut body, reference.as_ref(), &group.records);
         let bytes = frame_bytes(MessageRef::BYTES + group.records.len());
         if !self.cursors.appender.takes(bytes) {
-            // The source's cursor files may have grown since the snapshot.
+            // The source may have switched to larger cursor files since the snapshot, so make sure that the frame fits.
             let old = self.cursors.header;
             let (file_bytes, max_frame_bytes) =
                 (old.file_bytes.max(8 * bytes), old.max_frame_bytes.max(2 * bytes));
@@ -144,7 +146,7 @@ impl<F: Fs> Rebuild<F> {
         let frame =
             self.cursors.appender.frame(FrameKind::Commit, group.seq, group.record_count, stamp, body);
         self.cursors.write(&frame)?;
-        // The log continues after a dropped segment, even if no later commit has messages.
+        // Recovery needs a segment after the last dropped one, even if no later commit has messages.
         for record in Deltas::new(&group.records).records().map_while(Result::ok) {
             if let Record::Delta(Delta::SegmentsDropped { last, .. }) = record {
                 self.create_segments_through(last.next())?;
@@ -192,7 +194,8 @@ impl<F: Fs> Rebuild<F> {
         Ok(())
     }
 
-    /// Seals the current file of a kind and continues in a new one. It replaces a spare file, whose size may be outdated.
+    /// Seals the current file of a kind and continues in a new one. Any preallocated file with that number is replaced,
+    /// because its size may be outdated.
     fn roll(&mut self, header: &FileHeader, stamp: Stamp) -> io::Result<()> {
         self.create(header)?;
         let next = Output::open(&self.fs, &self.layout, &self.superblock.0, header.kind, header.number)?;
@@ -211,7 +214,8 @@ impl<F: Fs> Rebuild<F> {
         prepare_as(&self.fs, &self.layout, &FileHeader { after_seq: self.seq, ..*header }, Blank::Allocated)
     }
 
-    /// Writes the remaining frames, and makes recovery require all of them.
+    /// Writes the buffered frames, and records the last seq in the superblock, so that recovery fails if any commit is
+    /// missing.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.segment.flush()?;
         self.cursors.flush()?;
@@ -219,7 +223,7 @@ impl<F: Fs> Rebuild<F> {
     }
 }
 
-/// The last cursor file with frames, or its successor if it is sealed.
+/// Returns the last cursor file that has frames, or the next one if that file is sealed.
 fn active_cursor_file(fs: &impl Fs, layout: &Layout, block: &Superblock) -> io::Result<FileNumber> {
     let mut active = FileNumber(1);
     for number in layout.numbers(fs, FileKind::Cursor)?.0.into_iter().rev() {

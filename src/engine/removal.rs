@@ -1,11 +1,14 @@
-//! Getting rid of segments that hold nothing that counts any more.
+//! Removes the files that the log no longer needs: dropped segments, old checkpoints, cursor files and tables.
+//!
+//! A segment is *dropped* by a record in the log when it has no live data. The maintenance thread later deletes its
+//! file, moves it to the history, or *recycles* it: overwrites it with zeros to make a new segment.
 //!
 //! Invariants:
-//! - A file goes only when the older kept checkpoint is past the record that dropped its segment: no start, not even
-//!   one that has to fall back to the older checkpoint, asks for it then.
-//! - A file is written over only when nobody else holds it: no reader, open or not, and no other name of it.
-//! - A file whose reader somebody holds is open for them before its name goes.
-//! - Two dead files are kept to be written over at most; the rest is unlinked.
+//! - A segment's file is removed only when the older retained checkpoint includes the drop. Recovery then never needs
+//!   it, even if it falls back to that checkpoint.
+//! - A file is recycled only if it has no reader and no other hard link.
+//! - If a request still holds the segment's reader, the file is opened for it before it is unlinked.
+//! - At most two files are kept for recycling.
 //! - A pinned checkpoint delays all files that became obsolete after it, which keeps the order that `history` requires.
 
 use std::io;
@@ -32,28 +35,28 @@ use super::index_file::IndexFileError;
 use super::pins::{FileId, Pins};
 use super::tier::{Tier, Wait};
 
-/// Dead files that are kept to be written over.
+/// The maximum number of dropped segments whose files are kept for recycling.
 const RECYCLABLE_MAX: usize = 2;
 
-/// Bytes of frames that one job collects, about.
+/// The approximate size of the frames that one `Job::Collect` returns.
 const COLLECTED_BYTES: usize = 1 << 20;
 
-/// Bytes of runs in a stretch, about, where there are several: so that there are few stretches, and what counts in one that
-/// counts in part is known well enough.
+/// The maximum size of a `Stretch` that combines several runs. It keeps the list short, while the live size of a partly
+/// live stretch can still be estimated well.
 const STRETCH_BYTES: u64 = 64 << 10;
 
-/// A segment that was dropped.
+/// A dropped segment whose file has not been removed yet.
 #[derive(Debug)]
 pub struct Dropped<File> {
-    /// The segment.
+    /// The number of the segment.
     pub segment: FileNumber,
-    /// The group whose record dropped it, or a later one.
+    /// The seq of the commit that dropped the segment, or of a later commit.
     pub seq: Seq,
-    /// The engine's reader of it. Whoever still reads holds it too.
+    /// The segment's reader. Requests that are still reading hold other references to it.
     pub reader: Arc<Reader<File>>,
 }
 
-/// A file that no kept checkpoint needs.
+/// A file that no retained checkpoint needs.
 #[derive(Debug)]
 pub(super) enum Obsolete<File> {
     Checkpoint(Seq),
@@ -74,15 +77,17 @@ impl<File> Obsolete<File> {
     }
 }
 
-/// Frames of a segment: where each one's body begins, and the body.
+/// The message frames of a segment, each as the position of its body in the file and the body.
 pub type Frames = Vec<(u64, bytes::Bytes)>;
 
-/// What waits to be removed, and what may be written over.
+/// The files that wait to be removed or recycled. It also holds the maintenance thread's other private state, because
+/// `Maintenance` is a released type and cannot gain fields.
 #[derive(Debug)]
 pub struct Removal<File> {
     pub(super) dropped: Vec<Dropped<File>>,
     pub(super) recyclable: Vec<PathBuf>,
-    /// A segment was made of what is kept free: the next dead file gives its space back.
+    /// Whether a segment was created from the disk reserve. The next dropped segment is then not recycled, which
+    /// returns the space.
     pub(super) owes: bool,
     pub(super) collecting: Option<(FileNumber, Walk<File>)>,
     pub(super) history: History,
@@ -90,12 +95,12 @@ pub struct Removal<File> {
     pub(super) frame_sizes: FrameSizes,
     pub(super) id_maps: Option<super::id_maps::IdMapManager<File>>,
     pub(super) headroom: Arc<Headroom>,
-    /// For the superblock writes that release files.
+    /// The format version in which the superblock is written.
     pub(super) version: WrittenVersion,
     pub(super) tables: super::tables::work::TableWork,
     pub(crate) extractions: super::extraction::Extractions,
     pins: Pins,
-    /// Obsolete files that wait for a pin, with their sizes.
+    /// Obsolete files that wait for a pin to be released, with their sizes.
     held: Vec<(Obsolete<File>, u64)>,
 }
 
@@ -110,7 +115,7 @@ impl<File> Removal<File> {
         self.held.iter().any(|(file, _)| matches!(file, Obsolete::Checkpoint(_)))
     }
 
-    /// Whether a segment that was dropped up to this commit, or an obsolete table, still has its file.
+    /// Returns whether a file still exists for an obsolete table, or for a segment that was dropped at or before `seq`.
     pub(super) fn keeps_files_of(&self, seq: Seq) -> bool {
         let is_old = |file: &Obsolete<File>| {
             matches!(file, Obsolete::Table(_)) || file.id().dropped.is_some_and(|it| it <= seq)
@@ -139,7 +144,8 @@ impl<File> Removal<File> {
 }
 
 impl<F: Fs> Maintenance<F> {
-    /// Removes what both kept checkpoints are past. Whatever fails is tried again at the next occasion.
+    /// Removes the segments whose drop both retained checkpoints include. A removal that fails is retried at the next
+    /// call.
     pub(super) fn remove_dropped(&mut self) {
         let [(older, _), _] = self.checkpoints.as_slice() else { return };
         let (gone, wait) =
@@ -148,7 +154,7 @@ impl<F: Fs> Maintenance<F> {
         for dropped in gone {
             self.filters.remove(dropped.segment);
             self.removal.id_maps.iter_mut().for_each(|keeper| keeper.dropped(dropped.segment));
-            // A segment that cannot be removed returns to the list.
+            // If the removal fails, `discard` logs it and puts the segment back on the list.
             let _ = self.retire(Obsolete::Segment(dropped));
         }
     }
@@ -159,7 +165,7 @@ impl<F: Fs> Maintenance<F> {
         self.removal.pins.clone()
     }
 
-    /// Removes an obsolete file now, or when no pin holds it.
+    /// Removes an obsolete file now, or queues it until no pin holds it.
     pub(super) fn retire(&mut self, file: Obsolete<F::File>) -> io::Result<()> {
         let (pins, id) = (self.pins(), file.id());
         let locked = pins.lock();
@@ -237,7 +243,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(())
     }
 
-    /// Removes a segment and its index; whether its file was kept to be written over.
+    /// Removes a segment and its index file. Returns whether the segment's file was kept for recycling.
     fn remove(&mut self, dropped: &Dropped<F::File>) -> io::Result<bool> {
         assert!(
             self.checkpoints.iter().all(|(seq, _)| dropped.seq <= *seq),
@@ -246,11 +252,11 @@ impl<F: Fs> Maintenance<F> {
         );
         let path = self.layout.path(FileKind::Segment, dropped.segment);
         self.removal.history.discard(&self.fs, &self.layout.index(dropped.segment))?;
-        // The engine gives nobody this reader any more, so the count only falls.
+        // The engine no longer hands out this reader, so the reference count cannot increase.
         let is_ours = Arc::strong_count(&dropped.reader) == 1;
         let there = match self.fs.open(&path, OpenMode::Read) {
             Ok(file) => Some(file.bytes()?),
-            // An earlier try took the name away, and what came behind that failed.
+            // An earlier attempt removed the file and failed in a later step.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
@@ -276,7 +282,8 @@ impl<F: Fs> Maintenance<F> {
         Ok(recycle)
     }
 
-    /// Makes the next segment out of a dead one, if there is one: zeros over its whole size, which takes no space.
+    /// Creates a segment by zeroing the file of a dropped one, which needs no new disk space. Returns `false` if no
+    /// suitable file is available.
     pub(super) fn recycle(&mut self, header: &FileHeader, blank: Blank) -> io::Result<bool> {
         if header.kind != FileKind::Segment || header.file_bytes != self.settings.segment_bytes {
             return Ok(false);
@@ -290,7 +297,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(true)
     }
 
-    /// The next frames of a sealed segment. Only the released `Job::Collect` uses this.
+    /// Reads the next message frames of a sealed segment. Only the released `Job::Collect` uses this.
     pub(super) fn collect(&mut self, segment: FileNumber, begin: bool) -> Result<Frames, IndexFileError> {
         let path = self.layout.path(FileKind::Segment, segment);
         let walk = match self.removal.collecting.take() {
@@ -322,7 +329,7 @@ impl<F: Fs> Maintenance<F> {
         Ok(frames)
     }
 
-    /// The stretches of messages that the index of a segment names.
+    /// Lists the stretches of consecutive messages in a segment, from its index file.
     pub(super) fn list(&self, segment: FileNumber) -> Result<Vec<Stretch>, IndexError> {
         let sealed = self.open_index(segment)?;
         let mut stretches: Vec<Stretch> = Vec::new();
@@ -343,8 +350,8 @@ impl<F: Fs> Maintenance<F> {
                 _ => stretches.push(Stretch { partition: run.partition, base: run.base, end, bytes }),
             }
         });
-        // The stub of a lost index still has its spans. They name the same messages, so the segment can be dropped when
-        // none is retained. Their sizes are estimates.
+        // If the archive has lost the index file, use the spans in its stub. They cover the same messages, so the
+        // segment can still be dropped when none of them is retained. Their sizes are estimates.
         let is_lost = listed.is_err() && self.removal.tier.fetcher.is_lost(segment);
         let Some(stub) = sealed.content().offloaded().filter(|_| is_lost) else {
             return listed.map(|()| stretches);

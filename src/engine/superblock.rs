@@ -1,4 +1,7 @@
-//! Reading, creating and updating the superblock file.
+//! Reads, creates and updates the superblock file.
+//!
+//! The file has two slots of one block each, and the valid slot with the higher generation is current. An update writes
+//! the other slot and syncs it, so a torn write leaves the previous superblock intact.
 
 use std::io;
 use std::sync::Arc;
@@ -14,18 +17,18 @@ use crate::sync::Mutex;
 /// Why the superblock cannot be used.
 #[derive(Debug, Error)]
 pub enum SuperblockError {
-    /// The operating system said no.
+    /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// Neither slot is valid, or one is of a newer version.
+    /// Neither slot is valid, or one has a newer format version.
     #[error("SUPERBLOCK: {0}")]
     Decode(#[from] DecodeError),
 }
 
-/// Reads it; `None` when there is none.
+/// Returns the current superblock and the slot that holds it, or `None` if the file does not exist.
 ///
 /// # Errors
-/// It is there and cannot be used.
+/// The file exists but cannot be read or decoded.
 pub fn read<F: Fs>(fs: &F, layout: &Layout) -> Result<Option<(Superblock, usize)>, SuperblockError> {
     Ok(read_with_version(fs, layout)?.map(|(current, _)| current))
 }
@@ -49,10 +52,10 @@ pub(super) fn read_with_version<F: Fs>(
     Ok(Superblock::version(first).max(Superblock::version(second)).map(|version| (current, version)))
 }
 
-/// Creates it: both slots, synced, renamed in, directory synced.
+/// Creates the superblock file with both slots filled, durably and atomically.
 ///
 /// # Errors
-/// What the operating system said.
+/// An I/O operation failed.
 pub fn create<F: Fs>(fs: &F, layout: &Layout, superblock: &Superblock) -> io::Result<()> {
     create_as(fs, layout, superblock, FORMAT_VERSION)
 }
@@ -72,10 +75,10 @@ pub(crate) fn create_as<F: Fs>(
     fs.sync_dir(layout.root())
 }
 
-/// Writes the next generation into the slot that does not hold the present one, synced.
+/// Applies `change`, durably writes the result to the other slot as the next generation, and updates `current`.
 ///
 /// # Errors
-/// What the operating system said; the present one still counts.
+/// An I/O operation failed. `current` is unchanged, and its slot is still valid.
 pub fn write<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -85,7 +88,7 @@ pub fn write<F: Fs>(
     WrittenVersion::default().write(fs, layout, current, change)
 }
 
-/// Writes the slot other than `current`, synced. Returns that slot.
+/// Writes and syncs the slot that is not `current`, and returns its number.
 fn write_other<F: Fs>(fs: &F, layout: &Layout, current: usize, bytes: &[u8]) -> io::Result<usize> {
     let slot = 1 - current.min(1);
     let file = fs.open(&layout.superblock(), OpenMode::Write)?;
@@ -114,7 +117,7 @@ impl WrittenVersion {
         *self.0.lock()
     }
 
-    /// Like [`write`], in this version.
+    /// Like [`write()`], but encodes the superblock in this format version.
     pub(super) fn write<F: Fs>(
         &self,
         fs: &F,

@@ -1,6 +1,7 @@
-//! A cache of runs that were looked up in index files, for the pop that asked and for the pops after it.
+//! A cache of runs that were read from index files, for the pop that requested them and for later pops.
 //!
-//! Invariant: bounded, first in, first out. Dropping an entry is always correct.
+//! Each lookup result is stored as one *window* of consecutive runs. The oldest window is evicted first. Evicting is
+//! always safe, because a miss only causes another lookup.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use smallvec::SmallVec;
 use super::runs::Run;
 use crate::types::{FileNumber, Offset, PartitionId};
 
-/// Maximum size of the cache.
+/// The maximum size of the cache in bytes.
 pub(crate) const BYTES_MAX: u64 = 16 << 20;
 
 /// Runs of a partition in offset order, without a gap. They may lie in several segments.
@@ -21,21 +22,22 @@ struct RunWindow {
     runs: Box<[Run]>,
 }
 
-/// The cache.
+/// A size-limited cache of the runs that lookups have returned, by partition.
 #[derive(Debug, Default)]
 pub struct ColdRows {
     windows: HashMap<PartitionId, SmallVec<[RunWindow; 1]>>,
     ages: VecDeque<(u64, PartitionId)>,
     last_age: u64,
     bytes: usize,
-    /// How much of `BYTES_MAX` the memory budget withholds.
+    /// The number of bytes by which the memory budget has lowered the capacity below `BYTES_MAX`.
     withheld: u64,
-    /// Partitions that were forgotten since `ages` was last cleaned.
+    /// The number of `forget_partition` removals since their entries were last purged from `ages`.
     forgotten: usize,
 }
 
 impl ColdRows {
-    /// Adds runs of a partition, in offset order and without a gap. Each run names its own segment.
+    /// Adds consecutive runs of a partition, in offset order. `_first_segment` is unused, because each run names its
+    /// segment.
     pub fn insert(&mut self, _first_segment: FileNumber, partition: PartitionId, runs: Vec<Run>) {
         let Some((first, last)) = runs.first().zip(runs.last()) else { return };
         self.last_age += 1;
@@ -59,18 +61,19 @@ impl ColdRows {
         self.bytes as u64
     }
 
-    /// Lowers the capacity, or raises it again up to `BYTES_MAX`. It stays large enough for the pops in progress.
+    /// Sets the capacity, clamped to between an eighth of `BYTES_MAX` and `BYTES_MAX`. The minimum leaves space for the
+    /// pops in progress.
     pub(crate) fn limit(&mut self, bytes: u64) {
         self.withheld = BYTES_MAX - bytes.clamp(BYTES_MAX / 8, BYTES_MAX);
         self.evict();
     }
 
-    /// Forgets a segment's rows of a partition.
+    /// Evicts the windows of a partition that contain a run in this segment.
     pub fn forget(&mut self, segment: FileNumber, partition: PartitionId) {
         self.remove(partition, |window| window.runs.iter().any(|run| run.place.segment == segment));
     }
 
-    /// Forgets a partition that was removed, and shrinks the tables when many have been.
+    /// Evicts all windows of a removed partition. After many removals, it also shrinks the cache's collections.
     pub(crate) fn forget_partition(&mut self, partition: PartitionId) {
         let Some(windows) = self.windows.remove(&partition) else { return };
         self.bytes -= windows.iter().map(bytes_of).sum::<usize>();
@@ -95,7 +98,7 @@ impl ColdRows {
         }
     }
 
-    /// The run that holds an offset.
+    /// Returns the cached run that contains `offset` in this segment.
     #[must_use]
     pub fn get(&self, segment: FileNumber, partition: PartitionId, offset: Offset) -> Option<Run> {
         self.reader(partition).run(segment, offset).copied()
@@ -115,11 +118,12 @@ pub(super) struct ColdReader<'a> {
 }
 
 impl<'a> ColdReader<'a> {
-    /// The run that holds an offset in a segment. Compaction may have left a copy in another segment in the cache.
+    /// Returns the run that contains `offset` in this segment. The segment must match, because after compaction the
+    /// cache can hold a copy of the run in another one.
     pub(super) fn run(&mut self, segment: FileNumber, offset: Offset) -> Option<&'a Run> {
         let holds = |run: &Run| run.place.segment == segment && (run.base..run.end()).contains(&offset);
         if !self.rest.first().is_some_and(holds) {
-            // The newest window is the most likely one.
+            // Search the newest window first, because it is the most likely to match.
             let windows = self.cache.windows.get(&self.partition)?.iter().rev();
             self.rest = windows.filter(|window| window.offsets.contains(&offset)).find_map(|window| {
                 let at = window.runs.partition_point(|run| run.end() <= offset);

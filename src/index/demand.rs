@@ -1,42 +1,44 @@
-//! Measures how far back ids are searched, so that memory goes to the filters that are in use.
+//! Measures how far back in time searches for transaction ids go, so that memory goes to the filters that are used.
 //!
-//! Searches are counted by the logarithm of the age that they reach. The counts decay, so each is about 32 times a rate
-//! per second. Only the storage thread writes them; they are atomic because `Index` has to stay `Sync`.
+//! Searches are counted in buckets by the logarithm of the age that they reach. The counts decay with a time constant
+//! of 32 seconds, so each is about 32 times a rate per second. Only the storage thread writes them; they are atomic
+//! because `Index` has to stay `Sync`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::types::LogTime;
 
-/// Fewer searches than this, about 100 a second, can read files without harm.
+/// The decayed count for about 100 searches per second. Less frequent searches can afford to read files.
 const FREQUENT: u64 = 3_000;
 
-/// How far back searches go.
+/// How far back in log time recent searches for transaction ids have gone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reach {
-    /// At most one search in 16 goes back further. `None` while there are few searches.
+    /// The time beyond which at most one search in 16 goes. It is `None` while there are few searches.
     pub(crate) usual: Option<LogTime>,
-    /// Searches that go back further are too rare to matter.
+    /// The time beyond which searches are too rare to need filters. It is `None` while there are few searches.
     pub(crate) frequent: Option<LogTime>,
-    /// More than one search in 100 reads a file in vain.
+    /// Whether more than one search in 100 reads a file without finding the id.
     pub(crate) is_slow: bool,
 }
 
-/// The searches that reached a similar age.
+/// One bucket of searches that went back by a similar age.
 #[derive(Debug, Default)]
 struct Searches {
     count: AtomicU64,
-    /// The highest age, in microseconds.
+    /// The highest age that a search in this bucket has reached, in microseconds.
     age: AtomicU64,
-    /// The time of the last one. The age counts from then, so that a pause does not release the oldest filters.
+    /// The log time of the last search. `age` is measured from it, so that a pause in traffic does not release the
+    /// oldest filters.
     last: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SearchDemand {
     by_age: [Searches; 32],
-    /// Searches in a file that found nothing.
+    /// The decayed count of searches that read a file and found nothing.
     pub(crate) useless_reads: u64,
-    /// The last call of `measure`.
+    /// The log time of the last call of `measure`.
     measured: LogTime,
 }
 
@@ -57,7 +59,7 @@ impl SearchDemand {
     pub(crate) fn measure(&mut self, now: LogTime) -> Reach {
         let seconds = now.0.saturating_sub(std::mem::replace(&mut self.measured, now).0) as f64 / 1e6;
         let decayed = |count: u64| (count as f64 * (-seconds / 32.0).exp()) as u64;
-        // These decay eight times as fast, so that the problem ends soon after its cause.
+        // This count decays eight times as fast as the others, so that `is_slow` clears soon after its cause ends.
         self.useless_reads = (self.useless_reads as f64 * (-seconds / 4.0).exp()) as u64;
         self.by_age
             .iter()

@@ -14,33 +14,34 @@ use crate::format::index::place_of;
 use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
 
-/// `Lookup` and `Found` are released types and cannot gain a variant. So a search in a map is a `Lookup::Find` in the
-/// map's number with this bit set, which no segment has, and the offsets of its hits are segment numbers.
+/// This bit marks a `Lookup::Find` as a search in an id map. The other bits of its `segment` are the map's number, and
+/// the offsets in its result are segment numbers. The encoding is needed because `Lookup` and `Found` are released
+/// types and cannot gain a variant.
 const MAP_BIT: u64 = 1 << 63;
 
-/// The only hit if the map cannot be read.
+/// The segment number that a search returns as its only hit if the map cannot be read.
 const UNREADABLE: FileNumber = FileNumber(u64::MAX);
 
 impl Lookup {
-    /// The id map that this lookup reads instead of an index file.
+    /// Returns the number of the id map, if this lookup searches one instead of an index file.
     pub(crate) fn map(&self) -> Option<u64> {
         self.segment().0.checked_sub(MAP_BIT)
     }
 }
 
 impl Found {
-    /// The result of a search in an id map, or `None` if it failed.
+    /// Encodes the candidate segments from an id map as a lookup result. `None` means that the map could not be read.
     pub(crate) fn in_map(segments: Option<Candidates>) -> Found {
         let hit = |it: &FileNumber| IdHit { offset: Offset(it.0), id: MessageId(0), logged: LogTime(0) };
         Found::Ids(segments.as_deref().unwrap_or(&[UNREADABLE]).iter().map(hit).collect())
     }
 }
 
-/// A sealed segment with an index file.
+/// A sealed segment with an index file, which an id map covers or can cover.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MapMember {
     pub(crate) segment: FileNumber,
-    /// At least 1, so that only a map without members has none.
+    /// The number of ids in the segment. It is at least 1, so that only a map without members has a total of 0.
     pub(crate) ids: u64,
     pub(crate) last_logged: LogTime,
 }
@@ -48,15 +49,16 @@ pub(crate) struct MapMember {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdMap {
     pub(crate) number: u64,
-    /// In ascending order. The file can list more, which have since been dropped or have expired.
+    /// The segments that the map covers, in ascending order. The file can also list segments that have since been
+    /// dropped or have expired.
     pub(crate) members: Arc<[MapMember]>,
-    /// The sum and the maximum over the members.
+    /// The total number of ids in the members.
     pub(crate) ids: u64,
     pub(crate) last_logged: LogTime,
-    /// The ids that the file was written for.
+    /// The number of ids when the file was written, including those of former members.
     pub(crate) stored_ids: u64,
     pub(crate) filter: Option<Arc<MapFilter>>,
-    /// Set by the thread that fails to read the file. The maintenance thread then replaces the map.
+    /// Whether a read of the file has failed. The maintenance thread then replaces the map.
     pub(crate) is_broken: Arc<AtomicBool>,
 }
 
@@ -97,7 +99,7 @@ impl IdMap {
         })
     }
 
-    /// Loads the blocks of these probes into the processor's cache.
+    /// Loads the filter blocks for these probes into the CPU cache.
     pub(super) fn prefetch(&self, probes: &[FilterProbe]) {
         if let Some(filter) = &self.filter {
             let blocks = probes.iter().filter_map(|probe| filter.block(probe));
@@ -109,7 +111,8 @@ impl IdMap {
         Lookup::Find { segment: FileNumber(self.number | MAP_BIT), partition, hash }
     }
 
-    /// The members that may hold the id, given the result of `lookup`.
+    /// Decodes the result of `lookup` into the members that may hold the id. If the map was unreadable, this marks it
+    /// as broken and returns all members.
     pub(super) fn named_by(&self, hits: &[IdHit]) -> Candidates {
         let named = hits.iter().map(|hit| FileNumber(hit.offset.0));
         if named.clone().eq([UNREADABLE]) {
@@ -120,12 +123,12 @@ impl IdMap {
     }
 }
 
-/// One cache line. A key sets one bit in each word.
+/// One cache line of a Bloom filter. A key sets one bit in each word.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(align(64))]
 struct FilterBlock([u64; 8]);
 
-/// A key with its bits computed, for checking it against many filters.
+/// A key with its Bloom filter bits precomputed, so that it can be checked against many filters cheaply.
 pub(super) struct FilterProbe {
     key: u64,
     bits: [u64; 8],
@@ -139,12 +142,13 @@ impl FilterProbe {
     }
 }
 
-/// A Bloom filter that admits one absent id in 10,000 with 24 bits per id, one in 1,000 with 16, and one in 30 with 8.
+/// The Bloom filter of an id map. Its false positive rate is one in 10,000 with 24 bits per id, one in 1,000 with 16,
+/// and one in 30 with 8.
 ///
-/// Blocks are in the order of the keys, so a sorted file fills them one after the other, without cache misses.
+/// Blocks are in key order, so reading the sorted map file fills them sequentially, without cache misses.
 #[derive(Debug)]
 pub(crate) struct MapFilter {
-    /// Blocks after the highest key are missing, and count as empty.
+    /// The blocks up to that of the highest key. Later blocks are absent and count as empty.
     blocks: Vec<FilterBlock>,
     capacity: u32,
 }
@@ -161,7 +165,8 @@ impl MapFilter {
         u64::from(self.capacity) * size_of::<FilterBlock>() as u64
     }
 
-    /// The same keys in half of the memory, without reading the map: each block is the union of two neighbours.
+    /// Returns a filter of half the size for the same keys, by merging pairs of blocks, without reading the map.
+    /// Returns `None` if the number of blocks is odd.
     pub(crate) fn halved(&self) -> Option<MapFilter> {
         let union = |pair: &[FilterBlock]| {
             let mut sum = FilterBlock::default();

@@ -1,4 +1,5 @@
-//! Bounded searches for a transaction id, which millions of messages can share when deduplication is off.
+//! Queries for the messages with a transaction id. Every query has a limit, because millions of messages can share an
+//! id when deduplication is off.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -20,12 +21,12 @@ pub(crate) struct IdQuery {
 
 #[cfg(test)]
 thread_local! {
-    /// Hits that searches on this thread have examined.
+    /// The number of hits that queries on this thread have examined.
     pub(crate) static EXAMINED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 impl IdQuery {
-    /// Selects the newest message with this id.
+    /// Returns a query for the newest message with this id, at any offset and of any age.
     pub(crate) fn newest(partition: PartitionId, hash: IdHash) -> IdQuery {
         IdQuery {
             partition,
@@ -37,7 +38,8 @@ impl IdQuery {
         }
     }
 
-    /// Merges hits in any order into a result. A message that compaction moved is reported once.
+    /// Filters `hits`, which can be in any order, and merges them into the sorted and limited `result`. A message that
+    /// compaction has copied is reported once.
     pub(super) fn merge(&self, result: &mut Ids, hits: impl Iterator<Item = IdHit>) {
         #[cfg(test)]
         let hits = hits.inspect(|_| EXAMINED.set(EXAMINED.get() + 1));
@@ -51,7 +53,8 @@ impl IdQuery {
         result.truncate(self.limit);
     }
 
-    /// Merges hits that are in the range and in ascending order, and examines at most `limit` of them.
+    /// Like `merge`, for hits that already match the query and are in ascending order. It examines at most `limit` of
+    /// them.
     pub(super) fn merge_ascending(&self, result: &mut Ids, hits: impl DoubleEndedIterator<Item = IdHit>) {
         if self.newest_first {
             self.merge(result, hits.rev().take(self.limit));
@@ -60,7 +63,7 @@ impl IdQuery {
         }
     }
 
-    /// Merges the result of a `Lookup::Find`, which is in descending order.
+    /// Merges the result of a `Lookup::Find`, which is sorted by descending offset, into `result`.
     pub(crate) fn merge_found(&self, result: &mut Ids, found: &[IdHit]) {
         let found = found.split_at(found.partition_point(|hit| hit.logged >= self.since)).0;
         let at_or_above = |offset| found.partition_point(|hit| hit.offset >= offset);

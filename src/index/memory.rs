@@ -1,44 +1,44 @@
-//! The memory of the index.
+//! Estimates the memory that the index uses, for the memory budget.
 
 use std::sync::Arc;
 
 use super::{Index, Segment};
 use crate::types::FileNumber;
 
-/// Resident rows: bytes per run and per message.
+/// The bytes that resident rows take, per run and per message.
 const ROWS: (u64, u64) = (64, 48);
 
-/// What building an index file needs in addition, per run and per message.
+/// The additional bytes that building an index file takes, per run and per message.
 const BUILD: (u64, u64) = (220, 64);
 
-/// An entry in the table of segments.
+/// The bytes that one entry of `Index::segments` takes.
 const SEGMENT_BYTES: u64 = 200;
 
-/// The peak memory for the rows of so many runs and messages, which is reached while their index file is built.
+/// Returns the peak memory for this many runs and messages, which is reached while their index file is built.
 pub(crate) fn unindexed_bytes(runs: u64, messages: u64) -> u64 {
     runs * (ROWS.0 + BUILD.0) + messages * (ROWS.1 + BUILD.1)
 }
 
-/// Bytes by purpose.
+/// The memory of the index in bytes, by purpose.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IndexMemory {
-    /// Bloom filters.
+    /// The Bloom filters of sealed segments and id maps.
     pub(crate) filters: u64,
-    /// Rows of segments that have no index file, and the table of segments.
+    /// Memory that cannot be evicted: the rows of segments without an index file, and the list of segments.
     pub(crate) unindexed: u64,
-    /// Rows that can be read again from index files.
+    /// Rows that can be evicted, because index files also hold them.
     pub(crate) cached: u64,
-    /// What building the largest of the missing index files will need.
+    /// The additional memory needed to build the largest index file that is still missing.
     pub(crate) build: u64,
 }
 
 impl Segment {
-    /// [`unindexed_bytes`] of this segment.
+    /// Returns [`unindexed_bytes`] for the runs and messages of this segment.
     pub(crate) fn peak_bytes(&self) -> u64 {
         unindexed_bytes(self.runs, self.messages + self.bare)
     }
 
-    /// The same for a copy of this many of its messages and ids.
+    /// Returns the share of `peak_bytes` that a copy of `kept` of the segment's messages and bare ids needs.
     pub(crate) fn peak_bytes_of(&self, kept: u64) -> u64 {
         let all = self.messages + self.bare;
         (u128::from(self.peak_bytes()) * u128::from(kept.min(all)) / u128::from(all.max(1))) as u64
@@ -50,7 +50,8 @@ impl Index {
         self.segments.get(&number)
     }
 
-    /// Makes capacity for more ids in the active segment. Growing in stages would rehash a large table in one step.
+    /// Reserves capacity for more ids in the active segment, because growing later would rehash a large table in one
+    /// step.
     pub(crate) fn reserve_ids(&mut self, number: FileNumber, ids: usize) {
         if let Some(rows) = self.segments.get_mut(&number).and_then(|it| Arc::get_mut(it.rows.as_mut()?)) {
             rows.reserve(ids);

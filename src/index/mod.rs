@@ -1,18 +1,39 @@
-//! Where messages are, and which transaction ids were seen.
+//! The in-memory index, which maps offsets to positions in segments, and transaction ids to offsets.
 //!
-//! Purpose: find the run that holds an offset, the first message at or after a time, and the offsets of a
-//! transaction id, in memory that does not grow with what is stored.
+//! Each partition has a list of [`Spans`] that says which segment holds which of its offsets. Each segment has *rows*:
+//! one per run with its position, and one per message with its transaction id hash. Rows that are in memory are
+//! *resident*. A message is *live* until retention or a deletion removes it, or compaction copies it elsewhere. A
+//! *bare* run holds only the ids of removed messages, which deduplication still needs.
 //!
-//! Rows of a segment are resident while it is written and for as long as there is room; then only its file knows
-//! them. A partition keeps one span per segment that holds messages of it. What a question needs that is not in memory
-//! is named as a `Lookup`, which is answered outside the storage thread, and the question is asked again.
+//! The index does no I/O. If a query needs rows that are not resident, it returns a [`Lookup`]. The lookup thread
+//! (`engine::lookup`) reads the index file, and the task repeats its query with the result.
+//!
+//! # How a pop finds its messages
+//!
+//! [`Index::runs`] finds the span that contains the offset. It takes the positions of the runs from the segment's
+//! resident rows, or else from [`cold`], which caches the results of lookups.
+//!
+//! # How an ack finds its offset
+//!
+//! An ack names a partition and a transaction id. Usually the offset was remembered at delivery, and the index is not
+//! needed. Otherwise the ack builds an `IdQuery` with the id's hash and the offsets that it can refer to:
+//! 1. `Index::query_resident` probes the hash table of each resident segment. A matching row names its run, and the
+//!    offset is the run's first offset plus the message's position in the run.
+//! 2. If that does not settle the ack, `Index::segments_for` selects the other segments that may hold the id, using the
+//!    partition's spans and the Bloom filters in [`tiers`].
+//! 3. A [`Lookup::Find`] searches the index file of each of those segments.
+//!
+//! # What happens when a segment is sealed
+//!
+//! 1. Its rows stop changing. The maintenance thread shares them and writes the index file and a Bloom filter from them
+//!    (`engine::index_file`). Queries keep using the rows.
+//! 2. When the file is durable, [`Index::set_indexed`] records that and [`Index::set_tiers`] installs the filter.
+//! 3. From then on, [`Index::evict`] may drop the rows. The spans and a few counters stay in memory.
 //!
 //! Invariants:
-//! - Derived from the log alone; losing an index never moves a cursor.
-//! - Whether rows are resident changes when an answer comes, never what it says.
-//! - Of two copies of an offset the later one in the log wins.
-//!
-//! Must not: do I/O, know queues or groups.
+//! - The index is derived from the log, so a lost index file can be rebuilt and never moves a cursor.
+//! - A query has the same result whether or not the rows are resident.
+//! - If the log has two copies of an offset, the later copy is used.
 
 pub mod cold;
 pub(crate) mod demand;
@@ -45,44 +66,44 @@ use tiers::Tiers;
 /// Maximum runs that one `Lookup::Runs` returns.
 pub(crate) const RUNS_PER_LOOKUP: u32 = 256;
 
-/// A question that the index file of a segment answers.
+/// A query that needs the index file of a segment. The lookup thread runs it and returns a [`Found`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lookup {
-    /// Runs of a partition, from the one that holds this offset on, as many as come at once.
+    /// Finds up to 256 consecutive runs of a partition, starting with the one that contains `from`.
     Runs {
-        /// The segment.
+        /// The segment whose index file is searched.
         segment: FileNumber,
-        /// The partition.
+        /// The partition that the runs belong to.
         partition: PartitionId,
-        /// The offset.
+        /// The first offset that is needed.
         from: Offset,
     },
-    /// The first message of a partition between two offsets that was created at or after a time.
+    /// Finds the first offset in `base..end` whose message was created at or after `time`.
     Created {
-        /// The segment.
+        /// The segment whose index file is searched.
         segment: FileNumber,
-        /// The partition.
+        /// The partition that the offsets belong to.
         partition: PartitionId,
-        /// First offset.
+        /// The first offset of the range.
         base: Offset,
-        /// Offset behind the last; also the answer when there is none.
+        /// The exclusive end of the range. It is also the result if no message matches.
         end: Offset,
-        /// The time.
+        /// The earliest creation time that matches.
         time: WallTime,
     },
-    /// The messages of a partition with this transaction id.
+    /// Finds the messages of a partition that have a given transaction id.
     Find {
-        /// The segment.
+        /// The segment whose index file is searched.
         segment: FileNumber,
-        /// The partition.
+        /// The partition that the messages belong to.
         partition: PartitionId,
-        /// Hash of the id.
+        /// The hash of the transaction id.
         hash: IdHash,
     },
 }
 
 impl Lookup {
-    /// The segment whose index answers.
+    /// Returns the segment whose index file is searched.
     #[must_use]
     pub fn segment(&self) -> FileNumber {
         match self {
@@ -92,7 +113,7 @@ impl Lookup {
         }
     }
 
-    /// The partition that it is about.
+    /// Returns the partition that is searched for.
     #[must_use]
     pub fn partition(&self) -> PartitionId {
         match self {
@@ -103,94 +124,94 @@ impl Lookup {
     }
 }
 
-/// The answer to a `Lookup`.
+/// The result of a [`Lookup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// Runs in offset order, without a gap.
+    /// The result of `Lookup::Runs`: consecutive runs in offset order.
     Runs(Vec<Run>),
-    /// An offset.
+    /// The result of `Lookup::Created`: the first matching offset.
     Created(Offset),
-    /// Messages, newest first.
+    /// The result of `Lookup::Find`: the matching messages, newest first.
     Ids(Ids),
 }
 
-/// Messages that carry an id; almost always one.
+/// The messages that have a given transaction id. There is almost always at most one.
 pub type Ids = SmallVec<[IdHit; 1]>;
 
-/// A message that carries an id.
+/// A message that was found by its transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdHit {
-    /// Its offset.
+    /// The message's offset in its partition.
     pub offset: Offset,
-    /// Its message id.
+    /// The message's own unique id, as opposed to its transaction id.
     pub id: MessageId,
-    /// Log time of its append.
+    /// The log time at which the message was appended.
     pub logged: LogTime,
 }
 
-/// What is known of one segment that holds messages.
+/// The counters of one segment, and its rows while they are resident.
 #[derive(Debug, Default)]
 pub struct Segment {
     rows: Option<Arc<SegmentRows>>,
-    /// Its index file is there and answers.
+    /// Whether the index file is durable, so that the rows may be evicted.
     indexed: bool,
-    /// A lookup in it has failed, or its index is in the archive. Sizes and ages are then estimated.
+    /// Whether a lookup in the index file has failed, or the file is in the archive. Sizes and ages are then estimated.
     is_unreadable: bool,
-    /// Newest append in it.
+    /// The log time of the newest append.
     last_logged: LogTime,
-    /// Messages with payloads in it, as they were appended.
+    /// The number of messages with payloads, including those that are no longer live.
     messages: u64,
-    /// Bytes of their entries.
+    /// The stored size of those messages, without run headers.
     entry_bytes: u64,
-    /// Runs, of both kinds.
+    /// The number of runs, including bare ones.
     runs: u64,
-    /// Messages without payloads in it.
+    /// The number of ids in bare runs.
     bare: u64,
-    /// Messages that compaction has moved here. An index file does not have this number.
+    /// The number of messages that compaction has moved here. The index file does not store it.
     moved: u64,
-    /// Messages in it that a span names and that were not removed.
+    /// The number of messages that a span refers to and that have not been removed.
     live: u64,
-    /// What those weighed that counted when they were looked at last. Nothing: all of it counted, as far as that is known.
+    /// The last measurement of the live messages. Without one, estimates start from the size of all messages.
     weighed: Option<Weighed>,
 }
 
-/// What the messages of a segment that count weigh.
+/// A measurement of the live messages of a segment.
 #[derive(Clone, Copy, Debug)]
 pub struct Weighed {
-    /// So many counted.
+    /// The number of live messages at the time of the measurement.
     pub live: u64,
-    /// Bytes that their runs take, headers included.
+    /// The stored size of their runs, including headers.
     pub bytes: u64,
-    /// Log time at which they were looked at.
+    /// The log time of the measurement.
     pub at: LogTime,
 }
 
 impl Segment {
-    /// Whether its index file is there.
+    /// Returns whether the segment's index file is durable.
     #[must_use]
     pub fn is_indexed(&self) -> bool {
         self.indexed
     }
 
-    /// Log time of the newest append in it.
+    /// Returns the log time of the newest append to the segment.
     #[must_use]
     pub fn last_logged(&self) -> LogTime {
         self.last_logged
     }
 
-    /// Messages that count.
+    /// Returns the number of messages that have not been removed or moved to another segment.
     #[must_use]
     pub fn live(&self) -> u64 {
         self.live
     }
 
-    /// Messages with payloads, whether they count or not.
+    /// Returns the number of messages with payloads, whether or not they are still live.
     #[must_use]
     pub fn messages(&self) -> u64 {
         self.messages
     }
 
-    /// Whether it has an index file, and serves mostly to recognize duplicates.
+    /// Returns whether the segment has an index file and so few live messages that it mainly serves deduplication.
     fn is_finished(&self) -> bool {
         self.indexed && self.live * FINISHED_SHARE <= self.messages + self.bare
     }
@@ -200,31 +221,31 @@ impl Segment {
         (1..=2 * self.live).contains(&self.moved)
     }
 
-    /// Ids without a message.
+    /// Returns the number of ids that are stored without their messages.
     pub(crate) fn bare(&self) -> u64 {
         self.bare
     }
 
-    /// When its messages were weighed last, if they ever were.
+    /// Returns when the live messages were last measured, if ever.
     #[must_use]
     pub fn weighed(&self) -> Option<LogTime> {
         self.weighed.map(|weighed| weighed.at)
     }
 
-    /// Whether something ceased to count since its messages were weighed.
+    /// Returns whether the number of live messages has fallen since the last measurement.
     #[must_use]
     pub fn is_lighter(&self) -> bool {
         self.live < self.last_weighed().0
     }
 
-    /// Messages that counted when they were weighed last, and their bytes.
+    /// Returns the number and size of the live messages at the last measurement, or of all messages if there is none.
     fn last_weighed(&self) -> (u64, u64) {
         let all = (self.messages, self.entry_bytes + self.runs * RUN_HEADER_BYTES as u64);
         self.weighed.map_or(all, |weighed| (weighed.live, weighed.bytes))
     }
 
-    /// Bytes of the messages that count and of ids without messages, as if what ceased to count since they were weighed had
-    /// been of the mean size: it may have been larger or smaller by any factor.
+    /// Estimates the size of the live messages and bare ids. It assumes that the messages removed since the last
+    /// measurement had the average size, so it can be wrong by any factor.
     #[must_use]
     pub fn useful_bytes(&self) -> u64 {
         let (live, bytes) = self.last_weighed();
@@ -232,26 +253,26 @@ impl Segment {
         u64::try_from(left).unwrap_or(u64::MAX) + self.bare_bytes()
     }
 
-    /// Bytes of the ids that are kept without their messages.
+    /// Returns the size of the ids that are stored without their messages.
     #[must_use]
     pub(crate) fn bare_bytes(&self) -> u64 {
         self.bare * BARE_BYTES as u64
     }
 
-    /// As `useful_bytes`, but never too few.
+    /// Returns an upper bound for the size that `useful_bytes` estimates.
     #[must_use]
     pub fn useful_bytes_max(&self) -> u64 {
         let messages = if self.live == 0 { 0 } else { self.last_weighed().1 };
         messages + self.bare_bytes()
     }
 
-    /// Bytes that the ids of messages that do not count take at most, once they are without them.
+    /// Returns an upper bound for the space needed to keep only the ids of the messages that are no longer live.
     #[must_use]
     pub fn ids_bytes_max(&self) -> u64 {
         self.messages.saturating_sub(self.live) * BARE_BYTES as u64 + self.runs * RUN_HEADER_BYTES as u64
     }
 
-    /// The bytes of its deleted messages as last weighed, and an estimate of what their ids alone would take.
+    /// Returns the size of the removed messages as last measured, and an estimate of the size of their ids alone.
     pub(crate) fn dead_bytes(&self) -> (u64, u64) {
         let dead @ 1.. = self.messages.saturating_sub(self.live) else { return (0, 0) };
         let live_bytes = self.useful_bytes_max() - self.bare_bytes();
@@ -261,7 +282,7 @@ impl Segment {
         )
     }
 
-    /// An estimate of the runs that hold this many of its ids without their messages.
+    /// Estimates the size of the bare runs that would hold `ids` of this segment's ids.
     pub(crate) fn id_bytes(&self, ids: u64) -> u64 {
         ids * BARE_BYTES as u64 + self.header_bytes(ids)
     }
@@ -270,50 +291,52 @@ impl Segment {
         self.runs * RUN_HEADER_BYTES as u64 * ids / (self.messages + self.bare).max(1)
     }
 
-    /// Bytes of everything in it, whether it counts or not: the rest of the file is padding.
+    /// Returns the size of all runs in the segment, live or not. The rest of the file is frame headers and padding.
     #[must_use]
     pub fn packed_bytes(&self) -> u64 {
         self.entry_bytes + self.runs * RUN_HEADER_BYTES as u64 + self.bare_bytes()
     }
 }
 
-/// The index over all segments.
+/// The index of all segments. The spans are stored with their partitions and passed to the methods that need them.
 #[derive(Debug, Default)]
 pub struct Index {
     segments: SortedMap<FileNumber, Segment>,
     /// Segments whose rows are in memory.
     with_rows: SortedSet<FileNumber>,
-    /// Filters of segments that have an index file.
+    /// The Bloom filters of the segments that have an index file.
     tiers: Arc<Tiers>,
-    /// Segments whose rows are not in memory and that have no filter, as after a start: they may hold anything.
+    /// Segments with neither resident rows nor a filter, as after a start. They may hold any id.
     unknown: SortedSet<FileNumber>,
-    /// None of them was written to after this.
+    /// An upper bound for the log time of the newest append to any segment in `unknown`.
     unknown_logged: LogTime,
-    /// Rows that were looked up lately.
+    /// The cache of runs that were recently read from index files.
     pub cold: ColdRows,
-    /// Ids in the last segment that was begun: how many the next one is prepared for.
+    /// The number of ids in the newest segment. The rows of the next segment start with this capacity.
     expected_ids: usize,
-    /// The same for its runs.
+    /// The number of runs in the newest segment, which is used like `expected_ids`.
     expected_runs: usize,
     resident_bytes: u64,
-    /// Raised whenever a segment may have become worth a look.
+    /// A counter that increases whenever a segment may have become eligible for eviction, compaction or removal.
     changes: u64,
-    /// The segment whose rows are being dropped, and how many of its partitions were seen to.
+    /// The segment whose rows are being evicted, and the number of its partitions that have been processed.
     evicting: Option<(FileNumber, usize)>,
-    /// `changes` when the last search for resident rows of finished segments found none.
+    /// The value of `changes` when `finished_with_rows` last found nothing. The search repeats only after a change.
     searched: u64,
     pub(crate) demand: demand::SearchDemand,
 }
 
-/// Partitions seen to in one step of an eviction: some ten microseconds.
+/// The number of partitions that one call of `evict` processes, which takes tens of microseconds.
 const EVICTED_PER_STEP: usize = 256;
 
-/// Rows are evicted whatever the cache size if a segment has this many ids, and at most one in `FINISHED_SHARE` is live.
+/// A segment with at least this many ids is evicted even if memory is available, once at most one id in
+/// `FINISHED_SHARE` belongs to a live message.
 const FINISHED_IDS: u64 = 10_000;
 const FINISHED_SHARE: u64 = 16;
 
 impl Index {
-    /// Adds a run that was appended to a segment. Its ids count in any case; a span names its messages if `readable`.
+    /// Adds a run that was appended to the active segment. Its ids always become searchable. If `readable` is set, its
+    /// messages also become live and are added to `spans`, replacing any earlier copies.
     pub fn add(
         &mut self,
         spans: &mut Spans,
@@ -370,7 +393,7 @@ impl Index {
         }
     }
 
-    /// Adds what the index file of a segment says about a partition.
+    /// Adds a span from an index file to a partition's `spans`, replacing any earlier copies of its messages.
     pub fn attach(&mut self, spans: &mut Spans, span: Span) {
         self.known(span.segment()).live += span.messages();
         for (segment, messages) in spans.attach(span) {
@@ -378,7 +401,7 @@ impl Index {
         }
     }
 
-    /// Adds a segment that only its index file knows.
+    /// Adds a segment from the header of its index file, without resident rows.
     pub fn attach_segment(&mut self, info: &IndexInfo) {
         self.changes += 1;
         self.unknown_logged = self.unknown_logged.max(info.last_logged);
@@ -391,7 +414,7 @@ impl Index {
         segment.bare = u64::from(info.bare);
     }
 
-    /// Forgets segments that no span names any more, from the first to the last.
+    /// Removes the segments `first..=last` from the index. No span may still refer to them.
     pub fn drop_segments(&mut self, first: FileNumber, last: FileNumber) {
         let numbers: Vec<FileNumber> = self.segments.range(first..=last).map(|(number, _)| *number).collect();
         for number in numbers {
@@ -406,7 +429,7 @@ impl Index {
         }
     }
 
-    /// Every segment that is known, oldest first.
+    /// Iterates over all segments, oldest first.
     pub fn segments(&self) -> impl Iterator<Item = (FileNumber, &Segment)> {
         self.segments.iter().map(|(number, segment)| (*number, segment))
     }
@@ -420,39 +443,39 @@ impl Index {
         self.segments.range(number..).next().map(|(number, segment)| (*number, segment))
     }
 
-    /// Runs that were appended to a segment, of both kinds.
+    /// Returns the number of runs in a segment, including those that hold only ids.
     #[must_use]
     pub fn runs_of(&self, segment: FileNumber) -> u64 {
         self.segments.get(&segment).map_or(0, |segment| segment.runs)
     }
 
-    /// Corrects how many messages of a segment are live, after they were counted.
+    /// Replaces the number of live messages of a segment with the result of a recount.
     pub fn set_live(&mut self, segment: FileNumber, live: u64) {
         if let Some(segment) = self.segments.get_mut(&segment) {
             segment.live = live;
         }
     }
 
-    /// The messages of a segment that count were weighed.
+    /// Stores a new measurement of a segment's live messages.
     pub fn set_weighed(&mut self, segment: FileNumber, weighed: Weighed) {
         if let Some(segment) = self.segments.get_mut(&segment) {
             segment.weighed = Some(weighed);
         }
     }
 
-    /// The index file of a segment is durable and answers from now on.
+    /// Records that a segment's index file is durable, which allows its rows to be evicted.
     pub fn set_indexed(&mut self, segment: FileNumber) {
         self.known(segment).indexed = true;
         self.changes += 1;
     }
 
-    /// Changes whenever a segment may hold less that counts than before, or can be freed only now.
+    /// Returns a counter that increases whenever a segment may have lost live messages or become removable.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// A segment; one that is new here has no rows in memory.
+    /// Returns the entry of a segment, creating one without resident rows if necessary.
     fn known(&mut self, segment: FileNumber) -> &mut Segment {
         let (unknown, tiers) = (&mut self.unknown, &self.tiers);
         self.segments.entry(segment).or_insert_with(|| {
@@ -463,7 +486,8 @@ impl Index {
         })
     }
 
-    /// Takes new filters in; the ones before, which whoever has the time should drop.
+    /// Installs new Bloom filters and returns the previous ones. Freeing those can be slow, so the caller should drop
+    /// them on another thread.
     pub fn set_tiers(&mut self, tiers: Arc<Tiers>) -> Arc<Tiers> {
         let unknown = self.segments.iter().filter(|(number, it)| it.rows.is_none() && !tiers.knows(**number));
         self.unknown_logged = unknown.clone().map(|(_, it)| it.last_logged).max().unwrap_or_default();
@@ -476,7 +500,7 @@ impl Index {
         self.unknown.iter().copied()
     }
 
-    /// Messages of a segment ceased to be live.
+    /// Records that this many messages of a segment are no longer live.
     pub fn died(&mut self, segment: FileNumber, messages: u64) {
         self.changes += 1;
         if let Some(segment) = self.segments.get_mut(&segment) {
@@ -494,28 +518,29 @@ impl Index {
         self.segments.get(&segment)?.rows.as_deref()
     }
 
-    /// The rows of a span's segment and the numbers of the span's runs among them, while they are in memory.
+    /// Returns the rows of a span's segment and the row numbers of the span's runs, if they are resident.
     fn resident_runs<'a>(&'a self, span: &'a Span) -> Option<(&'a SegmentRows, &'a [u32])> {
-        // Most spans of a backlog are older than every resident segment.
+        // Fast path: most spans of a backlog are older than every resident segment.
         self.with_rows.first().filter(|oldest| **oldest <= span.segment())?;
         let rows = self.resident(span.segment())?;
         Some((rows, rows.lists.get(&span.rows)?))
     }
 
-    /// Live messages of a segment.
+    /// Returns the number of live messages in a segment.
     #[must_use]
     pub fn live(&self, segment: FileNumber) -> u64 {
         self.segments.get(&segment).map_or(0, |segment| segment.live)
     }
 
-    /// Bytes of resident rows, about.
+    /// Returns the approximate memory that resident rows use, in bytes.
     #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         self.resident_bytes
     }
 
-    /// Drops rows of the oldest segments that their files know, a little in each call, until the rows take no more than
-    /// `max_bytes` bytes. `spans_of` gives a partition's spans. Whether there is more to do.
+    /// Does one step of evicting rows, and returns whether to call it again. Only segments with an index file are
+    /// evicted: the oldest while the rows exceed `max_bytes`, and large ones with few live messages. `spans_of` gives
+    /// access to a partition's spans, which are merged if compaction has fragmented them.
     pub fn evict(
         &mut self,
         max_bytes: u64,
@@ -557,14 +582,15 @@ impl Index {
         true
     }
 
-    /// A segment whose many rows serve only to recognize duplicates, which its filter and index file can do as well.
+    /// Finds a segment whose many resident rows mainly serve deduplication, which its filter and index file can do too.
     fn finished_with_rows(&self) -> Option<FileNumber> {
         let is_large = |it: &Segment| it.messages + it.bare >= FINISHED_IDS;
         let mut numbers = self.with_rows.iter().copied();
         numbers.find(|number| self.segments.get(number).is_some_and(|it| it.is_finished() && is_large(it)))
     }
 
-    /// What has to be looked up before so many messages from `from` on can be handed out. Empty: they are at hand.
+    /// Appends to `asked` the lookups that are needed to locate `messages` messages from the offset `from`. It appends
+    /// nothing if their rows are resident or cached.
     pub fn missing(
         &self,
         partition: PartitionId,
@@ -585,7 +611,7 @@ impl Index {
                     run.end().min(span.end())
                 } else {
                     asked.push(Lookup::Runs { segment: span.segment(), partition, from: offset });
-                    // Each run may hold a single message.
+                    // Assume the worst case of one message per run, in which the lookup covers the fewest offsets.
                     span.end().min(Offset(offset.0 + u64::from(RUNS_PER_LOOKUP)))
                 };
                 left = left.saturating_sub(end.0 - offset.0);
@@ -597,14 +623,14 @@ impl Index {
         }
     }
 
-    /// Mean bytes of a message in a segment; 0 if nothing is known of it.
+    /// Returns the average stored size of a message in a segment, or 0 for an unknown segment.
     #[must_use]
     pub fn mean_bytes(&self, segment: FileNumber) -> u64 {
         self.segments.get(&segment).map_or(0, |known| known.entry_bytes / known.messages.max(1))
     }
 
-    /// The runs of a partition from the one that holds `offset`, or the first one behind it. Ends with a lookup where
-    /// the rows are not in memory.
+    /// Iterates over a partition's runs, starting with the one that contains `offset` or the first one after it. At the
+    /// first run that is neither resident nor cached, it yields the lookup for that run and ends.
     pub fn runs<'a>(&'a self, partition: PartitionId, spans: &'a Spans, offset: Offset) -> RunsFrom<'a> {
         let cold = self.cold.reader(partition);
         RunsFrom {
@@ -618,10 +644,10 @@ impl Index {
         }
     }
 
-    /// Offset of the first message created at or after `time`; the end if there is none.
+    /// Returns the offset of the first message created at or after `time`, or `end` if there is none.
     ///
     /// # Errors
-    /// What has to be looked up first.
+    /// The rows are not resident. The error is the lookup that finds the offset.
     pub fn first_created_from(
         &self,
         partition: PartitionId,
@@ -655,7 +681,7 @@ impl Index {
     }
 }
 
-/// See `Index::runs`.
+/// The iterator that [`Index::runs`] returns.
 pub struct RunsFrom<'a> {
     index: &'a Index,
     cold: ColdReader<'a>,
@@ -666,10 +692,10 @@ pub struct RunsFrom<'a> {
     over: bool,
 }
 
-/// A span that is being read.
+/// The span whose runs [`RunsFrom`] is currently yielding.
 struct SpanReader<'a> {
     span: &'a Span,
-    /// Its rows and the numbers of those that come next, where they are in memory.
+    /// The segment's rows and the row numbers of the remaining runs, if they are resident.
     resident: Option<(&'a SegmentRows, std::slice::Iter<'a, u32>)>,
 }
 
@@ -709,7 +735,7 @@ impl Iterator for RunsFrom<'_> {
                     self.offset = run.end();
                     return Some(Ok(run));
                 }
-                // Rows that are here are all there are.
+                // Resident rows are complete, so a lookup would find no more runs in this span.
                 None if reading.resident.is_some() => self.offset = reading.span.end(),
                 None => {
                     self.over = true;

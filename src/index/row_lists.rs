@@ -1,19 +1,21 @@
-//! The rows that belong to each span of a resident segment.
+//! Stores, for each span of a resident segment, the row numbers of its runs.
 //!
-//! With one partition per customer, most spans have one or two runs. One row number fits into the span, and pairs share one
-//! vector, so appending seldom allocates. Pairs and longer lists belong to the segment and are freed with its rows.
+//! With one partition per customer, most spans have one or two runs. A single row number is stored in the span itself,
+//! and all pairs share one vector, so appending seldom allocates. Pairs and longer lists belong to the segment and are
+//! freed with its rows.
 
-/// Marks an index into `RowLists::pairs`. A run has more than 64 bytes, so a segment has fewer rows than this.
+/// The tag for an index into `RowLists::pairs`. Row numbers stay below it, because a run takes more than 64 bytes and a
+/// segment is smaller than 4 GiB.
 const PAIR: u32 = 1 << 30;
-/// Marks an index into `RowLists::long`.
+/// The tag for an index into `RowLists::long`.
 const LONG: u32 = 1 << 31;
 
-/// One row number, or a marked index into `RowLists`.
+/// The row numbers of a span: either a single row number, or an index into `RowLists` tagged with `PAIR` or `LONG`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RowList(u32);
 
 impl RowList {
-    /// The list of a span that only an index file knows.
+    /// The value for a span whose rows are only in an index file.
     pub(super) const NONE: RowList = RowList(u32::MAX);
 
     pub(super) fn of(row: u32) -> RowList {

@@ -1,6 +1,10 @@
-//! The rows of one segment in memory: its runs and the ids of its messages, in commit order.
+//! The in-memory index rows of one segment: its runs and the ids of its messages, in commit order.
 //!
-//! Must not: be changed once the segment is sealed; whoever builds the index file reads it meanwhile.
+//! A hash table maps a partition and transaction id hash to the newest message with that id. Each message links to the
+//! previous one with the same id, which forms a *chain*, and names its run, which gives its offset.
+//!
+//! The rows must not change once the segment is sealed, because the maintenance thread then reads them to write the
+//! index file.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +18,13 @@ use super::{IdHit, Ids};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
-/// An id with more copies than this in a segment is also indexed by offset.
+/// If an id has more messages than this in a segment, they are also indexed by offset in `SegmentRows::repeated`.
 const MAX_CHAIN: usize = 16;
 
-/// Approximate memory per entry of that index.
+/// The approximate memory of one entry in `SegmentRows::repeated`.
 const REPEATED_ROW_BYTES: usize = 28;
 
-/// One run. 56 bytes.
+/// The index row of one run. It takes 56 bytes.
 #[derive(Clone, Copy, Debug)]
 struct ResidentRun {
     partition: PartitionId,
@@ -29,22 +33,22 @@ struct ResidentRun {
     logged: LogTime,
     count: u32,
     bytes: u32,
-    /// Byte of its header in the segment; segments are smaller than 4 GiB.
+    /// The byte position of the run's header in the segment, which is smaller than 4 GiB.
     position: u32,
-    /// Row of its first id.
+    /// The index of the run's first message in `SegmentRows::ids`.
     first_id: u32,
-    /// Whether it has ids only.
+    /// Whether the run holds only ids, without payloads.
     bare: bool,
     packing: Packing,
 }
 
-/// One message. 40 bytes.
+/// The index row of one message. It takes 40 bytes.
 #[derive(Clone, Copy, Debug)]
 struct ResidentId {
     hash: [u64; 2],
     id: [u64; 2],
     run: u32,
-    /// Row of the one before it with the same partition and hash, plus 1; 0 for none.
+    /// One more than the index of the previous message with the same partition and hash, or 0 if there is none.
     previous: u32,
 }
 
@@ -67,30 +71,30 @@ fn fingerprint_of(runs: &[ResidentRun], ids: &[ResidentId], row: u32) -> u64 {
     })
 }
 
-/// Number of a row; rows are messages of one segment, which has fewer than 2³² bytes.
+/// Converts a vector index to a row number. It fits, because a segment is smaller than 4 GiB.
 fn number(index: usize) -> u32 {
     u32::try_from(index).unwrap_or_else(|_| unreachable!("a segment holds fewer than 2^32 messages"))
 }
 
-/// The rows.
+/// The index rows of one segment, searchable by transaction id.
 #[derive(Debug, Default)]
 pub struct SegmentRows {
     runs: Vec<ResidentRun>,
     ids: Vec<ResidentId>,
-    /// The newest row of each partition and hash.
+    /// For each partition and transaction id hash, the index in `ids` of the newest message.
     table: HashTable<u32>,
-    /// The rows of frequently repeated ids, by offset.
+    /// For each frequently repeated id, the indexes in `ids` of its messages, by offset.
     repeated: HashMap<(PartitionId, IdHash), BTreeMap<Offset, u32>>,
     repeated_rows: usize,
-    /// Partitions with readable messages here.
+    /// The partitions that have a span in this segment. A partition can appear more than once.
     partitions: Vec<PartitionId>,
     pub(super) lists: RowLists,
-    /// Whether compaction moved runs here. Their spans are merged when the rows are evicted.
+    /// Whether compaction has moved runs into this segment. If so, eviction merges their spans.
     pub(super) has_moved: bool,
 }
 
 impl SegmentRows {
-    /// Rows with room for so many ids, so that growing seldom interrupts whoever appends.
+    /// Creates empty rows with capacity for `ids` messages, so that appends seldom have to wait for a reallocation.
     #[must_use]
     pub fn with_capacity(ids: usize) -> SegmentRows {
         SegmentRows {
@@ -100,7 +104,7 @@ impl SegmentRows {
         }
     }
 
-    /// Also makes room for about this many runs.
+    /// Reserves capacity for slightly more than `runs` runs.
     pub(super) fn with_runs(mut self, runs: usize) -> SegmentRows {
         self.runs.reserve_exact(runs + runs / 16);
         self
@@ -111,7 +115,7 @@ impl SegmentRows {
         self.table.reserve(ids, |row| fingerprint_of(&self.runs, &self.ids, *row));
     }
 
-    /// Adds a run with the ids of its messages. The row's number.
+    /// Adds a run and the ids of its messages. Returns the run's row number.
     pub(super) fn push(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], position: u64) -> u32 {
         let row = number(self.runs.len());
         self.has_moved |= run.form == RunForm::Moved;
@@ -156,20 +160,20 @@ impl SegmentRows {
         row
     }
 
-    /// Notes a partition that has a span here; the same one may come often in a row.
+    /// Records that a partition has a span in this segment. Only consecutive duplicates are left out.
     pub(super) fn note_partition(&mut self, partition: PartitionId) {
         if self.partitions.last() != Some(&partition) {
             self.partitions.push(partition);
         }
     }
 
-    /// Partitions with spans here, some more than once.
+    /// Returns the partitions that have a span in this segment, possibly with duplicates.
     #[must_use]
     pub fn partitions(&self) -> &[PartitionId] {
         &self.partitions
     }
 
-    /// A run.
+    /// Returns the run with this row number. `segment` is the number of the segment that these rows describe.
     #[must_use]
     pub fn run(&self, row: u32, segment: FileNumber) -> Option<Run> {
         let row = self.runs.get(row as usize)?;
@@ -184,8 +188,8 @@ impl SegmentRows {
         })
     }
 
-    /// Whether a message of a partition may have this id, by seven bits of it: one access to memory. Never wrong when it says no,
-    /// and about one time in ten when it says yes.
+    /// Returns whether a message of the partition may have this id, with one memory access. It compares only the hash
+    /// table's seven-bit tags, so `false` is certain, and about one absent id in ten returns `true`.
     pub(super) fn may_have(&self, partition: PartitionId, hash: IdHash) -> bool {
         let mut is_like_one = false;
         let like_one = |_: &u32| {
@@ -201,7 +205,7 @@ impl SegmentRows {
         self.newest(partition, hash).is_some()
     }
 
-    /// The newest row of a partition and hash.
+    /// Returns the index in `ids` of the newest message with this partition and hash.
     fn newest(&self, partition: PartitionId, hash: IdHash) -> Option<u32> {
         let hash = halves(hash.0);
         let is_it = |row: &u32| {
@@ -213,12 +217,12 @@ impl SegmentRows {
         self.table.find(fingerprint(partition, hash), is_it).copied()
     }
 
-    /// The messages of a partition with this id, in the order of commits, newest first.
+    /// Iterates over the messages of a partition that have this id, starting with the last one committed.
     pub fn find(&self, partition: PartitionId, hash: IdHash) -> impl Iterator<Item = IdHit> {
         self.chain(self.newest(partition, hash)).filter_map(|row| self.hit(row))
     }
 
-    /// A row and the earlier rows with the same partition and hash.
+    /// Iterates over `newest` and the earlier messages with the same partition and hash, as indexes into `ids`.
     fn chain(&self, newest: Option<u32>) -> impl Iterator<Item = u32> {
         std::iter::successors(newest, |row| self.ids.get(*row as usize)?.previous.checked_sub(1))
     }
@@ -230,7 +234,8 @@ impl SegmentRows {
         Some(IdHit { offset, id: MessageId(whole(id.id)), logged: run.logged })
     }
 
-    /// Adds the newest row of a repeated id to `repeated`, once its chain is too long to search.
+    /// Adds a new message with a repeated id to `repeated`, if the id's chain is longer than `MAX_CHAIN`. The first
+    /// time, it adds the whole chain.
     #[cold]
     fn index_repeat(&mut self, key: (PartitionId, IdHash), newest: u32) {
         let missing = match self.repeated.contains_key(&key) {
@@ -245,7 +250,8 @@ impl SegmentRows {
         self.repeated.entry(key).or_default().extend(rows);
     }
 
-    /// The start of a query's range without the copies from before `since`. Log time grows with the offset.
+    /// Returns the offset at which to start reading `rows`, skipping messages from before `query.since`. Binary search
+    /// works because log time increases with the offset.
     fn first_recent(&self, rows: &BTreeMap<Offset, u32>, query: &IdQuery) -> Offset {
         let (mut low, mut high) = (query.offsets.start, query.offsets.end);
         while low < high && query.since > LogTime(0) {
@@ -274,19 +280,19 @@ impl SegmentRows {
         self.runs.len()
     }
 
-    /// Messages, those without a payload included.
+    /// Returns the number of messages, including those of which only the id is stored.
     #[must_use]
     pub fn ids(&self) -> usize {
         self.ids.len()
     }
 
-    /// Log time of the newest append.
+    /// Returns the log time of the newest append.
     #[must_use]
     pub fn last_logged(&self) -> LogTime {
         self.runs.iter().map(|run| run.logged).max().unwrap_or(LogTime(0))
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory of the rows in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let runs = self.runs.len() * size_of::<ResidentRun>();
@@ -294,8 +300,8 @@ impl SegmentRows {
         (runs + ids + self.partitions.len() * size_of::<PartitionId>() + self.lists.bytes()) as u64
     }
 
-    /// Every run in commit order, with the ids of its messages: what an index file is built from. Each is the
-    /// partition, the run, whether it has ids only, and the ids.
+    /// Calls `take` for every run in commit order, to build the index file. The arguments are the partition, the run,
+    /// whether it holds only ids, and the ids of its messages.
     pub fn each(
         &self,
         segment: FileNumber,

@@ -3,59 +3,59 @@
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, WallTime};
 
-/// Where a run is in the log.
+/// The location of a run in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The segment.
+    /// The segment that holds the run.
     pub segment: FileNumber,
-    /// Byte of the run's header in the segment.
+    /// The byte position of the run's header in the segment.
     pub position: u64,
 }
 
-/// One run.
+/// The description of a run: consecutive messages of one partition that are stored together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Offset of its first message.
+    /// The offset of the first message.
     pub base: Offset,
-    /// Messages in it.
+    /// The number of messages.
     pub count: u32,
-    /// Bytes behind its header.
+    /// The stored size of the messages, without the run's header.
     pub bytes: u32,
-    /// How its messages are written.
+    /// Whether the messages are compressed, and if so their decompressed size.
     pub packing: Packing,
-    /// Wall time of the append.
+    /// The wall-clock time at which the messages were appended.
     pub created: WallTime,
-    /// Log time of the append.
+    /// The log time at which the messages were appended.
     pub logged: LogTime,
-    /// Where it is.
+    /// The segment and position at which the run is stored.
     pub place: Place,
 }
 
 impl Run {
-    /// Offset after its last message.
+    /// Returns the offset after the last message.
     #[must_use]
     pub fn end(&self) -> Offset {
         Offset(self.base.0 + u64::from(self.count))
     }
 
-    /// Whether the messages from `first` to `last` are half of it or more.
+    /// Returns whether the offsets `first..=last` make up at least half of the run.
     #[must_use]
     pub fn is_mostly(&self, first: Offset, last: Offset) -> bool {
         (last.0 + 1).saturating_sub(first.0) * 2 >= u64::from(self.count)
     }
 
-    /// As `RunHeader::read_bytes`.
+    /// Returns the size of the messages after decompression.
     #[must_use]
     pub fn read_bytes(&self) -> u64 {
         self.packing.read_bytes(self.bytes)
     }
 
-    /// Its size in the segment, with its header.
+    /// Returns the size of the run in its segment, including the header.
     pub(crate) fn stored_bytes(&self) -> u64 {
         RUN_HEADER_BYTES as u64 + u64::from(self.bytes)
     }
 
-    /// Its header.
+    /// Reconstructs the run's header. Its `form` is always `Pushed`, because `Run` does not record the form.
     #[must_use]
     pub fn header(&self, partition: PartitionId) -> RunHeader {
         RunHeader {

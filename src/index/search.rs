@@ -1,4 +1,8 @@
-//! Decides where an id has to be searched: in resident rows, in id maps or in index files.
+//! Decides where a transaction id has to be searched: in resident rows, in id maps or in index files.
+//!
+//! Resident rows give exact results. For other segments, Bloom filters and the partition's spans narrow down the
+//! candidates, and the caller sends a `Lookup` for each one that remains. A segment without a filter is always a
+//! candidate, so an id is never missed.
 
 use smallvec::SmallVec;
 
@@ -11,13 +15,13 @@ use super::{IdHit, Ids, Index, Lookup};
 use crate::format::id_map::stamp;
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, PartitionId};
 
-/// Following this many spans is cheaper than asking every filter.
+/// With at most this many spans, checking their segments is cheaper than probing every filter.
 const FEW_SPANS: usize = 16;
 
 impl Index {
-    /// Which of these ids messages of a partition may have that were appended at or after `not_before`, in memory or not: `false`
-    /// is certain. Each look waits for memory; nothing hangs on the one before, so that the processor waits for many at once.
-    /// Found one by one they take several times as long (`cargo bench -p combsim`).
+    /// For each hash, returns whether the partition may have a message with that id that was appended at or after
+    /// `not_before`. `false` is certain. The probes of a batch are independent, so their CPU cache misses overlap;
+    /// checking the ids one by one takes several times as long (`cargo bench -p combsim`).
     #[must_use]
     pub fn may_know(
         &self,
@@ -28,14 +32,15 @@ impl Index {
         self.may_know_each(hashes.map(|hash| (partition, hash)), not_before)
     }
 
-    /// Loads what `add` needs for these ids into the processor's cache. In a loop this short, the cache misses overlap.
+    /// Loads the hash table entries that `add` will need into the CPU cache. In a loop this short, the cache misses
+    /// overlap.
     pub(crate) fn prefetch_ids(&self, partition: PartitionId, ids: &[(IdHash, MessageId)]) {
         if let Some(rows) = self.with_rows.last().and_then(|newest| self.resident(*newest)) {
             std::hint::black_box(ids.iter().filter(|(hash, _)| rows.may_have(partition, *hash)).count());
         }
     }
 
-    /// As `may_know`, for ids of several partitions.
+    /// Like `may_know`, for ids of several partitions.
     pub(crate) fn may_know_each(
         &self,
         hashes: impl Iterator<Item = (PartitionId, IdHash)> + Clone,
@@ -48,7 +53,7 @@ impl Index {
         let keys: SmallVec<[Keys; 4]> =
             hashes.clone().map(|(partition, hash)| Keys::of(partition, hash)).collect();
         let mut may = self.tiers.may_hold_each(&keys, not_before);
-        // Of a sealed segment the filter has told already.
+        // The filters have already covered the sealed segments, so only resident segments without a filter remain.
         for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
             let like: SmallVec<[bool; 16]> =
                 hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
@@ -61,7 +66,7 @@ impl Index {
         may
     }
 
-    /// Resident rows of segments that were written to at or after this, newest first.
+    /// Iterates over the resident rows of the segments with an append at or after `not_before`, newest first.
     pub(super) fn resident_since(
         &self,
         not_before: LogTime,
@@ -73,8 +78,8 @@ impl Index {
             .filter_map(|(number, segment)| Some((number, segment.rows.as_deref()?)))
     }
 
-    /// The messages of a partition with this id that are in resident rows of segments that were written to at or after
-    /// `not_before`, segment by segment.
+    /// Iterates over the messages of a partition with this id, in the resident segments that have an append at or after
+    /// `not_before`.
     pub fn find_resident(
         &self,
         partition: PartitionId,
@@ -84,7 +89,8 @@ impl Index {
         self.resident_since(not_before).flat_map(move |(_, rows)| rows.find(partition, hash))
     }
 
-    /// The other segments that may hold such messages, newest first. Those without a filter may.
+    /// Returns the non-resident segments that may hold this id and have an append at or after `not_before`, newest
+    /// first. Segments without a filter are included.
     #[must_use]
     pub fn elsewhere(&self, partition: PartitionId, hash: IdHash, not_before: LogTime) -> Candidates {
         let mut candidates = self.tiers.candidates(Keys::of(partition, hash), not_before);
@@ -92,9 +98,11 @@ impl Index {
         self.on_disk(candidates, not_before)
     }
 
-    /// Like `elsewhere`, but reads id maps instead of naming all their members. `read` returns the result of such a
-    /// lookup, if it has one; otherwise the list is incomplete. `spans` are those of the partition, if they name every
-    /// message of the query.
+    /// Returns the non-resident segments that may hold a match for `query`, newest first. Unlike `elsewhere`, it
+    /// searches id maps instead of returning all their members.
+    ///
+    /// `read` returns the result of a lookup in an id map. If that is not available yet, the list is incomplete and the
+    /// caller must repeat the query. Pass the partition's `spans` only if they cover every message that can match.
     pub(crate) fn segments_for<'a>(
         &self,
         query: &IdQuery,
@@ -126,7 +134,7 @@ impl Index {
                 }
             }
             for (map, first, has_more) in seen.into_iter().filter(|(map, ..)| map.may_hold(&probe)) {
-                // One local index file answers as quickly as the map would.
+                // With a single candidate whose index file is local, reading that file is as fast as reading the map.
                 match has_more || self.is_unreadable(first) {
                     true => candidates.extend(named(map)),
                     false => candidates.push(first),
@@ -140,7 +148,7 @@ impl Index {
         self.on_disk(candidates, since)
     }
 
-    /// Whether a segment was written to at or after a time, and its rows are not in memory.
+    /// Returns whether a segment is not resident and has an append at or after `since`.
     fn is_on_disk(&self, segment: FileNumber, since: LogTime) -> bool {
         self.segments.get(&segment).is_some_and(|it| it.rows.is_none() && it.last_logged >= since)
     }
@@ -152,10 +160,10 @@ impl Index {
         candidates
     }
 
-    /// The segments without rows or a filter in memory that were written to at or after a time.
+    /// Iterates over the segments that have neither resident rows nor a filter, and an append at or after `since`.
     #[inline]
     fn unfiltered_since(&self, since: LogTime) -> impl Iterator<Item = FileNumber> {
-        // There can be thousands of old ones.
+        // Skip the set if all its segments are too old, because it can hold thousands.
         let unknown = (since <= self.unknown_logged).then_some(&self.unknown).into_iter().flatten();
         unknown.rev().copied().filter(move |segment| self.is_on_disk(*segment, since))
     }
@@ -170,7 +178,8 @@ impl Index {
         !self.tiers.leaves.is_empty() || !self.tiers.maps.is_empty()
     }
 
-    /// The segments that have an index file, each with its stamp.
+    /// Iterates over the segments that have an index file. Each comes with its *stamp*, a hash of its counters that
+    /// shows whether an id map was built from the same contents.
     pub(crate) fn members(&self) -> impl Iterator<Item = (MapMember, u64)> {
         self.segments().filter(|(_, it)| it.indexed).map(|(segment, it)| {
             let (ids, last_logged) = (it.messages + it.bare, it.last_logged);

@@ -1,6 +1,7 @@
-//! The stored sizes of spans, from the rows of their runs (ADR 51).
+//! Computes the stored sizes of spans from the rows of their runs (ADR 51).
 //!
-//! The size of a span is that of the runs that overlap it, with their headers. It is either exact or unknown.
+//! The size of a span is the total size of the runs that overlap it, including their headers. It is either exact or
+//! unknown.
 
 use super::Index;
 use super::spans::{Span, Spans};
@@ -29,7 +30,8 @@ impl RunSizes {
         row.checked_sub(1).map_or(Some((0, 0)), |last| self.0.get(last).copied())
     }
 
-    /// The size of a span's runs from the one that holds `from`. `None` if their rows are missing.
+    /// Returns the size of a span's runs, starting with the one that contains `from`, or `None` if their rows are
+    /// missing.
     pub(crate) fn of(&self, span: &SpanRow, from: Offset) -> Option<u64> {
         let first = span.first_run as usize;
         let runs = self.0.get(first..first + span.runs as usize)?;
@@ -40,8 +42,8 @@ impl RunSizes {
 }
 
 impl Index {
-    /// Removes the messages from `old` to before `new`, the partition's first offset from now on. The span that is cut keeps
-    /// a known size if the rows of the removed runs are in memory, as they are when retention has just checked their age.
+    /// Removes the offsets `old..new` from the start of a partition. A span that is truncated keeps a known size if the
+    /// rows of its removed runs are in memory, as they are when retention has just checked their age.
     pub(crate) fn trim(&mut self, partition: PartitionId, spans: &mut Spans, old: Offset, new: Offset) {
         let rest = spans.holding(new).filter(|span| span.base < new).and_then(|span| {
             let mut rest = span.stored_bytes()?;
@@ -64,8 +66,9 @@ impl Index {
         }
     }
 
-    /// The part of a span's `bytes` that is in runs before `offset`, and the number of runs that were visited. It is exact if
-    /// the later runs are few and in memory. Otherwise the bytes of the unvisited runs are divided by their messages.
+    /// Returns how many of a span's `bytes` are in runs before `offset`, and the number of runs visited. The result is
+    /// exact if the later runs are few and in memory. Otherwise the size of the unvisited runs is split in proportion
+    /// to their messages.
     pub(crate) fn bytes_before(
         &self,
         partition: PartitionId,

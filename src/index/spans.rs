@@ -1,6 +1,8 @@
-//! Where the messages of one partition are, segment by segment.
+//! Records which segments hold the messages of one partition.
 //!
-//! Invariants: spans are in the order of offsets and do not overlap; what is placed later covers what was there.
+//! A partition's spans are sorted by offset and do not overlap. An append extends the last span, or starts a new one in
+//! a new segment. When compaction copies messages, the new span replaces the overlapping parts of the old ones, so
+//! reads use the latest copy.
 
 use smallvec::SmallVec;
 
@@ -9,24 +11,25 @@ use super::runs::Run;
 use crate::format::table::row::StoredSpan;
 use crate::types::{FileNumber, LogTime, Offset, WallTime};
 
-/// Consecutive messages of a partition in one segment. 40 bytes: a partition has one at least.
+/// Consecutive messages of a partition in one segment. It is kept to 40 bytes, because every partition with messages
+/// has at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// First offset.
+    /// The offset of the first message.
     pub base: Offset,
-    /// Wall time of the first message.
+    /// The wall-clock time at which the first message was created. It can be earlier if the span was truncated.
     pub first_created: WallTime,
-    /// Log time of the last message.
+    /// The log time at which the last message was appended. It can be later if the span was truncated.
     pub last_logged: LogTime,
     count: u32,
     segment: u32,
-    /// See `stored_bytes`.
+    /// The stored size of the span's runs, or `UNKNOWN`.
     bytes: u32,
-    /// Numbers of its runs among the rows of the segment, while those are resident.
+    /// The row numbers of the span's runs, which are valid while the segment's rows are resident.
     pub(super) rows: RowList,
 }
 
-/// Stands for an unknown size; a segment is smaller.
+/// The value of `Span::bytes` for an unknown size. Every segment is smaller than this.
 const UNKNOWN: u32 = u32::MAX;
 
 fn narrow(number: u64) -> u32 {
@@ -35,7 +38,7 @@ fn narrow(number: u64) -> u32 {
 }
 
 impl Span {
-    /// A span whose rows are in the index file only.
+    /// Creates a span for the offsets `base..end`, whose rows are only in the index file.
     #[must_use]
     pub fn cold(segment: FileNumber, base: Offset, end: Offset, created: WallTime, logged: LogTime) -> Span {
         Span {
@@ -77,31 +80,32 @@ impl Span {
         }
     }
 
-    /// Offset behind the last.
+    /// Returns the offset after the last message.
     #[must_use]
     pub fn end(&self) -> Offset {
         Offset(self.base.0 + u64::from(self.count))
     }
 
-    /// The segment.
+    /// Returns the segment that holds the messages.
     #[must_use]
     pub fn segment(&self) -> FileNumber {
         FileNumber(u64::from(self.segment))
     }
 
-    /// Messages in it.
+    /// Returns the number of messages.
     #[must_use]
     pub fn messages(&self) -> u64 {
         u64::from(self.count)
     }
 
-    /// The part of it from `base` to before `end`. Its first message's time is that of the whole: an earlier one only
-    /// makes a search look closer.
+    /// Returns the part of the span with the offsets `base..end`. It keeps the original `first_created`, which is safe:
+    /// a time that is too early only makes a search by time examine the span's runs.
     fn part(&self, base: Offset, end: Offset) -> Span {
         Span { base, count: narrow(end.0 - base.0), bytes: UNKNOWN, ..self.clone() }
     }
 
-    /// Adds a run that continues this span in the same segment, if it has a list of rows. Returns whether it did.
+    /// Appends a run if it continues this span in the same segment and the span has resident rows. Returns whether it
+    /// did.
     #[inline]
     fn extend(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> bool {
         if self.end() != run.base || self.segment() != run.place.segment || self.rows == RowList::NONE {
@@ -114,7 +118,8 @@ impl Span {
         true
     }
 
-    /// Takes in a span that continues this one in the same segment, if the rows of neither are resident; whether it did.
+    /// Appends `next` if it continues this span in the same segment and neither has resident rows. Returns whether it
+    /// did.
     fn join(&mut self, next: &Span) -> bool {
         let is_one = self.end() == next.base && self.segment == next.segment;
         if !is_one || self.rows != RowList::NONE || next.rows != RowList::NONE {
@@ -127,10 +132,10 @@ impl Span {
     }
 }
 
-/// How many messages of which segments were covered.
+/// The number of messages that were replaced or removed, for each affected segment.
 pub type Covered = SmallVec<[(FileNumber, u64); 1]>;
 
-/// The spans of a partition.
+/// The spans of one partition, sorted by offset.
 #[derive(Clone, Debug, Default)]
 pub struct Spans(SmallVec<[Span; 1]>);
 
@@ -141,7 +146,8 @@ impl Spans {
         Spans(all)
     }
 
-    /// Joins now what `forget_rows` would join later. All segments must have index files.
+    /// Merges adjacent spans of the same segment, as `forget_rows` does at eviction. All their segments must have index
+    /// files, because the row numbers are discarded.
     pub(crate) fn join_moved(&mut self) {
         self.0.dedup_by(|next, before| {
             if before.segment == next.segment {
@@ -151,8 +157,8 @@ impl Spans {
         });
     }
 
-    /// Places a run whose row in its segment has this number. Nothing where it continues the last span; otherwise what
-    /// its own span covers.
+    /// Adds a run whose row number in its segment is `row`. Returns `None` if it extended the last span. Otherwise
+    /// returns the messages whose earlier copies it replaces.
     pub(super) fn place(&mut self, run: &Run, row: u32, lists: &mut RowLists) -> Option<Covered> {
         if self.0.last_mut().is_some_and(|last| last.extend(run, row, lists)) {
             return None;
@@ -160,7 +166,9 @@ impl Spans {
         let rows = RowList::of(row);
         let cold = Span::cold(run.place.segment, run.base, run.end(), run.created, run.logged);
         let covered = self.attach(Span { rows, bytes: narrow(run.stored_bytes()), ..cold });
-        // Compaction would otherwise leave a span per run. A span that was just cut still lists the rows that it lost.
+        // Merge a run that compaction has moved into the preceding span, or there would be one span per run. Do not
+        // merge if the run replaced a copy in the same segment, because a truncated span still lists the rows that it
+        // lost.
         let is_moved = !covered.is_empty() || self.end() > Some(run.end());
         if is_moved && covered.iter().all(|(segment, _)| *segment != run.place.segment) {
             let at = self.0.partition_point(|span| span.base < run.base);
@@ -172,7 +180,7 @@ impl Spans {
         Some(covered)
     }
 
-    /// Puts a span in its place, over whatever is there.
+    /// Inserts a span, truncating or removing the spans that it overlaps. Returns the messages that it replaces.
     pub(super) fn attach(&mut self, span: Span) -> Covered {
         let mut covered = Covered::new();
         if self.0.len() == self.0.capacity() {
@@ -204,8 +212,9 @@ impl Spans {
         covered
     }
 
-    /// The rows of a segment are no longer resident. What was moved there run by run becomes one span, as it is in the
-    /// index file: a look-up reaches no further than a span.
+    /// Discards the row numbers of a segment whose rows are evicted, and merges its adjacent spans as the index file
+    /// does. Otherwise runs that compaction moved separately would each need a lookup, because a lookup is made per
+    /// span.
     pub(super) fn forget_rows(&mut self, segment: FileNumber) {
         for span in &mut self.0 {
             if span.segment() == segment {
@@ -215,13 +224,14 @@ impl Spans {
         self.0.dedup_by(|next, before| before.segment() == segment && before.join(next));
     }
 
-    /// The spans from the one that holds `offset`, or the first one behind it.
+    /// Iterates over the spans, starting with the one that contains `offset` or the first one after it.
     pub(crate) fn from(&self, offset: Offset) -> std::slice::Iter<'_, Span> {
         let first = self.0.partition_point(|span| span.end() <= offset);
         self.0.get(first..).unwrap_or_default().iter()
     }
 
-    /// The last span that begins before a time, and the offset at which the next one begins; nothing without spans.
+    /// Returns the last span that begins before `time`, and the first offset of the next span. Returns `None` if there
+    /// are no spans.
     pub(super) fn around(&self, time: WallTime) -> Option<(Option<&Span>, Option<Offset>)> {
         if self.0.is_empty() {
             return None;
@@ -245,7 +255,7 @@ impl Spans {
         }
     }
 
-    /// How many of the messages from `base` to before `end` are in a segment.
+    /// Returns how many of the offsets `base..end` are stored in this segment.
     #[must_use]
     pub fn overlap(&self, segment: FileNumber, base: Offset, end: Offset) -> u64 {
         self.from(base)
@@ -255,8 +265,8 @@ impl Spans {
             .sum()
     }
 
-    /// Removes what lies below a new first offset. How many messages of which segments died, given the first offset
-    /// before.
+    /// Removes the offsets below `new`, the partition's new first offset. `old` is the previous first offset. Returns
+    /// how many messages each segment has lost.
     pub fn trim(&mut self, old: Offset, new: Offset) -> Covered {
         let mut died = Covered::new();
         let mut gone = 0;
@@ -274,36 +284,37 @@ impl Spans {
         if self.0.len() < self.0.capacity() / 4 {
             self.0.shrink_to_fit();
         }
-        // What is left of a span must not stay behind when a later one covers only what is still there.
+        // Truncate the first span too. Otherwise its removed part would survive when compaction replaces the retained
+        // part.
         if let Some(first) = self.0.first_mut().filter(|first| first.base < new) {
             *first = first.part(new, first.end());
         }
         died
     }
 
-    /// Bytes that are allocated outside the partition.
+    /// Returns the heap memory of the list. A single span is stored inline and takes none.
     pub(crate) fn heap_bytes(&self) -> usize {
         if self.0.spilled() { self.0.capacity() * size_of::<Span>() } else { 0 }
     }
 
-    /// All of them, in order.
+    /// Iterates over all spans in offset order.
     pub fn iter(&self) -> std::slice::Iter<'_, Span> {
         self.0.iter()
     }
 
-    /// First offset that is there.
+    /// Returns the first offset of the first span.
     #[must_use]
     pub fn start(&self) -> Option<Offset> {
         self.0.first().map(|span| span.base)
     }
 
-    /// Offset behind the last.
+    /// Returns the offset after the last span.
     #[must_use]
     pub fn end(&self) -> Option<Offset> {
         self.0.last().map(|span| span.end())
     }
 
-    /// The first gap between its spans at or behind `start`: where it begins.
+    /// Returns the offset at which the first gap begins, if the spans do not cover `start..end` without one.
     #[must_use]
     pub fn gap(&self, start: Offset, end: Offset) -> Option<Offset> {
         let mut expected = start;

@@ -1,4 +1,4 @@
-//! What the index needs to know about spans that are not in memory.
+//! Index operations for partitions whose spans are stored in partition tables instead of in memory.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use super::rows::SegmentRows;
 use crate::types::FileNumber;
 
 impl Index {
-    /// Counts messages whose spans are in a partition table.
+    /// Adds to a segment's live count the messages whose spans are in a partition table.
     pub(crate) fn add_live(&mut self, segment: FileNumber, messages: u64) {
         self.known(segment).live += messages;
     }
@@ -16,7 +16,7 @@ impl Index {
         self.segments.get(&segment).is_some_and(|segment| segment.indexed)
     }
 
-    /// The oldest segment whose rows are only in memory.
+    /// Returns the oldest segment that has no index file yet.
     pub(crate) fn first_unindexed(&self) -> Option<FileNumber> {
         self.with_rows.iter().copied().find(|number| !self.is_indexed(*number))
     }
@@ -26,14 +26,15 @@ impl Index {
         self.resident(segment).map_or(0, |rows| rows.partitions().len())
     }
 
-    /// Lets `add` collect the rows of a segment that spans already name, because there is no space for its index file.
+    /// Makes a known segment resident with empty rows, so that `add` can fill them. Recovery needs this if there is no
+    /// disk space for the segment's index file.
     pub(crate) fn reopen(&mut self, segment: FileNumber) {
         self.known(segment).rows.get_or_insert_with(|| Arc::new(SegmentRows::with_capacity(0)));
         self.with_rows.insert(segment);
         self.unknown.remove(&segment);
     }
 
-    /// Counts a run that will not be looked up, without a row for it.
+    /// Adds a run's messages to its segment's count without creating a row. The run must never be looked up.
     pub(crate) fn add_unlisted(&mut self, run: &crate::format::run::RunHeader, segment: FileNumber) {
         if self.resident(segment).is_none() {
             self.reopen(segment);

@@ -1,11 +1,11 @@
-//! Which sealed segments can hold an id, without reading their index files.
+//! Bloom filters that tell which sealed segments may hold a transaction id, without reading their index files.
 //!
-//! There are two tiers. A recently sealed segment has Bloom filters of its own, its *leaf*. Older segments share an
-//! [`IdMap`]. `Tiers` is an immutable view of both for the storage thread; the maintenance thread changes a `Builder`
-//! and publishes copies.
+//! There are two tiers, which are unrelated to tiering to an archive. A recently sealed segment has its own filters,
+//! called its *leaf*. Older segments share an [`IdMap`]. `Tiers` is an immutable view of both for the storage thread;
+//! the maintenance thread changes a `Builder` and publishes copies.
 //!
-//! A segment that holds an id is never ruled out. A segment in neither tier is not `known`, and the caller must search
-//! its index file. So losing a leaf or a map costs time, and changes no result.
+//! A segment that holds an id is never ruled out. For a segment in neither tier, the caller must search the index file.
+//! Losing a leaf or a map therefore costs time, but changes no result.
 
 mod build;
 #[cfg(test)]
@@ -23,59 +23,60 @@ use crate::format::index::{Filter, id_key};
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogTime, PartitionId};
 
-/// Segments that may hold an id; almost always none or one.
+/// The segments that may hold an id. There is almost always at most one.
 pub type Candidates = SmallVec<[FileNumber; 4]>;
 
-/// The key of an id in filters and maps.
+/// The 64-bit key of a partition and transaction id hash, as used in filters and id maps.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys(pub(super) u64);
 
-/// A hash of a key that is independent of the bits that choose its block.
+/// Rehashes a key, so that the result is independent of the bits that select its filter block.
 pub(super) fn mix(key: u64) -> u64 {
     let mixed = (key ^ (key >> 29)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
     (mixed ^ (mixed >> 33)).wrapping_mul(0xC4CE_B9FE_1A85_EC53)
 }
 
 impl Keys {
-    /// The keys of an id.
+    /// Computes the key for a transaction id hash in a partition.
     #[must_use]
     pub fn of(partition: PartitionId, hash: IdHash) -> Keys {
         Keys(id_key(partition, hash))
     }
 
-    /// The keys that belong to one of the index file.
+    /// Wraps a key that was read from an index file.
     #[must_use]
     pub fn from_leaf(leaf: u64) -> Keys {
         Keys(leaf)
     }
 }
 
-/// The filter of one segment.
+/// The Bloom filters over the transaction ids of one sealed segment.
 #[derive(Debug)]
 pub struct Leaf {
-    /// The one that the index file holds. It admits about one absent id in 200.
+    /// The filter that is stored in the index file. Its false positive rate is about one in 200.
     filter: Filter,
-    /// An independent one of the same size, which can only be built from the ids.
+    /// An independent filter of the same size, which lowers that rate. It is not stored, and must be built from the
+    /// ids.
     pub(crate) second: Option<Filter>,
     pub(crate) messages: u32,
     pub(crate) last_logged: LogTime,
 }
 
 impl Leaf {
-    /// A leaf over the filter of an index file.
+    /// Creates a leaf with only the filter from an index file.
     #[must_use]
     pub fn new(filter: Filter, messages: u32, last_logged: LogTime) -> Leaf {
         Leaf { filter, second: None, messages, last_logged }
     }
 
-    /// A leaf that is filled with `insert`, with a second filter.
+    /// Creates a leaf with two empty filters, sized for `messages` ids. Fill it with `insert`.
     #[must_use]
     pub fn empty(messages: u32, last_logged: LogTime) -> Leaf {
         let filter = Filter::for_messages(messages);
         Leaf { second: Some(filter.clone()), filter, messages, last_logged }
     }
 
-    /// Adds an id.
+    /// Adds the key of an id to the filters.
     pub fn insert(&mut self, keys: Keys) {
         self.filter.insert(keys.0);
         if let Some(second) = &mut self.second {
@@ -96,20 +97,20 @@ impl Leaf {
 #[derive(Clone, Debug, Default)]
 pub struct Tiers {
     pub(crate) leaves: SortedMap<FileNumber, Arc<Leaf>>,
-    /// The same by their last append, newest first. Only published copies have this.
+    /// The entries of `leaves`, sorted by their last append, newest first. Only `Builder::tiers` fills this in.
     by_age: Vec<(FileNumber, Arc<Leaf>)>,
-    /// Oldest first. No segment is in two of them.
+    /// The id maps, oldest first. A segment belongs to at most one of them.
     pub(crate) maps: Vec<IdMap>,
 }
 
 impl Tiers {
-    /// Whether a segment has a filter.
+    /// Returns whether a leaf or an id map covers the segment.
     #[must_use]
     pub fn knows(&self, segment: FileNumber) -> bool {
         self.leaves.contains_key(&segment) || self.map_of(segment).is_some()
     }
 
-    /// The segments with a filter that may hold an id and were written to at or after `not_before`, newest first.
+    /// Returns the covered segments that may hold the id and have an append at or after `not_before`, newest first.
     #[must_use]
     pub fn candidates(&self, keys: Keys, not_before: LogTime) -> Candidates {
         let mapped = self.maps_holding(keys, not_before).flat_map(|map| map.members_since(not_before));
@@ -119,7 +120,7 @@ impl Tiers {
         candidates
     }
 
-    /// Bytes of filters.
+    /// Returns the memory of all filters in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.leaves.values().map(|leaf| leaf.bytes()).chain(self.maps.iter().map(IdMap::filter_bytes)).sum()

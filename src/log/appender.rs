@@ -1,4 +1,7 @@
-//! The writing end of a segment or cursor file.
+//! Builds the frames of a segment or cursor file.
+//!
+//! An [`Appender`] tracks the write position and the hash chain of one file. It fills in frame headers and assigns
+//! positions, but does no I/O: the caller writes the returned [`Frame`].
 
 use std::sync::Arc;
 
@@ -9,33 +12,33 @@ use crate::format::frame::{
 use crate::io::{AlignedBuf, BLOCK_BYTES};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
-/// What every frame that is written now has in common.
+/// The values from the engine that go into the header of a new frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
-    /// The log.
+    /// The id of the log, which is mixed into the frame's hashes.
     pub log: LogId,
-    /// This process start.
+    /// The number of the current run of the daemon. It increases at every start.
     pub epoch: Epoch,
-    /// Highest seq known complete.
+    /// The seq up to which all commits are durable when the frame is built.
     pub watermark: Seq,
-    /// Log time.
+    /// The log time at which the frame is built.
     pub log_time: LogTime,
 }
 
-/// A file that frames are appended to.
+/// The write position and hash chain of a file that frames are appended to.
 #[derive(Debug)]
 pub struct Appender<File> {
     number: FileNumber,
-    /// One open file description per pipeline slot: Linux reports a write-back error once per description, so two
-    /// syncs in flight must not share one.
+    /// The file, opened once for each commit that can be in flight. Linux reports a write-back error only once per open
+    /// file description, so two concurrent syncs must not share one.
     slots: Vec<Arc<File>>,
-    /// The description for frames that are written behind.
+    /// A separate open file description for frames whose write is deferred to a later batch.
     pub(crate) batch_slot: Option<Arc<File>>,
     position: u64,
     chain: u64,
     frames: u64,
     last_seq: Seq,
-    /// The last commit that this process appended.
+    /// The seq of the last commit that this appender has built, or 0.
     last_commit: Seq,
     file_bytes: u64,
     max_frame_bytes: u64,
@@ -44,32 +47,32 @@ pub struct Appender<File> {
 /// A frame that is ready to be written.
 #[derive(Debug)]
 pub struct Frame {
-    /// Where it goes.
+    /// The byte position in the file at which the frame must be written.
     pub position: u64,
-    /// Its bytes, padded to blocks.
+    /// The header and body, padded to whole blocks.
     pub data: Arc<AlignedBuf>,
-    /// Hash of its body.
+    /// The hash of the body, as stored in the header.
     pub body_hash: u64,
-    /// Bytes of its body.
+    /// The length of the body in bytes, without padding.
     pub body_bytes: u32,
 }
 
-/// Where an appender goes on.
+/// A position between two frames, with the state that is needed to continue appending or reading there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resume {
-    /// Byte after the last frame.
+    /// The byte position at which the next frame begins.
     pub position: u64,
-    /// `chain_after` of the last header.
+    /// The chain value that the next frame must have: the hash of the previous header.
     pub chain: u64,
-    /// Frames before.
+    /// The number of frames before this position.
     pub frames: u64,
-    /// Last seq before.
+    /// The highest seq of the frames before this position.
     pub last_seq: Seq,
 }
 
 impl<File> Appender<File> {
-    /// An appender to an open file. Size and largest frame are those of the file's own header: a later start reads
-    /// the file by them, whatever the settings are by then.
+    /// Creates an appender that continues at `resume`. The file size and maximum frame size come from the file's
+    /// header, not from the settings, because recovery checks the file against its header.
     #[must_use]
     pub fn new(header: &FileHeader, slots: Vec<Arc<File>>, resume: Resume) -> Appender<File> {
         Appender {
@@ -86,55 +89,57 @@ impl<File> Appender<File> {
         }
     }
 
-    /// Number of the file.
+    /// Returns the number in the file's name.
     #[must_use]
     pub fn number(&self) -> FileNumber {
         self.number
     }
 
-    /// Byte at which the next frame begins.
+    /// Returns the byte position at which the next frame begins.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// Last seq in the file.
+    /// Returns the highest seq of the frames in the file.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         self.last_seq
     }
 
-    /// Size of the file.
+    /// Returns the preallocated size of the file.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// Bytes left for frames; room for the seal and one noop is kept.
+    /// Returns the bytes that are left for commits. Two blocks are reserved, for one no-op frame and the seal.
     #[must_use]
     pub fn room(&self) -> u64 {
         self.file_bytes.saturating_sub(self.position + 2 * BLOCK_BYTES as u64)
     }
 
-    /// Whether a frame of so many bytes, header and padding included, may be appended.
+    /// Returns whether a frame of this size, including its header and padding, may be appended.
     #[must_use]
     pub fn takes(&self, frame_bytes: u64) -> bool {
         frame_bytes <= self.room() && frame_bytes <= self.max_frame_bytes
     }
 
-    /// Groups that may be in flight to this file: recovery judges its end by that number.
+    /// Returns the maximum number of commits that may be in flight to this file. Recovery relies on this limit to tell
+    /// a torn write from corruption.
     #[must_use]
     pub fn depth(&self) -> usize {
         self.slots.len()
     }
 
-    /// The description of a pipeline slot.
+    /// Returns the open file to use for the commit in this pipeline slot.
     #[must_use]
     pub fn slot(&self, slot: usize) -> &Arc<File> {
         self.slots.get(slot % self.slots.len()).unwrap_or_else(|| unreachable!("there is a slot at least"))
     }
 
-    /// Turns a body into the next frame. `data` starts with `FRAME_HEADER_BYTES` bytes of room for the header.
+    /// Completes the next frame and advances the position past it. `data` holds `FRAME_HEADER_BYTES` bytes reserved for
+    /// the header, followed by the body.
     pub fn frame(
         &mut self,
         kind: FrameKind,
@@ -174,7 +179,8 @@ impl<File> Appender<File> {
         Frame { position, data: Arc::new(data), body_hash: hash, body_bytes }
     }
 
-    /// The frame of a commit. Panics instead of returning one that recovery would reject.
+    /// Builds the frame of a commit. Panics if the seq does not increase or the frame overruns the file, because
+    /// recovery would reject such a frame.
     pub(crate) fn commit(&mut self, seq: Seq, records: u32, stamp: Stamp, data: AlignedBuf) -> Frame {
         let previous = std::mem::replace(&mut self.last_commit, seq).max(stamp.watermark);
         assert!(seq > previous, "invariant violated: commit {seq} follows commit {previous}");
@@ -187,12 +193,13 @@ impl<File> Appender<File> {
         frame
     }
 
-    /// A frame without a body that carries the watermark.
+    /// Builds a no-op frame. It has no body and only records the watermark, which marks earlier commits as durable.
     pub fn noop(&mut self, stamp: Stamp, seq: Seq) -> Frame {
         self.frame(FrameKind::Noop, seq, 0, stamp, empty_body())
     }
 
-    /// The frame that ends this file. Due when the watermark covers its last seq and the successor is durable.
+    /// Builds the seal frame that ends this file. Call it only when the file's last commit and the next file are both
+    /// durable.
     pub fn seal(&mut self, stamp: Stamp) -> Frame {
         let seal = SealBody { frames: self.frames, last_seq: self.last_seq, successor: self.number.next() };
         let mut data = empty_body();
@@ -205,7 +212,7 @@ impl<File> Appender<File> {
     }
 }
 
-/// A frame buffer with room for its header and nothing else.
+/// Returns a frame buffer that holds only the zeroed space for the header.
 #[must_use]
 pub fn empty_body() -> AlignedBuf {
     let mut data = AlignedBuf::with_capacity(BLOCK_BYTES);

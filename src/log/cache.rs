@@ -1,4 +1,7 @@
-//! The tail cache: the newest message frames, in memory, for pops that follow pushes closely.
+//! The tail cache keeps the newest message frames in memory, so that a pop soon after a push reads no file.
+//!
+//! Frames are evicted in log order, when the cache is full or when they are too old. A miss is harmless: the caller
+//! reads the segment instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +11,8 @@ use bytes::Bytes;
 use crate::io::{AlignedBuf, shared_bytes};
 use crate::types::FileNumber;
 
-/// Bytes of a file out of a frame that begins at `begin`, if all of them are in it.
+/// Returns `bytes` bytes at the file position `position`, if they lie within `frame`, which starts at the file position
+/// `begin`.
 #[must_use]
 pub fn part(frame: &Arc<AlignedBuf>, begin: u64, position: u64, bytes: usize) -> Option<Bytes> {
     let from = usize::try_from(position.checked_sub(begin)?).ok()?;
@@ -16,13 +20,13 @@ pub fn part(frame: &Arc<AlignedBuf>, begin: u64, position: u64, bytes: usize) ->
     (to <= frame.len()).then(|| shared_bytes(frame).slice(from..to))
 }
 
-/// Bytes of frames that leave for their age in one call: giving them back takes time.
+/// The bytes after which one call of `forget_before` stops evicting, because freeing memory takes time.
 const AGED_PER_CALL: u64 = 4 << 20;
 
-/// The minimum that a frame counts for, which covers its entry in the table.
+/// The minimum size that is charged for a copied frame. It covers the frame's entry in the map.
 const FRAME_BYTES_MIN: usize = 1024;
 
-/// Frames by segment and position, with the moment at which they came, in microseconds. Oldest first out.
+/// A size-limited cache of frames, keyed by segment and position. The oldest frame is evicted first.
 #[derive(Debug)]
 pub struct TailCache {
     frames: BTreeMap<(FileNumber, u64), CachedFrame>,
@@ -34,24 +38,24 @@ pub struct TailCache {
 struct CachedFrame {
     added_us: u64,
     data: Bytes,
-    /// The memory that it occupies.
+    /// The memory that is charged for this frame, which can exceed `data.len()`.
     bytes: u64,
 }
 
 impl TailCache {
-    /// A cache that holds at most so many bytes.
+    /// Creates a cache with a capacity of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> TailCache {
         TailCache { frames: BTreeMap::new(), bytes: 0, bytes_max }
     }
 
-    /// Adds a frame. Of a small one in a large buffer a copy is kept that fits: single messages would fill the cache with room
-    /// for more.
+    /// Adds a frame. If it uses less than half of its buffer, it is copied, so that the cache does not fill up with
+    /// unused buffer capacity.
     pub fn insert(&mut self, segment: FileNumber, position: u64, data: &Arc<AlignedBuf>, now_us: u64) {
         self.insert_prefix((segment, position), data, data.len(), now_us);
     }
 
-    /// Adds the first `used` bytes of a frame. The frame of a single message is mostly padding.
+    /// Like `insert`, but only the first `used` bytes are needed. A frame with a single message is mostly padding.
     pub(crate) fn insert_prefix(
         &mut self,
         key: (FileNumber, u64),
@@ -74,26 +78,26 @@ impl TailCache {
         self.bytes
     }
 
-    /// Changes the capacity.
+    /// Changes the capacity, and evicts frames until they fit.
     pub(crate) fn limit(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max;
         while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
     }
 
-    /// Drops the oldest frame; the bytes that it took.
+    /// Evicts the oldest frame and returns the bytes freed, or 0 if the cache is empty.
     fn drop_oldest(&mut self) -> u64 {
         let bytes = self.frames.pop_first().map_or(0, |(_, oldest)| oldest.bytes);
         self.bytes -= bytes;
         bytes
     }
 
-    /// When the oldest frame came.
+    /// Returns the time at which the oldest frame was added, in microseconds.
     #[must_use]
     pub fn oldest_us(&self) -> Option<u64> {
         self.frames.first_key_value().map(|(_, oldest)| oldest.added_us)
     }
 
-    /// Drops some of the frames that came before this.
+    /// Evicts frames that were added before the time `us`, up to about 4 MiB per call.
     pub fn forget_before(&mut self, us: u64) {
         let mut dropped = 0;
         while dropped < AGED_PER_CALL && self.oldest_us().is_some_and(|added_us| added_us < us) {
@@ -101,10 +105,10 @@ impl TailCache {
         }
     }
 
-    /// Bytes of a segment, if the frame that holds them is here.
+    /// Returns a byte range of a segment, if it lies within one cached frame.
     #[must_use]
     pub fn get(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
-        // Most reads of a backlog are older than the whole cache.
+        // Fast path: a consumer with a backlog usually reads segments that are older than every cached frame.
         self.frames.first_key_value().filter(|((oldest, _), _)| *oldest <= segment)?;
         let (key, CachedFrame { data, .. }) = self.frames.range(..=(segment, position)).next_back()?;
         if key.0 != segment {

@@ -1,4 +1,7 @@
-//! Names of the files of a data directory, and how a new one comes into being.
+//! The file names of a data directory, and the creation of new log files.
+//!
+//! A new segment or cursor file is filled with zeros under a temporary name in `spare/`, synced, and then renamed. A
+//! file under its final name therefore always has a valid header, and its unused part reads as zeros.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,17 +11,17 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
 use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, Seq};
 
-/// Bytes written at a time while a file is filled with zeros.
+/// The size of one write while a file is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
 
-/// Where everything is in a data directory.
+/// Computes the paths of the files in a data directory.
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
 }
 
 impl Layout {
-    /// The layout of a data directory.
+    /// Creates the layout for the data directory at `root`, without accessing the disk.
     #[must_use]
     pub fn new(root: &Path) -> Layout {
         Layout { root: root.to_owned() }
@@ -30,13 +33,13 @@ impl Layout {
         &self.root
     }
 
-    /// `SUPERBLOCK`.
+    /// Returns the path of the superblock file.
     #[must_use]
     pub fn superblock(&self) -> PathBuf {
         self.root.join("SUPERBLOCK")
     }
 
-    /// Directory of a kind of file.
+    /// Returns the directory that holds the files of this kind.
     #[must_use]
     pub fn dir(&self, kind: FileKind) -> PathBuf {
         self.root.join(match kind {
@@ -46,25 +49,25 @@ impl Layout {
         })
     }
 
-    /// Files being prepared.
+    /// Returns the directory for temporary files, which are renamed into place when they are complete.
     #[must_use]
     pub fn spare_dir(&self) -> PathBuf {
         self.root.join("spare")
     }
 
-    /// Copies of what recovery cut off.
+    /// Returns the directory in which recovery saves the bytes that it discards from the end of the log.
     #[must_use]
     pub fn quarantine_dir(&self) -> PathBuf {
         self.root.join("quarantine")
     }
 
-    /// The Raft log of a cluster member.
+    /// Returns the directory of a cluster member's Raft log.
     #[must_use]
     pub fn raft_dir(&self) -> PathBuf {
         self.root.join("raft")
     }
 
-    /// Numbers of the files of the Raft log, ascending. A directory that has any belongs to a cluster node.
+    /// Returns the numbers of the Raft log's files in ascending order. Only a cluster member has any.
     pub(crate) fn raft_files<F: Fs>(&self, fs: &F) -> io::Result<Vec<FileNumber>> {
         match fs.list(&self.raft_dir()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -72,19 +75,19 @@ impl Layout {
         }
     }
 
-    /// Path of a numbered file.
+    /// Returns the path of a segment, cursor file or checkpoint.
     #[must_use]
     pub fn path(&self, kind: FileKind, number: FileNumber) -> PathBuf {
         self.dir(kind).join(format!("{:016}.{}", number.0, extension(kind)))
     }
 
-    /// Path of a segment's index.
+    /// Returns the path of a segment's index file.
     #[must_use]
     pub fn index(&self, segment: FileNumber) -> PathBuf {
         self.dir(FileKind::Segment).join(format!("{:016}.idx", segment.0))
     }
 
-    /// The id maps. The directory is created with the first one.
+    /// Returns the directory of the id maps. It is created when the first map is written.
     pub(crate) fn id_maps_dir(&self) -> PathBuf {
         self.root.join("ids")
     }
@@ -93,13 +96,13 @@ impl Layout {
         self.id_maps_dir().join(format!("{number:016}.map"))
     }
 
-    /// Path of a checkpoint.
+    /// Returns the path of the checkpoint that was taken at `seq`.
     #[must_use]
     pub fn checkpoint(&self, seq: Seq) -> PathBuf {
         self.path(FileKind::Checkpoint, FileNumber(seq.0))
     }
 
-    /// Paths of the two copies of a partition table.
+    /// Returns the paths of the two copies of a partition table.
     pub(crate) fn table(&self, number: u64) -> [PathBuf; 2] {
         TABLE_EXTENSIONS
             .map(|extension| self.dir(FileKind::Checkpoint).join(format!("{number:016}.{extension}")))
@@ -108,7 +111,7 @@ impl Layout {
     /// Creates the directories and makes their names durable.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// An I/O operation failed.
     pub fn create<F: Fs>(&self, fs: &F) -> io::Result<()> {
         fs.create_dir(&self.root)?;
         for kind in [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint] {
@@ -119,10 +122,11 @@ impl Layout {
         fs.sync_dir(&self.root)
     }
 
-    /// Numbers of the files of a kind, ascending, and the names there that are not of that form.
+    /// Lists the directory of a file kind. Returns the file numbers in ascending order, and the names of any entries
+    /// that do not belong there.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// An I/O operation failed.
     pub fn numbers<F: Fs>(&self, fs: &F, kind: FileKind) -> io::Result<(Vec<FileNumber>, Vec<String>)> {
         let mut numbers = Vec::new();
         let mut unknown_names = Vec::new();
@@ -138,10 +142,10 @@ impl Layout {
         Ok((numbers, unknown_names))
     }
 
-    /// Segments that have an index file.
+    /// Lists the segments that have an index file.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// An I/O operation failed.
     pub fn indexes<F: Fs>(&self, fs: &F) -> io::Result<Vec<FileNumber>> {
         let entries = fs.list(&self.dir(FileKind::Segment))?;
         Ok(entries.iter().filter_map(|entry| numbered(&entry.name, "idx")).collect())
@@ -150,7 +154,7 @@ impl Layout {
 
 const TABLE_EXTENSIONS: [&str; 2] = ["tab", "copy"];
 
-/// The partition table of which a file with this name is a copy.
+/// Returns the table number if `name` is the file name of either copy of a partition table.
 pub(crate) fn table_number(name: &str) -> Option<u64> {
     TABLE_EXTENSIONS.iter().find_map(|extension| Some(numbered(name, extension)?.0))
 }
@@ -175,17 +179,17 @@ pub(crate) fn numbered(name: &str, extension: &str) -> Option<FileNumber> {
     digits.parse().ok().map(FileNumber)
 }
 
-/// How the unused part of a new file becomes zeros.
+/// How the unused part of a new file is zeroed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blank {
-    /// Zeros are written.
+    /// Zeros are written over the whole file.
     Filled,
     /// The file system reserves the space, if it can; otherwise zeros are written.
     Allocated,
 }
 
 impl Blank {
-    /// Gives a file its header and zeros over the rest of its size, and syncs.
+    /// Writes the file's header, zeroes the rest of its size, and syncs it.
     pub(crate) fn initialize<F: FsFile>(self, file: &F, header: &FileHeader) -> io::Result<()> {
         if self == Blank::Filled || !file.allocate_zeroed(header.file_bytes)? {
             return fill(file, header);
@@ -195,16 +199,16 @@ impl Blank {
     }
 }
 
-/// Makes a new segment or cursor file: header and zeros over its whole size, synced, renamed in, directory synced.
-/// Overwriting blocks that were written before costs no metadata at commit time (`docs/adr/0003`).
+/// Creates a segment or cursor file at its full size, durably and atomically. The file is filled with zeros because
+/// overwriting existing blocks needs no file system metadata update at commit time (`docs/adr/0003`).
 ///
 /// # Errors
-/// What the operating system said; nothing of the file is visible under its name then.
+/// An I/O operation failed. No incomplete file is left under the final name.
 pub fn prepare<F: Fs>(fs: &F, layout: &Layout, header: &FileHeader) -> io::Result<()> {
     prepare_as(fs, layout, header, Blank::Filled)
 }
 
-/// Like [`prepare`], with a choice of method.
+/// Like [`prepare`], but `blank` selects how the file is zeroed.
 pub(crate) fn prepare_as<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -217,7 +221,7 @@ pub(crate) fn prepare_as<F: Fs>(
     remove_if_there(fs, &temporary)?;
     let filled = fs.open(&temporary, OpenMode::Create).and_then(|file| blank.initialize(&file, header));
     if let Err(error) = filled.and_then(|()| fs.rename(&temporary, &path)) {
-        // A file that could not be filled must not keep its space: the disk is probably full.
+        // Remove the incomplete file to release its space, because the disk is probably full.
         if let Err(error) = fs.remove(&temporary) {
             tracing::warn!("cannot remove {}: {error}", temporary.display());
         }
@@ -230,7 +234,7 @@ pub(crate) fn prepare_as<F: Fs>(
 /// Writes a file's header and zeros over the rest of its size, and syncs.
 ///
 /// # Errors
-/// What the operating system said.
+/// An I/O operation failed.
 pub fn fill<F: FsFile>(file: &F, header: &FileHeader) -> io::Result<()> {
     let first = AlignedBuf::from(&header.encode()[..]);
     let mut zeros = AlignedBuf::zeroed(header.file_bytes.min(FILL_BYTES as u64) as usize);
@@ -244,18 +248,18 @@ pub fn fill<F: FsFile>(file: &F, header: &FileHeader) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Whether a block holds nothing. A comparison with zeros runs at memory speed, in every build.
+/// Returns whether a block is all zeros. It compares with a zeroed block, which is fast even in unoptimized builds.
 #[must_use]
 pub fn is_blank(block: &[u8]) -> bool {
     const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     ZEROS.get(..block.len()).is_some_and(|zeros| zeros == block)
 }
 
-/// Overwrites a stretch of a file with zeros, block by block where something else is there, and syncs. Returns the
-/// bytes that were not zero.
+/// Zeroes the byte range `from..to` of a file, durably. Only blocks that are not already zero are written, and their
+/// total size is returned. This is unrelated to the background scrub, which verifies checksums.
 ///
 /// # Errors
-/// What the operating system said.
+/// An I/O operation failed.
 pub fn scrub<F: FsFile>(file: &F, from: u64, to: u64) -> io::Result<u64> {
     let mut scrubbed = 0;
     let mut position = from;

@@ -1,4 +1,5 @@
-//! Catches a path that misses the data directory by one level. A new, empty log there would look like lost data.
+//! Detects a `--data` path that is one level above or below the real data directory. Creating an empty log there would
+//! look like data loss.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +9,7 @@ use crate::format::file_header::FileKind;
 use crate::io::{Fs as _, OsFs};
 
 impl Layout {
-    /// Whether a log was begun here, even if it is incomplete.
+    /// Returns whether this directory holds a log, even an incomplete one.
     pub(crate) fn is_used(&self) -> bool {
         self.superblock().exists() || self.dir(FileKind::Segment).is_dir() || self.raft_dir().is_dir()
     }

@@ -1,4 +1,7 @@
-//! Reads a segment or index file through its stub. Without an attached archive, only the stub's excerpts can be read.
+//! Reads a segment or index file that tiering has replaced with a stub.
+//!
+//! A stub contains *excerpts*: copies of the few ranges that are needed without the archive, such as the file header.
+//! Other ranges are read from the archive, and fail if no reader for it is attached.
 
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
@@ -9,7 +12,7 @@ use crate::format::stub::{Header, MAGIC, RemoteCopy, Stub};
 use crate::io::{BLOCK_BYTES, FsFile, ReadAt, Unavailable};
 use crate::types::LogId;
 
-/// An open stub.
+/// An open stub, and the reader for the archived file once one is attached.
 pub(crate) struct Offloaded {
     pub(crate) header: Header,
     header_bytes: u64,
@@ -23,7 +26,7 @@ impl fmt::Debug for Offloaded {
 }
 
 impl Offloaded {
-    /// `None` unless the file, which begins with `start`, has the valid header of a stub.
+    /// Opens `file` as a stub. `start` is its first block. Returns `None` if it has no valid stub header.
     pub(crate) fn open(file: &impl FsFile, start: &[u8]) -> io::Result<Option<Offloaded>> {
         let Ok(bytes) = Header::bytes(start) else { return Ok(None) };
         let header = Header::decode(&file.read_at(0, bytes.min(file.bytes()? as usize))?).ok();
@@ -60,7 +63,8 @@ impl Offloaded {
             let stored = &excerpt.stored;
             let frame =
                 file.read_at(self.header_bytes + stored.start, (stored.end - stored.start) as usize)?;
-            // As in a compressed file, the checksums of the contents report the corruption.
+            // Read a corrupt excerpt from the archive if possible. Otherwise return `0xFF` bytes, as a compressed file
+            // does, so that the caller's checksums detect the corruption.
             let data = match excerpt.open(&frame) {
                 Err(_) if self.remote.get().is_some() => return Ok(None),
                 Err(_) => vec![0xFF; (excerpt.logical.end - excerpt.logical.start) as usize],
@@ -77,7 +81,7 @@ fn first_block(file: &impl FsFile) -> io::Result<Bytes> {
     file.read_at(0, BLOCK_BYTES.min(file.bytes()? as usize))
 }
 
-/// The copy that a file refers to, if it is a stub.
+/// Returns the description of the archived copy, if the file is a stub.
 pub(crate) fn copy_of(file: &impl FsFile) -> io::Result<Option<RemoteCopy>> {
     Ok(Offloaded::open(file, &first_block(file)?)?.map(|stub| stub.header.copy))
 }
@@ -95,7 +99,8 @@ pub(crate) fn read_stub(file: &impl FsFile) -> io::Result<Option<Stub>> {
     }
 }
 
-/// The log id that the checksums of a file of `log` are bound to. A restore keeps the lower half of the id.
+/// Returns the log id to verify a file's checksums with. A restore changes the upper half of the id, but an offloaded
+/// file keeps the checksums of the log that wrote it. That log's id is accepted if the lower half matches.
 pub(crate) fn writer_of(file: &impl FsFile, log: LogId) -> LogId {
     file.offloaded_by().filter(|origin| origin.0 as u64 == log.0 as u64).unwrap_or(log)
 }

@@ -1,8 +1,14 @@
-//! Reading the index file of a sealed segment, page by page.
+//! Reads the index file of a sealed segment.
 //!
-//! Invariant: an answer rests on pages whose checksums were right; anything else is an error.
+//! The file is a header followed by checksummed pages of fixed-size rows, in five sections:
+//! - *Runs*: the position of each run in the segment, sorted by partition and offset.
+//! - *Spans*: a hash table from a partition to its rows in the runs section.
+//! - *Messages*: the transaction id hash and message id of each message, and the row of its run.
+//! - *Slots*: a hash table from a partition and id hash to a row in the messages section.
+//! - *Filter*: a Bloom filter over the keys of the slots.
 //!
-//! Must not: be used by the storage thread.
+//! Every page is verified before it is used, so corruption causes an error and never a wrong result. Reads block, so
+//! the storage thread must not use this module.
 
 mod run_search;
 
@@ -24,40 +30,40 @@ use crate::io::{FsFile, ReadAt};
 use crate::log::content::Content;
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
-/// Why an index file does not answer.
+/// Why an index file cannot be read.
 #[derive(Debug, Error)]
 pub enum IndexError {
-    /// The operating system said no.
+    /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The header is not that of this segment's index.
+    /// The header is invalid, or belongs to another segment or log.
     #[error("{0}")]
     Header(#[from] DecodeError),
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     #[error("page {page}: {error}")]
     Page {
-        /// Page, from 0 behind the header.
+        /// The page number. Page 0 follows the header.
         page: u32,
-        /// What is wrong.
+        /// Why the page is invalid.
         error: DecodeError,
     },
-    /// Rows name rows that are not there.
+    /// The header or a row refers to a row that is missing or does not match.
     #[error("row {row} of the index section {section:?} is missing")]
     Missing {
-        /// Section.
+        /// The section that should contain the row.
         section: Section,
-        /// Row.
+        /// The number of the row in its section.
         row: u32,
     },
 }
 
-/// Pages that are read at once where all of a section are wanted.
+/// The number of pages per read in a sequential scan.
 const SCAN_PAGES: u32 = 64;
 
-/// Takes the number and the rows of a page.
+/// A callback that receives the number of a page and its encoded rows.
 type EachPage<'a> = dyn FnMut(u32, &[u8]) -> Result<(), IndexError> + 'a;
 
-/// Sees a run, and hash and id of each of its messages.
+/// A callback that receives a run, and the transaction id hash and message id of each of its messages.
 pub type EachRun<'a> = dyn FnMut(RunRow, &[(IdHash, MessageId)]) + 'a;
 
 /// An open index file.
@@ -69,10 +75,10 @@ pub struct Sealed<File> {
 }
 
 impl<File: FsFile> Sealed<File> {
-    /// Reads and checks the header.
+    /// Opens the index file of a segment and verifies its header.
     ///
     /// # Errors
-    /// It is not the header of this segment's index.
+    /// The header cannot be read, is invalid, or belongs to another segment or log.
     pub fn open(file: File, log: LogId, segment: FileNumber) -> Result<Sealed<File>, IndexError> {
         let (file, file_bytes, header) = Content::with_header(file)?;
         let log = super::offloaded::writer_of(&file, log);
@@ -80,7 +86,7 @@ impl<File: FsFile> Sealed<File> {
         Ok(Sealed { file, info, pages_read: AtomicU64::new(0) })
     }
 
-    /// What it says about itself.
+    /// Returns the contents of the header.
     pub fn info(&self) -> &IndexInfo {
         &self.info
     }
@@ -89,7 +95,7 @@ impl<File: FsFile> Sealed<File> {
         &self.file
     }
 
-    /// Pages that were read and verified for searches.
+    /// Returns the number of single pages that have been read. Sequential scans are not counted.
     pub(crate) fn pages_read(&self) -> u64 {
         self.pages_read.load(Ordering::Relaxed)
     }
@@ -101,7 +107,7 @@ impl<File: FsFile> Sealed<File> {
         Ok(data.slice_ref(rows))
     }
 
-    /// Every page of a section, in order, read some at a time.
+    /// Calls `each` with every page of a section, in order.
     fn scan(&self, section: Section, each: &mut EachPage<'_>) -> Result<(), IndexError> {
         let first = self.info.first_page(section);
         self.scan_pages(first, first + self.info.pages(section), each)
@@ -122,7 +128,7 @@ impl<File: FsFile> Sealed<File> {
         Ok(())
     }
 
-    /// Every row of a section, in order. How many there were.
+    /// Calls `each` with every row of a section, in order. Returns the number of rows.
     fn scan_rows<R: Row>(&self, section: Section, each: &mut dyn FnMut(R)) -> Result<u32, IndexError> {
         let mut rows = 0;
         self.scan(section, &mut |page, data| {
@@ -135,7 +141,7 @@ impl<File: FsFile> Sealed<File> {
         Ok(rows)
     }
 
-    /// The rows of a page.
+    /// Reads and decodes the rows of one page.
     fn rows<R: Row>(&self, page: u32) -> Result<Vec<R>, IndexError> {
         decode_rows(page, &self.page(page)?)
     }
@@ -154,7 +160,8 @@ impl<File: FsFile> Sealed<File> {
         R::decode(cell).map_err(|error| IndexError::Page { page, error })?.ok_or(missing)
     }
 
-    /// The rows of a table under a key, and others that share their pages.
+    /// Returns the candidate rows for `key` in a hash table section; the caller must filter them. A full page overflows
+    /// into the next, so this reads from the key's page to the first page that is not full.
     fn bucket<R: Row>(&self, section: Section, key: u64) -> Result<Vec<R>, IndexError> {
         let pages = self.info.pages(section);
         let mut place = place_of(key, pages);
@@ -171,10 +178,10 @@ impl<File: FsFile> Sealed<File> {
         Ok(all)
     }
 
-    /// Every span, page by page.
+    /// Calls `each` with every span.
     ///
     /// # Errors
-    /// A page is damaged; spans of the pages before it were handed out.
+    /// A page is corrupt, or rows are missing. `each` has then seen only some of the spans.
     pub fn spans(&self, each: &mut dyn FnMut(SpanRow)) -> Result<(), IndexError> {
         let spans = self.scan_rows(Section::Spans, each)?;
         if spans != self.info.spans {
@@ -183,10 +190,10 @@ impl<File: FsFile> Sealed<File> {
         Ok(())
     }
 
-    /// Every run, by partition and offset, page by page.
+    /// Calls `each` with every run, ordered by partition and offset.
     ///
     /// # Errors
-    /// A page is damaged, or rows are missing; runs of the pages before it were handed out.
+    /// A page is corrupt, or rows are missing. `each` has then seen only some of the runs.
     pub fn each_run(&self, each: &mut dyn FnMut(RunRow)) -> Result<(), IndexError> {
         let runs = self.scan_rows(Section::Runs, each)?;
         if runs != self.info.runs {
@@ -195,7 +202,7 @@ impl<File: FsFile> Sealed<File> {
         Ok(())
     }
 
-    /// The ids in a range of rows.
+    /// Calls `each` with a range of rows of the messages section.
     pub(crate) fn ids(&self, mut rows: Range<u32>, mut each: impl FnMut(IdRow)) -> Result<(), IndexError> {
         let (section, per_page) = (Section::Messages, IdRow::PER_PAGE as u32);
         let first = self.info.first_page(section);
@@ -212,10 +219,11 @@ impl<File: FsFile> Sealed<File> {
         if rows.is_empty() { Ok(()) } else { Err(IndexError::Missing { section, row: rows.start }) }
     }
 
-    /// What each message is filed under, page by page. In memory: the partitions of the runs.
+    /// Calls `each` with the `id_key` of every message, which combines its partition and transaction id hash. Only the
+    /// partition of each run is held in memory.
     ///
     /// # Errors
-    /// A page is damaged, or rows are missing; keys of the pages before it were handed out.
+    /// A page is corrupt, or rows are missing. `each` has then seen only some of the keys.
     pub fn keys(&self, each: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
         let mut partitions = Vec::with_capacity(self.info.runs as usize);
         self.scan_rows(Section::Runs, &mut |run: RunRow| partitions.push(run.partition))?;
@@ -232,10 +240,11 @@ impl<File: FsFile> Sealed<File> {
         missing.map_or(Ok(()), Err)
     }
 
-    /// Every run, with hash and id of each of its messages, in the order of the segment. All of them are in memory.
+    /// Calls `each` with every run and the ids of its messages, in the order of the segment. This loads all runs and
+    /// ids into memory.
     ///
     /// # Errors
-    /// A page is damaged, or rows are missing.
+    /// A page is corrupt, or rows are missing.
     pub fn contents(&self, each: &mut EachRun<'_>) -> Result<(), IndexError> {
         let (mut runs, mut ids) = (Vec::new(), Vec::new());
         self.scan_rows(Section::Runs, &mut |run: RunRow| runs.push(run))?;
@@ -249,10 +258,10 @@ impl<File: FsFile> Sealed<File> {
         Ok(())
     }
 
-    /// The readable span of a partition that holds an offset.
+    /// Returns the span of a partition that contains `offset`, ignoring spans that have only ids and no payloads.
     ///
     /// # Errors
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     pub fn span(&self, partition: PartitionId, offset: Offset) -> Result<Option<SpanRow>, IndexError> {
         let rows: Vec<SpanRow> = self.bucket(Section::Spans, span_key(partition))?;
         Ok(rows
@@ -260,7 +269,7 @@ impl<File: FsFile> Sealed<File> {
             .find(|row| row.partition == partition && !row.bare && row.base <= offset && offset < row.end))
     }
 
-    /// A run of a span by its place in it.
+    /// Returns the run with the index `place` within a span.
     fn run(&self, span: &SpanRow, place: u32) -> Result<RunRow, IndexError> {
         let row = span.first_run.saturating_add(place);
         let run: RunRow = self.row(Section::Runs, row)?;
@@ -270,7 +279,8 @@ impl<File: FsFile> Sealed<File> {
         Ok(run)
     }
 
-    /// The first run of a span for which `is_before` does not hold, as a row number; it holds for a prefix of them.
+    /// Returns the index within the span of the first run for which `is_before` is false. This is a binary search, so
+    /// `is_before` must be true for all earlier runs and false for all later ones.
     fn first(&self, span: &SpanRow, is_before: impl Fn(&RunRow) -> bool) -> Result<u32, IndexError> {
         let (mut low, mut high) = (0, span.runs);
         while low < high {
@@ -284,10 +294,10 @@ impl<File: FsFile> Sealed<File> {
         Ok(low)
     }
 
-    /// Runs of a span from the one that holds `from` on, at most so many.
+    /// Returns up to `limit` runs of a span, starting with the one that contains the offset `from`.
     ///
     /// # Errors
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     pub fn runs(&self, span: &SpanRow, from: Offset, limit: u32) -> Result<Vec<RunRow>, IndexError> {
         let first = self.first(span, |run| run.base.0 + u64::from(run.count) <= from.0)?;
         let to = span.runs.min(first.saturating_add(limit));
@@ -313,10 +323,10 @@ impl<File: FsFile> Sealed<File> {
         Ok(runs)
     }
 
-    /// The first run of a span that was created at or after a time.
+    /// Returns the first run of a span that was created at or after `time`.
     ///
     /// # Errors
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     pub fn first_created(&self, span: &SpanRow, time: WallTime) -> Result<Option<RunRow>, IndexError> {
         let first = self.first(span, |run| run.created < time)?;
         if first == span.runs {
@@ -325,10 +335,14 @@ impl<File: FsFile> Sealed<File> {
         self.run(span, first).map(Some)
     }
 
-    /// The messages of a partition with an id: offset, message id and log time, newest first.
+    /// Finds the messages of a partition that have this transaction id hash. Returns the offset, message id and log
+    /// time of each, newest first.
+    ///
+    /// The slots section gives the candidate message rows. Each of those has the full hash and names its run, and the
+    /// offset is the run's first offset plus the message's position in the run.
     ///
     /// # Errors
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     pub fn find(
         &self,
         partition: PartitionId,
@@ -355,7 +369,8 @@ impl<File: FsFile> Sealed<File> {
         Ok(found)
     }
 
-    /// Whether a partition has ids here. The stub of an index can tell without the archive.
+    /// Returns whether the segment has messages or ids of a partition. This reads only the spans section, which a stub
+    /// keeps locally.
     pub(crate) fn has_partition(&self, partition: PartitionId) -> Result<bool, IndexError> {
         Ok(self
             .bucket::<SpanRow>(Section::Spans, span_key(partition))?
@@ -363,16 +378,16 @@ impl<File: FsFile> Sealed<File> {
             .any(|row| row.partition == partition))
     }
 
-    /// Checks every page.
+    /// Verifies the checksum of every page.
     pub(crate) fn verify(&self) -> Result<(), IndexError> {
         (0..self.info.first_page(Section::Filter) + self.info.pages(Section::Filter))
             .try_for_each(|page| self.page(page).map(drop))
     }
 
-    /// The filter over its ids.
+    /// Reads the Bloom filter over the segment's transaction ids.
     ///
     /// # Errors
-    /// A page is damaged.
+    /// A page is corrupt or cannot be read.
     pub fn filter(&self) -> Result<Filter, IndexError> {
         let bytes = self.info.filter_blocks() as usize * FILTER_BLOCK_BYTES;
         let mut bits = Vec::with_capacity(bytes);
@@ -396,7 +411,7 @@ fn decode_rows<R: Row>(page: u32, data: &[u8]) -> Result<Vec<R>, IndexError> {
     Ok(rows)
 }
 
-/// Whether a run is where its span says that it is.
+/// Returns whether a run has the span's partition and kind, and lies within its offsets.
 fn is_of(run: &RunRow, span: &SpanRow) -> bool {
     let end = run.base.0 + u64::from(run.count);
     run.partition == span.partition && run.bare == span.bare && run.base >= span.base && end <= span.end.0

@@ -1,49 +1,67 @@
-//! What the end of the log means: the decision table between torn tail, corruption and clean end.
+//! Decides whether an invalid frame near the end of the log is a torn write or corruption.
 //!
-//! Replay stops at the first group `S` that is not whole. What stands behind it in both files and in later files
-//! says why. Only watermarks vouch; that something exists vouches for nothing. Rows are ordered from worst to
-//! harmless, and the first that matches wins.
+//! Replay stops at the first commit that is incomplete or fails its checksums; call its seq `S`. A checksum cannot show
+//! the cause, so recovery scans the rest of the segments and cursor files and collects [`Findings`]. [`decide`] then
+//! applies the first rule that matches:
+//! 1. A recorded watermark is at least `S`. Every frame header stores the watermark at the time when it was built, and
+//!    checkpoints and a clean shutdown record one too. So `S` was durable, may have been acknowledged, and is now
+//!    corrupt.
+//! 2. A later commit has a seq of at least `S` plus the pipeline depth. It could not have been submitted before `S` was
+//!    durable, so no crash explains this.
+//! 3. A valid frame header lies further on in a file than the commits in flight could have written.
+//! 4. Frames of `S` or later commits exist within those limits. They were in flight together and reached the disk out
+//!    of order. None was acknowledged, because responses wait for the watermark.
+//! 5. Other non-zero bytes follow: the write of `S` was torn.
+//! 6. Only zeros follow: the log ends cleanly.
+//!
+//! Rules 1 to 3 stop the start, unless a cluster member can replay the commits from its Raft log. Under rules 4 and 5,
+//! recovery copies the bytes to `quarantine/`, zeroes them and continues.
+//!
+//! A later frame does not prove by its mere existence that `S` was durable; only its watermark does. Corruption of the
+//! last commits therefore looks like a torn write until a later commit or no-op frame has recorded them as durable.
 
 use crate::types::Seq;
 
-/// The number of commits whose frames can wait for a batch. For a cluster member, it replaces the pipeline depth.
+/// The maximum number of commits whose frames can wait to be written in a batch. Recovery of a cluster member uses it
+/// as the pipeline depth.
 pub(crate) const UNWRITTEN_COMMITS_MAX: u32 = 512;
 
-/// What was collected behind the first group that is not whole.
+/// What recovery found after the last complete commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Highest watermark of any frame of either file, seal, checkpoint or superblock.
+    /// The highest seq known to be durable, from the watermarks of all frames, the checkpoint and the superblock.
     pub vouched: Seq,
-    /// Highest seq of a valid commit frame at or behind the stop.
+    /// The highest seq in a valid commit frame header, if it is at least the seq at which replay stopped.
     pub highest_seq: Option<Seq>,
-    /// Bytes of this life behind the stop reach further than the groups in flight can have written.
+    /// Whether a valid frame header lies further on in a file than the commits in flight could have written.
     pub too_wide: bool,
-    /// A frame is valid, chain and all, but its content is impossible.
+    /// Whether a frame has valid checksums but contents that the engine never writes.
     pub impossible: bool,
-    /// A file number is missing between files that hold frames.
+    /// Whether a file is missing between two files that hold frames.
     pub gap: bool,
-    /// Bytes that are not zero stand where the next frame would begin.
+    /// Whether any non-zero bytes follow the last complete commit.
     pub damage: bool,
 }
 
-/// What to do.
+/// Why replay stopped, which determines whether recovery can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Acknowledged data is damaged: refuse.
+    /// A commit that is known to have been durable is invalid. Recovery fails.
     Corruption,
-    /// No crash can have left this: refuse.
+    /// No crash can have produced the frames or files that follow. Recovery fails.
     Impossible,
-    /// The damage is wider than what was in flight: refuse.
+    /// Frames extend further than the commits in flight could have written. Recovery fails.
     NotATornWrite,
-    /// `S` was in flight together with later groups: cut all of them, loudly.
+    /// Parts of commits that were in flight reached the disk. Recovery discards them all and logs a warning.
     CutInFlight,
-    /// `S` itself is torn and nothing follows: cut it.
+    /// A write was interrupted, and no commit header follows. Recovery discards the bytes and logs a warning.
     TornTail,
-    /// Nothing follows: go on.
+    /// Only zeros follow the last complete commit, so there is nothing to repair.
     CleanEnd,
 }
 
-/// The table. `stop` is the first seq that is not whole, `depth` the pipeline depth of the file.
+/// Applies the rules in the module documentation. `stop` is the seq of the first incomplete commit, and `depth` is the
+/// maximum number of commits that can have been in flight.
 #[must_use]
 pub fn decide(stop: Seq, depth: u32, found: &Findings) -> Verdict {
     let beyond_flight = found.highest_seq.is_some_and(|seq| seq.0 >= stop.0 + u64::from(depth));

@@ -1,4 +1,9 @@
-//! The reading end of a segment or cursor file: frames in order, by length and chain.
+//! Reads and verifies the frames of a segment or cursor file, in order.
+//!
+//! A [`Walk`] starts after the file header. It accepts a frame if the header is valid and has this file's mark, the
+//! chain value matches the previous header, and the body matches its hash. It stops at the first frame that fails a
+//! check. The caller decides whether that is the end of the data, a torn write or corruption; see
+//! [`tail`](super::tail).
 
 use std::io;
 
@@ -15,10 +20,10 @@ use crate::log::content::Content;
 use crate::log::files::is_blank;
 use crate::types::{FileNumber, LogId, Seq};
 
-/// Bytes read ahead at a time.
+/// The default size of one read from the file.
 const WINDOW_BYTES: usize = 2 << 20;
 
-/// A file read through a sliding window.
+/// A file with a read-ahead buffer, for sequential reads.
 #[derive(Debug)]
 pub struct Window<File> {
     file: Content<File>,
@@ -29,10 +34,10 @@ pub struct Window<File> {
 }
 
 impl<File: FsFile> Window<File> {
-    /// A window over an open file.
+    /// Wraps an open file, which may be compressed.
     ///
     /// # Errors
-    /// Its length cannot be had.
+    /// The file's size or first block cannot be read.
     pub fn new(file: File) -> io::Result<Window<File>> {
         Window::with_header(file).map(|(window, _)| window)
     }
@@ -47,15 +52,15 @@ impl<File: FsFile> Window<File> {
         self.file.stored()
     }
 
-    /// Bytes of the file.
+    /// Returns the uncompressed size of the file.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// Exactly `bytes` bytes at `position`, or `None` when the file ends before.
+    /// Returns exactly `bytes` bytes at `position`, or `None` if the range extends past the end of the file.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// An I/O operation failed.
     pub fn get(&mut self, position: u64, bytes: usize) -> io::Result<Option<Bytes>> {
         let Some(end) = position.checked_add(bytes as u64).filter(|end| *end <= self.file_bytes) else {
             return Ok(None);
@@ -70,18 +75,18 @@ impl<File: FsFile> Window<File> {
     }
 }
 
-/// A frame that was read and whose header, chain and body are right.
+/// A frame whose header, chain value and body hash have been verified.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its header.
+    /// The decoded frame header.
     pub header: FrameHeader,
-    /// Byte of its header.
+    /// The byte position of the frame in its file.
     pub position: u64,
-    /// Its body.
+    /// The body, without padding.
     pub body: Bytes,
 }
 
-/// Walks the frames of one file.
+/// A sequential reader of the valid frames of one file.
 #[derive(Debug)]
 pub struct Walk<File> {
     window: Window<File>,
@@ -90,44 +95,44 @@ pub struct Walk<File> {
     resume: Resume,
 }
 
-/// Why a walk cannot begin.
+/// Why a file cannot be opened for a [`Walk`].
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The operating system said no.
+    /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The file header is wrong.
+    /// The file header is invalid, or has the wrong kind or number.
     #[error("file header at byte 0: {0}")]
     Header(#[from] crate::format::DecodeError),
     /// The file ends inside its header.
     #[error("the file has {got} bytes, fewer than its header of {BLOCK_BYTES}")]
     Short {
-        /// Bytes there.
+        /// The actual size of the file.
         got: u64,
     },
     /// The file belongs to another log.
     #[error("the file belongs to log {got}, this data directory is log {want}")]
     Foreign {
-        /// Log in the header.
+        /// The log id in the file header.
         got: LogId,
-        /// Log of the superblock.
+        /// The log id in the superblock.
         want: LogId,
     },
     /// The file is shorter or longer than its header says.
     #[error("the file has {got} bytes, its header says {want}")]
     Size {
-        /// Bytes there.
+        /// The actual size of the file.
         got: u64,
-        /// Bytes in the header.
+        /// The size that the header states.
         want: u64,
     },
 }
 
 impl<File: FsFile> Walk<File> {
-    /// Reads and checks the file header.
+    /// Verifies the file header, and positions the walk at the first frame.
     ///
     /// # Errors
-    /// The header is not that of this file.
+    /// The header cannot be read, or does not match the log, kind, number or size of the file.
     pub fn open(file: File, log: LogId, kind: FileKind, number: FileNumber) -> Result<Walk<File>, OpenError> {
         let (window, block) = Window::with_header(file)?;
         if window.file_bytes() < BLOCK_BYTES as u64 {
@@ -152,18 +157,18 @@ impl<File: FsFile> Walk<File> {
         &self.header
     }
 
-    /// Where the next frame begins, and what chains to it.
+    /// Returns the current position, from which a walk or an appender can continue.
     pub fn resume(&self) -> Resume {
         self.resume
     }
 
-    /// Where the first frame begins.
+    /// Returns the position of the first frame.
     pub fn beginning(&self) -> Resume {
         let chain = chain_after(&self.header.encode());
         Resume { position: BLOCK_BYTES as u64, chain, frames: 0, last_seq: Seq(0) }
     }
 
-    /// Goes back to where it was.
+    /// Moves the walk to a position that `resume` or `beginning` returned.
     pub fn rewind(&mut self, resume: Resume) {
         self.resume = resume;
     }
@@ -182,13 +187,13 @@ impl<File: FsFile> Walk<File> {
         self.window.file()
     }
 
-    /// A header of this file's life that begins these bytes.
+    /// Decodes the frame header at the start of `bytes`, if it is valid and has the mark of this log and file.
     fn header_in(&self, bytes: &[u8]) -> Option<FrameHeader> {
         let header = FrameHeader::decode(bytes, self.header.number).ok()?;
         (header.mark == mark(self.log, self.header.number)).then_some(header)
     }
 
-    /// The next frame; `None` where no valid frame begins.
+    /// Returns the next frame and moves past it, or returns `None` if no valid frame begins at the current position.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -197,12 +202,12 @@ impl<File: FsFile> Walk<File> {
         self.next_from(|window, from, bytes| window.get(position + from as u64, bytes))
     }
 
-    /// Takes a copy for the next frame, if it is valid and continues the chain.
+    /// Like `next_frame`, but takes the frame's bytes from `copy` instead of the file.
     pub(crate) fn next_copy(&mut self, copy: &[u8]) -> io::Result<Option<Found>> {
         self.next_from(|_, from, bytes| Ok(copy.get(from..from + bytes).map(Bytes::copy_from_slice)))
     }
 
-    /// `read` returns bytes of the frame, by their offset in it and their number.
+    /// Verifies the next frame and moves past it. `read` supplies its bytes, given an offset in the frame and a length.
     fn next_from(
         &mut self,
         read: impl Fn(&mut Window<File>, usize, usize) -> io::Result<Option<Bytes>>,
@@ -230,8 +235,8 @@ impl<File: FsFile> Walk<File> {
         Ok(Some(Found { header, position, body }))
     }
 
-    /// Why the next frame is not read, if a newer build wrote it. Only where a frame has to begin: what clients push stands
-    /// elsewhere, and may look like anything.
+    /// Walks past all valid frames, and returns the version error if the next header has a newer format. No other
+    /// position is examined, because other blocks can hold payloads that resemble a header.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -242,8 +247,8 @@ impl<File: FsFile> Walk<File> {
         Ok(read.err().filter(|error| matches!(error, DecodeError::Version { .. })))
     }
 
-    /// Whether a file that was left for its successor may end where no frame was found: in zeros, or in what a crash
-    /// left of its seal, which is one block.
+    /// Returns whether the current position is a valid end for a file that is no longer written but has no seal. Only
+    /// zeros may follow, apart from one block for a seal frame that a crash has torn.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -254,8 +259,8 @@ impl<File: FsFile> Walk<File> {
         Ok(later.highest_seq.is_none() && later.last_position <= end && later.dirty_end <= seal)
     }
 
-    /// Headers of this file's life at any block from `from` to the end of the file, and where the last byte that
-    /// is not zero stands.
+    /// Scans every block from `from` to the end of the file for valid frame headers and non-zero data. It checks
+    /// neither the chain nor the bodies, so it also finds the frames after an invalid one.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -282,19 +287,19 @@ impl<File: FsFile> Walk<File> {
     }
 }
 
-/// What stands behind the end of a walk.
+/// The result of [`Walk::later_frames`]: what a file contains after a given position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Later {
-    /// Valid headers found.
+    /// The number of valid frame headers.
     pub count: u64,
-    /// Highest watermark in them.
+    /// The highest watermark in those headers.
     pub watermark: Seq,
-    /// Highest seq of a commit among them.
+    /// The highest seq in the headers of commit frames.
     pub highest_seq: Option<Seq>,
-    /// Byte of the last one.
+    /// The byte position of the last valid header, or 0 if there is none.
     pub last_position: u64,
-    /// Byte after the frame of the last one.
+    /// The byte position at which the frame of that header ends.
     pub end: u64,
-    /// Byte after the last block that is not all zeros; the beginning if there is none.
+    /// The end of the last block that is not all zeros, or the start of the scan if there is none.
     pub dirty_end: u64,
 }

@@ -27,18 +27,19 @@ use crate::types::{FileNumber, LogId};
 
 const SECOND_US: u64 = 1_000_000;
 
-/// Consumers that keep up have read a segment by then.
+/// The delay before a new segment is compressed. Consumers that keep up have read it by then.
 const DELAY_US: u64 = 30 * SECOND_US;
 
-/// A segment that seemed about to be dropped is compressed after all at this age.
+/// The age at which a segment is compressed even though it still seems about to be dropped.
 const MAX_DEFERRAL_US: u64 = 600 * SECOND_US;
 
 const RETRY_US: u64 = 60 * SECOND_US;
 
-/// Files per question to the storage thread. An answer should still be true when its last file is compressed.
+/// The number of files that the storage thread is asked about at once. It is small, so that the response is still
+/// accurate when the last file is compressed.
 const QUESTION_FILES: usize = 8;
 
-/// A segment sorts before its index.
+/// Identifies a sealed segment or its index file. A segment sorts before its index file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SealedFileId {
     segment: FileNumber,
@@ -47,7 +48,8 @@ struct SealedFileId {
 
 #[derive(Clone, Copy, Debug)]
 enum FileState {
-    /// Times of the boot clock: when the file was found, and when it is considered next.
+    /// The file waits for compression. The fields are boot clock times: when it was found, and when it is considered
+    /// next.
     Pending {
         since_us: u64,
         due_us: u64,
@@ -55,7 +57,7 @@ enum FileState {
     Compressed {
         original_bytes: u64,
     },
-    /// It does not compress, or has another form.
+    /// The file compresses poorly or is a stub, or compression is off.
     Skipped,
 }
 
@@ -75,11 +77,11 @@ pub struct Compressor<F: Fs> {
     files: SortedMap<SealedFileId, (u64, FileState)>,
     next_listing_us: u64,
     asked: Vec<SealedFileId>,
-    /// With the live messages of their segments.
+    /// The files that the storage thread has approved for compression, each with its segment's number of live messages.
     approved: VecDeque<(SealedFileId, u64)>,
     staged: Option<(SealedFileId, Replacement<F>)>,
     idle: IdleThread,
-    /// Disconnects at shutdown.
+    /// A channel whose sender is dropped at shutdown.
     stop: Option<mpsc::Receiver<()>>,
 }
 
@@ -169,7 +171,7 @@ impl<F: Fs> Compressor<F> {
             }
         } else {
             if now_us >= self.next_listing_us {
-                // The maintenance thread reports a directory that cannot be read.
+                // Ignore an error, because the maintenance thread reports a directory that cannot be read.
                 let _ = self.list();
                 self.next_listing_us = now_us + (self.files.len() as u64 * 2000).clamp(10_000, DELAY_US / 2);
                 self.publish();
@@ -177,7 +179,7 @@ impl<F: Fs> Compressor<F> {
             if self.mode == Mode::Off || self.version.get() < compressed::VERSION {
                 return false;
             }
-            // The newest files are kept the longest.
+            // Prefer the newest files, because they will be retained the longest.
             let now_us = self.clock.boot_us();
             let due = self.files.iter().rev().filter(
                 |(_, (_, form))| matches!(form, FileState::Pending { due_us, .. } if *due_us <= now_us),
@@ -201,7 +203,7 @@ impl<F: Fs> Compressor<F> {
         }
     }
 
-    /// Follows the directory, in which other threads add, remove, rebuild and repair files.
+    /// Updates `files` from the directory, in which other threads add, remove, rebuild and repair files.
     fn list(&mut self) -> io::Result<()> {
         let mut sizes = SortedMap::new();
         for entry in self.fs.list(&self.layout.dir(FileKind::Segment))? {
@@ -216,7 +218,7 @@ impl<F: Fs> Compressor<F> {
         for id in sizes.keys().filter(|id| sizes.contains_key(&SealedFileId { is_index: true, ..**id })) {
             if !self.files.contains_key(id) {
                 self.wait(Duration::ZERO)?;
-                // The next listing tries again, and the scrub reports an unreadable file.
+                // Ignore an error: the next listing tries again, and the scrub reports an unreadable file.
                 let _ = self.inspect(*id);
             }
         }
@@ -251,10 +253,11 @@ impl<F: Fs> Compressor<F> {
         if let Err(error) = result
             && let Some((_, FileState::Pending { since_us, due_us })) = self.files.get_mut(&id)
         {
-            // A corrupt file is read less and less often.
+            // Increase the retry delay with the file's age, so that a corrupt file is read less and less often.
             *due_us = now_us + ((now_us - *since_us) / 4).clamp(RETRY_US, 60 * RETRY_US);
             let is_expected = matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound);
-            // A dropped segment can be overwritten while it is read.
+            // Report the error only if the file still exists, because a dropped segment can be recycled while it is
+            // read.
             if !is_expected && is_original(&self.fs, &path).unwrap_or(true) {
                 tracing::warn!("cannot compress {}, so it stays as it is for now: {error}", path.display());
                 let cause = format!("segment {} could not be compressed: {error}", id.segment);
@@ -296,7 +299,8 @@ impl<F: Fs> CompressionRunner for Compressor<F> {
 
     fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         self.wait(Duration::ZERO)?;
-        // It may borrow from the reserve, because it returns more. The other half stays free for acks and checkpoints.
+        // Compression may use half of the disk reserve, because it frees more than it takes. The other half stays free
+        // for acks and checkpoints.
         let free_bytes = self.fs.free_bytes(self.layout.root())?;
         if free_bytes < self.reserve_bytes / 2 {
             return Err(io::Error::new(

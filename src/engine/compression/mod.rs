@@ -24,15 +24,15 @@ use crate::types::{FileNumber, LogId};
 /// The setting `log.compression`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// After a delay, with CPU time that nothing else wants.
+    /// Compress after a delay, using only idle CPU time.
     #[default]
     Idle,
-    /// Without a delay, at normal priority.
+    /// Compress without a delay, at normal priority.
     Eager,
     Off,
 }
 
-/// Whether the file exists in the form in which it was written.
+/// Returns whether the file exists and is neither compressed nor a stub.
 fn is_original(fs: &impl Fs, path: &Path) -> io::Result<bool> {
     match fs.open(path, OpenMode::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

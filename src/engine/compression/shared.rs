@@ -1,4 +1,7 @@
-//! What the compression thread shares with the storage thread and with monitoring.
+//! The state that the compression thread shares with the storage thread and with monitoring.
+//!
+//! Only the storage thread knows whether a segment is worth compressing. The compression thread posts a list of
+//! segments, the *question*, and the storage thread responds with an [`Outlook`] for each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -10,33 +13,33 @@ use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
 
-/// The compressed files of a directory.
+/// Statistics about the compressed files of a data directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) segments: u64,
-    /// Of the compressed segments and index files.
+    /// The size on disk of the compressed segments and index files.
     pub(crate) stored_bytes: u64,
     pub(crate) original_bytes: u64,
     /// Sealed segments that wait for compression.
     pub(crate) pending_segments: u64,
 }
 
-/// What the state says about a segment.
+/// Whether a segment will be kept long enough to be worth compressing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outlook {
-    /// It is dropped, or may still be written.
+    /// The segment is dropped, or may still be written.
     Unsuitable,
-    /// Retention or compaction is about to drop it.
+    /// Retention or compaction is about to drop the segment.
     Leaving,
     Staying,
 }
 
-/// For each segment of a question, its outlook and its live messages.
+/// The outlook and the number of live messages for each segment that the compression thread has asked about.
 pub(crate) type Outlooks = Vec<(Outlook, u64)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// Spares the storage thread the lock.
+    /// Whether a question is pending. It lets the storage thread check without taking the lock.
     has_question: AtomicBool,
     inner: Mutex<Mailbox>,
 }
@@ -44,7 +47,7 @@ pub(crate) struct Shared {
 #[derive(Debug, Default)]
 struct Mailbox {
     question: Vec<FileNumber>,
-    /// It holds once this commit is durable.
+    /// The response, and the commit that must be written before the compression thread may act on it.
     answer: Option<(Seq, Outlooks)>,
     totals: Totals,
     stored_bytes: SortedMap<FileNumber, u64>,
@@ -72,11 +75,12 @@ impl Shared {
     }
 }
 
-/// The engine's end.
+/// The engine's handle to the state that it shares with the compression thread.
 #[derive(Default)]
 pub(crate) struct Link {
     shared: Arc<Shared>,
-    /// The pins refer to it weakly, so that it ends with the engine.
+    /// Keeps the callback that closes replaced files alive. `Pins` holds only a weak reference, so it ends with the
+    /// engine.
     _closer: Option<Arc<Closer>>,
 }
 

@@ -1,7 +1,8 @@
 //! Reads and writes the file of an id map.
 //!
-//! Entries are sorted by key. Each is in the page that its key chooses, or in the next one with space, so a search needs
-//! no directory in memory. The header and the entries each end with a page that is not full.
+//! An entry is one 64-bit word: 48 bits of an id's key, and the position of its segment in the header's member list.
+//! Entries are sorted by key. Each is in the page that its key maps to, or in the next one with space, so a search
+//! needs no directory in memory. The header and the entries each end with a page that is not full.
 
 use std::io;
 use std::ops::Range;
@@ -16,10 +17,10 @@ use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
 use crate::log::files::Layout;
 use crate::types::{FileNumber, LogId};
 
-/// Pages that a scan reads at once.
+/// The number of pages per read in a sequential scan.
 const SCAN_PAGES: u64 = 64;
 
-/// The pages that keys choose from.
+/// Returns the number of pages over which the keys of this many ids are distributed.
 fn pages_for(ids: u64) -> u32 {
     u32::try_from(ids.div_ceil(PAGE_FILL)).unwrap_or(u32::MAX)
 }
@@ -29,9 +30,9 @@ pub(in crate::engine) struct MapFile<File> {
     file: File,
     seed: u64,
     pub(super) ids: u64,
-    /// Each segment with its stamp.
+    /// The segments that the file covers, each with a hash of its counters (`stamp`), which detects an outdated map.
     pub(super) members: Vec<(FileNumber, u64)>,
-    /// The pages of entries.
+    /// The numbers of the pages that hold entries, after the header.
     body: Range<u64>,
     scanned: u64,
 }
@@ -68,7 +69,7 @@ impl<File: FsFile> MapFile<File> {
             .map_err(io::Error::other)
     }
 
-    /// The segments that have an id with the same 48 bits as this index key.
+    /// Returns the segments that have an id whose key shares its 48 stored bits with `key`.
     pub(in crate::engine) fn find(&self, key: u64) -> io::Result<Candidates> {
         let (mut page, mut entries) =
             (self.body.start + u64::from(place_of(key, pages_for(self.ids))), Vec::new());
@@ -82,7 +83,7 @@ impl<File: FsFile> MapFile<File> {
     /// Appends the entries of the next pages, and returns whether there are more.
     pub(super) fn scan(&mut self, out: &mut Vec<u64>) -> io::Result<bool> {
         let first = self.body.start + self.scanned;
-        // After a full page, the read fails if the file was truncated.
+        // Read at least one page, so that a file which was truncated after a full page causes an error.
         let pages = self.body.end.saturating_sub(first).clamp(1, SCAN_PAGES);
         self.scanned += pages;
         Ok(self.read(first, pages, out)? || first + pages < self.body.end)
@@ -100,7 +101,7 @@ pub(super) struct MapWriter<File> {
     seed: u64,
     pages: u32,
     first_page: u64,
-    /// The page that is being filled, and its words.
+    /// The number of the page that is being filled from `words`.
     page: u64,
     words: Vec<u64>,
     /// Complete pages that are not written yet.
@@ -141,7 +142,7 @@ impl<File: FsFile> MapWriter<File> {
         self.page += 1;
     }
 
-    /// Ends pages until this one, counted from the first page of entries, is being filled.
+    /// Completes pages until `page`, counted from the first page of entries, is the one being filled.
     #[inline]
     fn advance_to(&mut self, page: u32) -> io::Result<()> {
         while self.page < self.first_page + u64::from(page) {

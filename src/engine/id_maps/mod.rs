@@ -1,7 +1,9 @@
-//! Keeps the id maps and filters of a node, on its maintenance thread (`docs/adr/0094`).
+//! Builds the id maps and manages the Bloom filters in memory, on the maintenance thread (`docs/adr/0094`).
 //!
-//! The storage thread publishes its [`Needs`]. After each change, `plan` reviews what is in memory and on disk and
-//! chooses the next work, which `pass` does in short steps. Followers do the same, so they are ready to lead.
+//! A newly sealed segment has its own filter, called a *leaf*. Several such segments are later combined into an id map
+//! with one filter, and small maps are merged. The storage thread publishes its [`Needs`]. After each change, `plan`
+//! reviews what is in memory and on disk and chooses the next work, which `pass` does in short steps. Followers do the
+//! same, so they are ready to lead.
 //!
 //! Maps are derived from index files. One that is missing, corrupt, or written for other segments is deleted and built
 //! again. Until then its segments are searched one by one, so no result depends on a map.
@@ -32,25 +34,26 @@ use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId, LogTime};
 
-/// A start loads at most this many leaves before it serves, and at most this many bytes of them.
+/// The maximum number of segment filters that a start loads before it serves requests. `START_BYTES_MAX` limits their
+/// size.
 const START_LEAVES_MAX: usize = 512;
 const START_BYTES_MAX: u64 = 64 << 20;
 
-/// What the storage thread searches, and the memory that it can spare.
+/// How far back the storage thread searches for ids, and how much memory the filters may use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Needs {
     /// The start of the longest deduplication window.
     pub(crate) window: LogTime,
-    /// The start of the time for which the cold ledger keeps evidence.
+    /// The log time from which the cold ledger keeps evidence.
     pub(crate) ledger: LogTime,
     pub(crate) reach: Reach,
     pub(crate) bytes: u64,
 }
 
-/// Why many new ids cause file reads.
+/// Why searches for new transaction ids often read files, instead of being ruled out by a filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Slow {
-    /// The filters of this many ids need this budget.
+    /// The memory budget is too small: the filters for `ids` ids need `bytes` bytes.
     Memory {
         ids: u64,
         bytes: u64,
@@ -61,15 +64,16 @@ pub(crate) enum Slow {
     Failed(String),
 }
 
-/// What the threads share. `Job` and `Outcome` are released types and cannot gain a variant.
+/// The state that the storage thread and the maintenance thread share for id maps. It is not sent as messages, because
+/// `Job` and `Outcome` are released types and cannot gain a variant.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
-    /// Until the maintenance thread has taken them.
+    /// The latest needs, until the maintenance thread takes them.
     pub(crate) needs: Mutex<Option<Needs>>,
     pub(crate) slow: Mutex<Option<Slow>>,
     /// The memory of the pass in progress.
     pub(crate) pass_bytes: Gauge,
-    /// The budget with which most searches would have filters of the full size.
+    /// The memory budget at which the filters that most searches use would have their full size.
     pub(crate) wanted_bytes: Gauge,
 }
 
@@ -79,13 +83,13 @@ enum IndexSource {
     Local,
     /// The index is in the archive. Its stub has the filter, but not the ids.
     Stub,
-    /// It could not be read. A lookup may rebuild it, so it is tried again after the next seal.
+    /// The index file could not be read. A lookup may rebuild it, so it is tried again after the next seal.
     Failed,
 }
 
 type SegmentCatalog = SortedMap<FileNumber, (MapMember, IndexSource)>;
 
-/// The data directory.
+/// Access to the data directory for reading and writing id maps.
 pub(crate) struct Disk<'a, F> {
     pub(crate) fs: &'a F,
     pub(crate) layout: &'a Layout,
@@ -114,13 +118,13 @@ impl<F: Fs> Disk<'_, F> {
 pub(crate) struct IdMapManager<File> {
     link: Arc<Link>,
     needs: Needs,
-    /// This many segments get a map, however few ids they have.
+    /// The number of segments without a map at which one is built, however few ids they have.
     batch: usize,
     catalog: SegmentCatalog,
     next_number: u64,
-    /// Its value at the last seal.
+    /// The value of `next_number` at the last seal. Maps from this number on were built since then.
     first_new: u64,
-    /// With the numbers of the maps that its result replaces.
+    /// The pass in progress, and the numbers of the maps that its result replaces.
     pass: Option<(MapPass<File>, Vec<u64>)>,
     /// Why the last map could not be written. The next attempt waits for a seal.
     failure: Option<String>,
@@ -129,7 +133,8 @@ pub(crate) struct IdMapManager<File> {
 }
 
 impl<File: FsFile> IdMapManager<File> {
-    /// Opens the maps of these segments, which come with their stamps.
+    /// Opens the existing maps and loads the first filters. `segments` are the indexed segments with their stamps; a
+    /// map covers a segment only if the stamp matches.
     pub(crate) fn open(
         disk: &Disk<'_, impl Fs<File = File>>,
         (link, needs, batch): (Arc<Link>, Needs, usize),
@@ -143,7 +148,8 @@ impl<File: FsFile> IdMapManager<File> {
         let mut numbers: Vec<_> =
             entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
         numbers.shared_sort();
-        // A crash can leave the inputs of a merge. Its result is newer, and takes their members.
+        // Open the newest maps first. If a crash left the inputs of a merge, the merged map claims their segments and
+        // they are deleted as empty.
         for number in numbers.iter().rev() {
             let file = disk
                 .open_map(*number)
@@ -165,7 +171,8 @@ impl<File: FsFile> IdMapManager<File> {
             may_write: true,
             is_review_due: true,
         };
-        // Without a leaf, a push reads an index file for each segment, and those reads would delay the loading in turn.
+        // Load the segments' filters before serving. Otherwise each push would read every index file, which would in
+        // turn delay the loading.
         for _ in 0..START_LEAVES_MAX {
             match keeper.review(disk, filters).work {
                 Some(MapWork::Leaf(due @ Due::Filter(_))) if filters.tiers.bytes() < START_BYTES_MAX => {
@@ -191,7 +198,7 @@ impl<File: FsFile> IdMapManager<File> {
         self.is_review_due |= self.catalog.remove(&segment).is_some();
     }
 
-    /// Does one step. Returns whether the tiers have changed, and whether there is more to do.
+    /// Does one step of work. Returns whether the filters have changed, and whether there is more to do.
     pub(super) fn step(
         &mut self,
         disk: &Disk<'_, impl Fs<File = File>>,
@@ -215,7 +222,8 @@ impl<File: FsFile> IdMapManager<File> {
         match result.and_then(|()| self.advance(disk, filters)) {
             Ok(is_complete) => has_changed |= is_complete,
             Err(error) => {
-                // An old map is rebuilt at once. If a new one cannot be read, that would repeat without end.
+                // If an older map is unreadable, rebuild it at once. After any other failure, wait for the next seal,
+                // because a new map that is unreadable would be rebuilt endlessly.
                 if !filters
                     .tiers
                     .maps
@@ -243,7 +251,8 @@ impl<File: FsFile> IdMapManager<File> {
         self.is_review_due = true;
     }
 
-    /// Plans, deletes the maps that are broken or have no member left, and reports why searches are slow.
+    /// Deletes the maps that are broken or have no member left, reports why searches are slow, and returns the next
+    /// plan.
     fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> MapPlan {
         let tiers = &mut filters.tiers;
         tiers.maps.shared_sort_by_key(|map| map.members.first().map(|member| member.segment));
@@ -276,7 +285,8 @@ impl<File: FsFile> IdMapManager<File> {
         plan
     }
 
-    /// Reads from the index of a segment, unless that is a stub and the ids are needed. Returns whether it did.
+    /// Calls `read` with a segment's index file, unless the ids are needed and only a stub is local. Returns whether
+    /// the read succeeded.
     fn read_index(
         &mut self,
         disk: &Disk<'_, impl Fs<File = File>>,
@@ -330,7 +340,8 @@ impl<File: FsFile> IdMapManager<File> {
             if free < needed {
                 return Err(io::Error::other(format!("{needed} bytes are needed, and {free} are free")));
             }
-            // A map without a first claim keeps the memory of its inputs, if they all have a filter.
+            // If the plan gives the new map no filter, use the size of its inputs' filters, provided that they all have
+            // one.
             let kept = inputs.iter().map(|map| map.filter.as_ref().map(|it| it.bytes().min(3 * map.ids)));
             let bytes = Some(plan.filter_bytes(&map)).filter(|bytes| *bytes > 0).or(kept.sum());
             MapPass::new(map, bytes.unwrap_or(0).min(self.needs.bytes / 4))

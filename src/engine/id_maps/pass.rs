@@ -14,20 +14,21 @@ use crate::io::FsFile;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::types::FileNumber;
 
-/// A slice takes at most this many entries from each input.
+/// The maximum number of entries that one call of `slice` takes from each input.
 const SLICE_ENTRIES: usize = 32_768;
 
 #[derive(Debug)]
 struct PassInput<File> {
-    /// Sorted by key, and with the positions of their segments in the output.
+    /// The buffered entries, sorted by key. Their segment positions already refer to the output's member list.
     entries: Vec<u64>,
     taken: usize,
-    /// A map with more entries, and the position in the output of each segment in its file; 0 omits the segment.
+    /// The input map while it has unread entries, with the output position of each of its segments. Position 0 omits
+    /// the segment.
     more: Option<(IdMap, MapFile<File>, Vec<u64>)>,
 }
 
 impl<File: FsFile> PassInput<File> {
-    /// The next entries. There are none only at the end.
+    /// Returns the next entries without consuming them. The result is empty only at the end of the input.
     fn peek(&mut self) -> io::Result<&[u64]> {
         while self.entries.len() - self.taken < SLICE_ENTRIES
             && let Some((map, file, positions)) = &mut self.more
@@ -47,7 +48,7 @@ impl<File: FsFile> PassInput<File> {
 
 #[derive(Debug)]
 pub(super) struct MapPass<File> {
-    /// The result, without its filter.
+    /// The map that the pass produces, without its filter.
     pub(super) map: IdMap,
     /// The segments of the inputs, with their stamps.
     pub(super) members: Vec<(FileNumber, u64)>,
@@ -94,7 +95,8 @@ impl<File: FsFile> MapPass<File> {
         (0..8_usize.div_ceil(self.inputs.len().max(1))).try_fold(true, |more, _| Ok(more && self.slice()?))
     }
 
-    /// Processes the entries up to a key below which no input has more. Returns whether there were any.
+    /// Processes the next entries of all inputs, up to a key that every input has buffered completely. Returns whether
+    /// there were any.
     fn slice(&mut self) -> io::Result<bool> {
         let (mut bound, mut entries) = (u64::MAX, Vec::new());
         for input in &mut self.inputs {
@@ -107,7 +109,7 @@ impl<File: FsFile> MapPass<File> {
             input.taken += count;
         }
         if let Some(writer) = &mut self.writer {
-            // The stable sort merges the runs that are already in order.
+            // Use the stable sort, which is fast on a concatenation of sorted sequences.
             entries.sort();
             writer.extend(&entries)?;
         }

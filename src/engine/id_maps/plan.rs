@@ -1,8 +1,8 @@
 //! Decides which filters are in memory, how large they are, and which maps are built or merged next.
 //!
-//! There is one rule for memory. The ids that most searches reach share the budget equally, up to three bytes each.
-//! Other ids that may be searched get what is left, newest first. A filter is built smaller than its share, and replaced
-//! only when it is far from it, so that a growing window seldom reads a map again.
+//! The ids that most searches reach have priority, and share the memory budget equally, up to three bytes each. Other
+//! ids that may be searched get what is left, newest first. A filter is built smaller than its share, and replaced only
+//! when its size is far from that share, so that a growing deduplication window seldom causes a map to be read again.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,40 +13,41 @@ use crate::index::id_map::{IdMap, MapMember};
 use crate::index::tiers::{Due, Tiers};
 use crate::types::LogTime;
 
-/// Bytes of filter per id. With less than the minimum, a filter rules out too little to be worth reading the map.
+/// The maximum bytes of filter per id. With less than `BYTES_MIN`, a filter rules out too few ids to be worth building.
 pub(super) const BYTES_MAX: f64 = 3.0;
 const BYTES_MIN: f64 = 0.5;
 
-/// The part of its share that a new filter takes.
+/// The fraction of its share of the budget that a new filter takes.
 pub(super) const FILL: f64 = 0.9;
 
-/// The newest ids count as part of the window whatever their age, so that a small log is always searched quickly.
+/// This many of the newest ids are treated as within the deduplication window whatever their age, so that a small log
+/// is always searched quickly.
 const NEWEST_IDS: u64 = 16 << 20;
 
-/// Segments get a map when they have this many ids together. A small budget lowers it.
+/// The total number of ids at which segments without a map get one. A small memory budget lowers it.
 pub(super) const BATCH_IDS: u64 = 1 << 20;
 
-/// Maximum inputs of a merge.
+/// The maximum number of maps that one merge combines.
 const MERGED_MAX: usize = 8;
 
 #[derive(Debug)]
 pub(super) enum MapWork {
     Leaf(Due),
-    /// Build the filter of the map at this position, with this many bytes.
+    /// Build the filter for the map at this index in `Tiers::maps`, with this size in bytes.
     Load(usize, u64),
     Build(Vec<MapMember>),
     Merge(Range<usize>),
 }
 
-/// The result of a review.
+/// The next work on id maps, and the division of the memory budget that it is based on.
 #[derive(Debug, Default)]
 pub(super) struct MapPlan {
     pub(super) work: Option<MapWork>,
-    /// What waits for a map.
+    /// The number of ids in the segments that still need a map.
     pub(super) unmapped_ids: u64,
     pub(super) unmapped_segments: usize,
     pub(super) wanted_bytes: u64,
-    /// Maps from this time on have the first claim on memory, with `share` bytes per id.
+    /// Maps with an append at or after this time have priority for memory, and get `share` bytes per id.
     first: LogTime,
     share: f64,
     budget: u64,
@@ -78,7 +79,7 @@ impl MapPlan {
             map.retain(|member| member.last_logged >= horizon && catalog.contains_key(&member.segment));
         }
 
-        // Leaves within the window exist only until their map does. Older ones are served last.
+        // Segments without a map need their own filters. Those within the window get memory first, and older ones last.
         let unmapped = catalog.values().filter(|(member, _)| tiers.map_of(member.segment).is_none());
         let (recent, old): (Vec<_>, Vec<_>) = unmapped.partition(|(member, _)| member.last_logged >= window);
         let (mut left, mut leaves) = (budget, std::mem::take(&mut tiers.leaves));
@@ -88,7 +89,8 @@ impl MapPlan {
                 segments.iter().rev().filter(|it| it.0.last_logged >= window.min(searched))
             {
                 let leaf = leaves.remove(&member.segment);
-                // A new one needs a margin for its second filter and a varying budget, or it would be released again.
+                // Load a new leaf only with a margin for its second filter and for changes of the budget, or it would
+                // soon be released again.
                 let (bytes, margin) = leaf
                     .as_ref()
                     .map_or((member.ids * 3 / 2, member.ids * 3 / 2 + 128 + budget / 16), |it| {
@@ -106,7 +108,8 @@ impl MapPlan {
         };
         let recent_leaf = serve(&recent, &mut left, budget / 4);
 
-        // Leaves come and go, so some memory is always kept for them, and the share does not vary with them.
+        // Always set aside a sixteenth of the budget for leaves, so that the maps' share stays stable as leaves are
+        // added and removed.
         let first = needs.reach.usual.map_or(window, |usual| usual.max(window));
         let first_ids: u64 =
             tiers.maps.iter().filter(|map| map.last_logged >= first).map(|map| map.ids).sum();
@@ -122,7 +125,8 @@ impl MapPlan {
             if map.last_logged >= first {
                 let is_too_large = bytes as f64 > map.ids as f64 * share + 128.0;
                 if is_too_large && (excess > 0 || wanted == 0) {
-                    // Without any filter, every id would read the file until the smaller one is built.
+                    // Halve the filter instead of dropping it, because without one every search would read the map
+                    // until the smaller filter is built.
                     let useful = map.filter.take().filter(|_| wanted > bytes / 4);
                     map.filter = useful.and_then(|filter| filter.halved()).map(Arc::new);
                     excess = excess.saturating_sub(bytes - map.filter_bytes());
@@ -135,7 +139,7 @@ impl MapPlan {
                 }
                 continue;
             }
-            // Filters that are seldom used leave half of the budget to the other caches.
+            // A seldom used filter may take memory only while half of the budget remains for other caches.
             let available = left.saturating_sub(if map.last_logged >= searched { 0 } else { budget / 2 });
             if bytes > available || map.last_logged < window.min(searched) {
                 map.filter = None;
@@ -167,15 +171,15 @@ impl MapPlan {
         plan
     }
 
-    /// The size of a new filter for a map, or 0 if it has no first claim. A filter is built beside the ones that it
-    /// replaces, which limits its size.
+    /// Returns the size of a new filter for a map, or 0 if the map has no priority. It is at most a quarter of the
+    /// budget, because the filters that it replaces stay in memory while it is built.
     pub(super) fn filter_bytes(&self, map: &IdMap) -> u64 {
         let each = (self.share * FILL).min(BYTES_MAX).min(self.budget as f64 / 4.0 / map.ids as f64);
         if map.last_logged >= self.first && each >= BYTES_MIN { (each * map.ids as f64) as u64 } else { 0 }
     }
 }
 
-/// The oldest waiting segments, if they are enough for a map.
+/// Chooses the oldest waiting segments for a new map, if there are enough segments or ids.
 fn build(waiting: &[MapMember], segments: usize, batch_ids: u64) -> Option<MapWork> {
     let mut ids = 0;
     let (_, count) = waiting.iter().zip(1..).find(|(member, count)| {

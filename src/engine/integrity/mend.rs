@@ -1,7 +1,8 @@
-//! Repairs a segment in place, frame by frame.
+//! Repairs a corrupt segment in place, frame by frame, from another cluster member's copy.
 //!
-//! A frame has the same position and body on every node, but its header is local. A body is therefore replaced under
-//! its own header. If the header is lost too, the other copy's is used, and the following headers are chained to it.
+//! A frame has the same position and body on every node, but its header is local. A corrupt body is therefore replaced
+//! under the local header. If that header is corrupt too, the other copy's is used, and the chain values of the
+//! following headers are rewritten to match.
 //!
 //! Invariants:
 //! - A valid body is never overwritten, and a replacement is verified before it is written.
@@ -30,10 +31,10 @@ use crate::types::{FileNumber, LogId, Offset, PartitionId, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Bytes that one step verifies, unless a frame is larger.
+/// The number of bytes that one step verifies, unless a frame is larger.
 const STEP_BYTES: u64 = 2 << 20;
 
-/// Where recovery found a segment corrupt.
+/// The segment and position at which recovery found corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flaw {
     segment: FileNumber,
@@ -55,7 +56,7 @@ impl Flaw {
     }
 }
 
-/// A part of another copy of the segment.
+/// A byte range from another member's copy of the segment.
 #[derive(Debug, Default)]
 pub(crate) struct Excerpt {
     pub(crate) position: u64,
@@ -72,7 +73,7 @@ impl Excerpt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MendProgress {
     More,
-    /// The excerpt lacks these bytes, or they are invalid there too.
+    /// The repair needs this range from another copy, because the excerpt lacks it or is corrupt there too.
     Needs {
         position: u64,
         bytes: u64,
@@ -83,7 +84,7 @@ pub(crate) enum MendProgress {
 /// How the end of the segment is recognized.
 #[derive(Clone, Copy, Debug)]
 enum SegmentEnd {
-    /// It receives no more frames, and has this many runs.
+    /// The segment is no longer written, and is complete once this many runs have been verified.
     Runs(u64),
     /// Frames that begin before this byte must be valid. A later one may be a torn write.
     Byte(u64),
@@ -97,20 +98,21 @@ pub(crate) struct Mend<F> {
     pub(crate) log: LogId,
     pub(crate) segment: FileNumber,
     end: SegmentEnd,
-    /// From the index: the first run of each frame, by the frame's position.
+    /// The partition and offset of each frame's first run, by the frame's position. They come from the index file.
     first_runs: Option<SortedMap<u64, (PartitionId, Offset)>>,
-    /// The next frame's position and chain value, and the runs and the watermark before it.
+    /// The position of the next frame. The next three fields are its chain value, and the run count and watermark
+    /// before it.
     position: u64,
     chain: u64,
     runs: u64,
     watermark: Seq,
-    /// The chain value of the previous header as it was found.
+    /// The hash of the previous header as it was on disk, before the repair changed it.
     stored_chain: u64,
     pub(crate) has_written: bool,
 }
 
 impl<F: Fs> Mend<F> {
-    /// For a segment that is complete with this many runs.
+    /// Starts the repair of a segment that is no longer written and should have `runs` runs.
     pub(crate) fn sealed(fs: &F, layout: &Layout, log: LogId, segment: FileNumber, runs: u64) -> Mend<F> {
         let first_runs = || {
             let index =
@@ -138,7 +140,8 @@ impl<F: Fs> Mend<F> {
         }
     }
 
-    /// For the segment that stopped recovery. `None` if neither the file nor its index is left.
+    /// Starts the repair of the segment that made recovery fail. Returns `None` if neither the file nor its index
+    /// exists.
     pub(crate) fn after_recovery(fs: &F, layout: &Layout, log: LogId, flaw: Flaw) -> Option<Mend<F>> {
         let Flaw { segment, position } = flaw;
         if let Some(runs) = indexed_runs(fs, layout, log, segment) {
@@ -156,7 +159,8 @@ impl<F: Fs> Mend<F> {
         })
     }
 
-    /// Whether it recognizes a valid frame that belongs at another position.
+    /// Returns whether the repair can detect a valid frame that was written at the wrong position, which needs the
+    /// index file.
     pub(crate) fn checks_positions(&self) -> bool {
         self.first_runs.is_some()
     }
@@ -198,7 +202,8 @@ impl<F: Fs> Mend<F> {
         };
         if let Some(file) = file {
             let length = file.bytes()?;
-            // It may be a compressed file whose header could not be read just now, and must not be overwritten then.
+            // The file may be compressed, with a header that was temporarily unreadable. Decompress it instead of
+            // overwriting it.
             if own.is_none() && length != header.file_bytes && expand(&self.fs, &self.layout, &path, true)? {
                 return Ok(MendProgress::More);
             }
@@ -224,7 +229,7 @@ impl<F: Fs> Mend<F> {
 
     fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<MendProgress> {
         let position = self.position;
-        // An unreadable sector elsewhere in the window says nothing about this frame.
+        // If the buffered read fails, read only this frame, because the unreadable sector may be elsewhere.
         let mut read = |bytes| {
             window
                 .get(position, bytes as usize)
@@ -234,7 +239,8 @@ impl<F: Fs> Mend<F> {
         let other = copy.get(position, BLOCK).and_then(|block| self.decode(block));
         let frame = own.and_then(|header| Some((header, read(header.frame_bytes())?)));
         if let Some((header, frame)) = frame.filter(|(header, frame)| self.is_valid(header, frame)) {
-            // Without an index, only the other copy tells a frame that lost its chain from a misdirected one.
+            // A valid frame with an unexpected chain value may have been written at the wrong position. Without an
+            // index file, only the other copy can confirm it.
             let is_doubtful =
                 header.chain != self.chain && header.chain != self.stored_chain && self.first_runs.is_none();
             let is_confirmed = other.is_some_and(|other| other.body_hash == header.body_hash);
@@ -255,9 +261,10 @@ impl<F: Fs> Mend<F> {
             }
             SegmentEnd::Byte(_) | SegmentEnd::Runs(_) => {}
         }
-        // A misdirected write can leave a valid header of another position.
+        // Trust the local header only if it continues the chain, because a misdirected write can leave a valid header
+        // from another position.
         let own = own.filter(|own| own.chain == self.chain);
-        // The other node's watermark may cover commits that this one has not written.
+        // Use the local watermark, because the other node's may cover commits that this node has not written.
         let header = own.or(other.map(|other| FrameHeader { watermark: self.watermark, ..other }));
         let bytes = header.map_or(BLOCK, |header| header.frame_bytes());
         match header.zip(copy.get(position, bytes)) {
@@ -290,7 +297,8 @@ impl<F: Fs> Mend<F> {
         is_placed && body_hash(self.log, self.segment, header.seq, body) == header.body_hash
     }
 
-    /// Moves past a frame, after writing `blocks` with its header chained to the previous one.
+    /// Advances past a frame. If `blocks` is given, it first writes them, with `header` rechained to the previous
+    /// frame.
     fn pass(
         &mut self,
         file: &F::File,

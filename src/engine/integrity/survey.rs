@@ -11,7 +11,8 @@ use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::log::sealed::Sealed;
 use crate::types::{FileNumber, LogId, Seq};
 
-/// A commit's frame in a segment. Message ids are random, so two copies that share it have the same history up to it.
+/// Identifies a commit's frame in a segment. Message ids are random, so two copies of the log that share this frame are
+/// identical up to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameId {
     pub(crate) position: u64,
@@ -26,7 +27,7 @@ impl FrameId {
     }
 }
 
-/// The valid beginning of a segment or cursor file.
+/// A summary of the valid frames at the start of a segment or cursor file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ValidPrefix {
     /// The byte after the last valid frame.

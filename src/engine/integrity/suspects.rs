@@ -8,15 +8,15 @@ use crate::sorted::SortedSet;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
-/// The scrub finds further ones again in its next pass.
+/// The maximum number of recorded suspects. Further ones are ignored until the scrub finds them again in its next pass.
 const SUSPECTS_MAX: usize = 256;
 
-/// What has to be repaired.
+/// A file in which corruption was found, classified by how it is repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspect {
     /// A cursor file, a checkpoint or the superblock. The state in memory has their contents.
     State,
-    /// Both copies of a partition table. Only a snapshot replaces them.
+    /// Both copies of a partition table. Only a snapshot from another member can replace them.
     Table,
     /// A segment or its index.
     Segment(FileNumber),
@@ -40,7 +40,7 @@ impl fmt::Display for Suspect {
     }
 }
 
-/// The suspects of an open data directory. Only a cluster member repairs them.
+/// The files of an open data directory in which corruption was found. Only a cluster member repairs them.
 #[derive(Debug, Default)]
 pub(crate) struct Suspects {
     files: Mutex<SortedSet<Suspect>>,
@@ -55,7 +55,7 @@ impl Suspects {
         }
     }
 
-    /// The file is repaired or no longer in use.
+    /// Removes a suspect because its file is repaired or no longer in use.
     pub(crate) fn clear(&self, suspect: Suspect) {
         self.cleared.fetch_add(self.files.lock().remove(&suspect).into(), Ordering::Relaxed);
     }

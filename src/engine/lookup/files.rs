@@ -1,6 +1,6 @@
-//! The index files that the lookup thread has open.
+//! The lookup thread's pool of open index files.
 //!
-//! Invariant: descriptors, mappings and mapped memory are bounded; the least recently used file is closed first.
+//! The number of descriptors and the amount of mapped memory are bounded. The least recently used file is closed first.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::log::files::Layout;
 use crate::log::sealed::{IndexError, RunSearch, Sealed};
 use crate::types::{FileNumber, LogId};
 
-/// Maximum bytes of index files that are faulted in at once.
+/// The maximum size of the mapped index pages that are resident in memory at once.
 const MAPPED_BYTES: usize = 32 << 20;
 
 pub(super) type IndexFile<F> = Sealed<MappedFile<<F as Fs>::File>>;
@@ -28,16 +28,17 @@ pub(super) struct IndexFiles<F: Fs> {
     log: LogId,
     pub(super) open_max: usize,
     pub(super) tier: Arc<Tier>,
-    /// Each file with the value of `uses` at its last use.
+    /// The open files, each with the value of `uses` at its last use.
     open: HashMap<FileNumber, (u64, IndexFile<F>)>,
     uses: u64,
     /// The id maps that the current batch has opened.
     maps: HashMap<u64, MapFile<F::File>>,
-    /// The value of `uses` at the start of the batch, and the segments used since.
+    /// The value of `uses` at the start of the current batch, and the segments used since then.
     batch: (u64, Vec<FileNumber>),
-    /// These outlive open files, so that a log with more segments than `open_max` costs no additional page reads.
+    /// The search state of each segment. It is kept when the file is closed, so a log with more segments than
+    /// `open_max` needs no additional page reads.
     searches: HashMap<FileNumber, RunSearch>,
-    /// Without a budget, reads are positional.
+    /// The limit for mapped memory. If it is `None`, files are read with system calls instead of being mapped.
     budget: Option<Arc<MapBudget>>,
 }
 
@@ -59,7 +60,7 @@ impl<F: Fs> IndexFiles<F> {
         }
     }
 
-    /// Maps the files that are opened from now on.
+    /// Enables memory mapping for the files that are opened from now on.
     pub(super) fn enable_mapping(&mut self) {
         self.budget = Some(Arc::new(MapBudget::new(MAPPED_BYTES)));
     }
@@ -82,7 +83,7 @@ impl<F: Fs> IndexFiles<F> {
         Ok((file, self.searches.entry(segment).or_default()))
     }
 
-    /// The segments that an id map names for a key. A merge may just have removed the map.
+    /// Returns the segments that id map `number` lists for a key. It can fail because a merge has just removed the map.
     pub(super) fn search_map(&mut self, number: u64, key: u64) -> io::Result<Candidates> {
         if let Some(map) = self.maps.get(&number) {
             return map.find(key);
@@ -91,7 +92,7 @@ impl<F: Fs> IndexFiles<F> {
         self.maps.entry(number).or_insert(map).find(key)
     }
 
-    /// Frees the pages that a batch of lookups has shared.
+    /// Ends a batch of lookups, and frees the id maps and pages that were cached for it.
     pub(super) fn finish_batch(&mut self) {
         self.maps.clear();
         self.batch.0 = self.uses;
@@ -115,7 +116,7 @@ impl<F: Fs> IndexFiles<F> {
             }
             opened => opened,
         };
-        // When the pool is full a file may be closed after one read, which does not pay for a mapping.
+        // When the pool is full, a file may be closed after one read, so mapping it is not worth the cost.
         let budget = self.budget.as_ref().filter(|_| self.open.len() + 1 < self.open_max);
         Sealed::open(MappedFile::new(file?, budget), self.log, segment)
     }
@@ -125,7 +126,7 @@ impl<F: Fs> IndexFiles<F> {
         self.searches.remove(&segment);
     }
 
-    /// Writes the index file again from its segment.
+    /// Rebuilds a segment's index file from the segment.
     pub(super) fn rebuild(&mut self, segment: FileNumber) -> Result<(), IndexFileError> {
         self.close(segment);
         index_file::rebuild(&self.fs, &self.layout, self.log, segment)

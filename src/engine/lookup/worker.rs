@@ -18,10 +18,10 @@ use crate::log::sealed::{IndexError, RunSearch};
 use crate::meters::Meters;
 use crate::types::{FileNumber, LogId, Offset, PartitionId};
 
-/// Idle time after which mapped pages are released.
+/// The idle time after which mapped pages are released.
 const IDLE: Duration = Duration::from_secs(2);
 
-/// A batch of at most this many id searches interrupts other work: a push waits for it.
+/// A batch of at most this many transaction id searches is run ahead of other work, because a push is waiting for it.
 const URGENT_MAX: usize = 8;
 
 /// Why a lookup has no result.
@@ -33,26 +33,26 @@ enum LookupError {
     Missing { segment: FileNumber, partition: PartitionId, offset: Offset },
 }
 
-/// The thread's state.
+/// The state of the lookup thread: its open index files and the rebuilds of the current batch.
 pub struct LookupWorker<F: Fs> {
     files: IndexFiles<F>,
     /// The outcome of each rebuild of the current batch. A file is rebuilt at most once per batch.
     rebuilds: HashMap<FileNumber, Result<(), String>>,
-    /// Whether run lookups that continue each other share one answer.
+    /// Whether lookups for consecutive runs of a partition are combined into one result.
     joins_runs: bool,
     meters: Arc<Meters>,
 }
 
 impl<F: Fs> LookupWorker<F> {
-    /// A worker over the index files of a data directory.
+    /// Creates a worker for the index files of a data directory.
     #[must_use]
     pub fn new(fs: F, layout: Layout, log: LogId) -> LookupWorker<F> {
         let files = IndexFiles::new(fs, layout, log, OPEN_MAX);
         LookupWorker { files, rebuilds: HashMap::new(), joins_runs: false, meters: Arc::default() }
     }
 
-    /// Configures the worker for a storage thread. Run lookups that continue each other then share the answer of the
-    /// first, so that the storage thread's cost is per partition, not per partition and segment.
+    /// Configures the worker for the daemon's storage thread. Lookups for consecutive runs are then combined into the
+    /// result of the first, so that the storage thread handles one result per partition instead of one per segment.
     pub(crate) fn serve_storage(&mut self, meters: &Arc<Meters>, open_max: usize) {
         (self.joins_runs, self.meters, self.files.open_max) = (true, Arc::clone(meters), open_max);
     }
@@ -61,12 +61,12 @@ impl<F: Fs> LookupWorker<F> {
         self.files.tier = Arc::clone(tier);
     }
 
-    /// Reads index files through memory mappings if the file system has them.
+    /// Makes the worker read index files through memory mappings, if the file system supports them.
     pub(crate) fn enable_mapping(&mut self) {
         self.files.enable_mapping();
     }
 
-    /// Answers until the other end is gone.
+    /// Serves requests until either channel is closed. It calls `waker` after each response.
     pub fn run(mut self, asks: &mpsc::Receiver<Ask>, answers: &mpsc::Sender<LookedUp>, waker: &Waker) {
         let send = |looked_up| answers.send(looked_up).map(|()| waker.wake());
         let mut later = VecDeque::new();
@@ -79,28 +79,29 @@ impl<F: Fs> LookupWorker<F> {
         }
     }
 
-    /// Answers the urgent requests that have arrived, and moves the others to `later`.
+    /// Serves the urgent requests that have arrived, and queues the others in `later`.
     fn take_urgent(
         &mut self,
         asks: &mpsc::Receiver<Ask>,
         later: &mut VecDeque<Ask>,
         send: &dyn Fn(LookedUp),
     ) {
-        // Callers of the released `run` may rely on the order of the answers.
+        // Reorder requests only for the daemon. Other callers of the released `run` may rely on the order of responses.
         if !self.joins_runs {
             return;
         }
         let is_urgent = |lookups: &[Lookup]| {
             lookups.len() <= URGENT_MAX && lookups.iter().all(|it| matches!(it, Lookup::Find { .. }))
         };
-        // Those that arrive meanwhile wait, so that the interrupted batch advances.
+        // Take only the requests that have already arrived, so that the interrupted batch cannot starve.
         let arrived: Vec<_> = asks.try_iter().collect();
         for ask in arrived {
             match ask {
                 Ask::Look { key, lookups } if is_urgent(&lookups) => {
                     send(LookedUp::Index(key, self.answer_all(&lookups, &mut |_| {})))
                 }
-                // Now for the requests that overtake it, and again after those that precede it.
+                // Close the file now for the urgent requests that follow, and again later, because an earlier queued
+                // request may reopen it.
                 Ask::Forget(segment) => {
                     self.files.close(segment);
                     later.push_back(ask);
@@ -120,12 +121,12 @@ impl<F: Fs> LookupWorker<F> {
         receive_job(asks)
     }
 
-    /// Does what is asked.
+    /// Serves one request on the calling thread. `Ask::Forget` has no response.
     pub fn work(&mut self, ask: Ask) -> Option<LookedUp> {
         self.work_with(ask, &mut |_| {})
     }
 
-    /// `between` is called before each lookup.
+    /// Like `work`, and calls `between` before each lookup.
     fn work_with(&mut self, ask: Ask, between: &mut dyn FnMut(&mut Self)) -> Option<LookedUp> {
         match ask {
             Ask::Look { key, lookups } => {
@@ -180,7 +181,8 @@ impl<F: Fs> LookupWorker<F> {
         answers
     }
 
-    /// Extends a partition's runs so that they also answer `next`. Returns whether they do.
+    /// Extends `runs`, which belong to the partition `owner`, so that they also satisfy the lookup `next`. Returns
+    /// whether they do.
     fn join(&mut self, owner: PartitionId, next: Lookup, runs: &mut Vec<Run>) -> bool {
         let Lookup::Runs { segment, partition, from } = next else { return false };
         let Some(last) = runs.last().copied().filter(|_| self.joins_runs && partition == owner) else {
@@ -193,7 +195,7 @@ impl<F: Fs> LookupWorker<F> {
         holder.is_some_and(|run| run.base <= from && run.place.segment == segment)
     }
 
-    /// Appends consecutive runs of one segment, starting with the one that holds `from`.
+    /// Appends consecutive runs of one segment to `runs`, starting with the one that contains `from`.
     fn append_runs(
         &mut self,
         segment: FileNumber,
@@ -208,7 +210,8 @@ impl<F: Fs> LookupWorker<F> {
             if search.runs(file, (partition, from), RUNS_PER_LOOKUP, &mut push)? > 0 {
                 return Ok(());
             }
-            // The span table tells copies of a run apart.
+            // The fast search can miss if the segment has several copies of a run. The spans section identifies the
+            // right one.
             let missing = || LookupError::Missing { segment, partition, offset: from };
             let rows = file.runs(&file.span(partition, from)?.ok_or_else(missing)?, from, RUNS_PER_LOOKUP)?;
             rows.first().filter(|row| row.base <= from).ok_or_else(missing)?;

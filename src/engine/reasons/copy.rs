@@ -1,7 +1,7 @@
-//! Copies long reasons into a checkpoint, one slice at a time.
+//! Copies the long reasons of dead letters into a checkpoint, one slice of the snapshot at a time.
 //!
-//! The state hands out a dead letter with only the prefix of its reason. That record and the rest of its slice are
-//! held until the reasons have been read, so the checkpoint has whole records in their usual order.
+//! The state emits a dead letter with only the prefix of its reason. That record and the rest of its slice are buffered
+//! until the reasons have been read from disk, so the checkpoint has complete records in their usual order.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::format::reason;
 use crate::format::record::Record;
 use crate::types::DeadLetterId;
 
-/// The long reasons in a checkpoint.
+/// The positions and total size of the long reasons that were written to a checkpoint.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Copied {
     pub(super) ends: Vec<(DeadLetterId, u64)>,
@@ -24,12 +24,12 @@ pub(in crate::engine) struct Copied {
     pub(super) removed_before: u64,
 }
 
-/// Stands between the state's records and the encoder of a checkpoint.
+/// Passes the state's records to the encoder of a checkpoint, and fills in the long reasons.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Copier {
     /// Encoded records that wait for `read`.
     held: Vec<u8>,
-    /// The dead letters among them that lack their reason, in order.
+    /// The dead letters in `held` whose reasons have to be read, in order.
     wanted: Vec<(DeadLetterId, StoredReason)>,
     wanted_bytes: usize,
     read: Option<Arc<ReasonRead>>,
@@ -42,7 +42,7 @@ impl Copier {
         Copier { copied, ..Copier::default() }
     }
 
-    /// Encodes a record, or holds it.
+    /// Encodes a record, or buffers it if it or an earlier record of the slice needs a reason from disk.
     pub(in crate::engine) fn push(
         &mut self,
         encoder: &mut Encoder,

@@ -24,7 +24,8 @@ use crate::io::{Fs, Ring};
 use crate::log::appender::Frame;
 use crate::types::{DeadLetterId, FileNumber, Seq};
 
-/// Locations that the state learns in one step. The first one of a reason takes a hash of up to 8 KiB.
+/// The maximum number of locations that are passed to the state in one step. A reason's first location requires hashing
+/// up to 8 KiB.
 const PLACED_PER_STEP: usize = 256;
 
 /// A file that holds records.
@@ -38,7 +39,7 @@ pub(super) enum RecordFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReasonPlace {
     pub(super) file: RecordFile,
-    /// The position after its last byte.
+    /// The position in the file after the reason's last byte.
     pub(super) end: u64,
 }
 
@@ -48,7 +49,7 @@ pub struct StoredReason {
     hash: u128,
     bytes: usize,
     place: ReasonPlace,
-    /// The location before that. Its file is kept until the next checkpoint, so it stands in for a corrupt copy.
+    /// The previous location. Its file is kept until the next checkpoint, so it is read if the current copy is corrupt.
     previous: Option<ReasonPlace>,
 }
 
@@ -74,7 +75,7 @@ impl StoredReason {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReasonTotals {
     pub(crate) live_bytes: u64,
-    /// Of dead letters that were removed. It never decreases.
+    /// The total size of the reasons of removed dead letters. It never decreases.
     pub(crate) removed_bytes: u64,
 }
 
@@ -86,7 +87,8 @@ pub(crate) enum LongReasons {
 }
 
 impl LongReasons {
-    /// Call it after applying a record that ends at `end` in `file`.
+    /// Tells the machine where a record's long reason is, if reasons stay on disk. Call it after applying the record,
+    /// which ends at `end` in `file`.
     pub(super) fn place(self, machine: &mut impl Machine, record: &Record<'_>, file: RecordFile, end: u64) {
         if let (LongReasons::OnDisk, Some(def)) = (self, reason::long_in(record)) {
             machine.place_reason(def.id, ReasonPlace { file, end });
@@ -94,16 +96,17 @@ impl LongReasons {
     }
 }
 
-/// The reasons in one cursor frame or checkpoint.
+/// The locations of the long reasons in one cursor frame or checkpoint.
 #[derive(Debug)]
 struct WrittenReasons {
-    /// They can be read when this commit is durable.
+    /// The commit that must be durable before the reasons can be read.
     seq: Seq,
     file: RecordFile,
     ends: Vec<(DeadLetterId, u64)>,
 }
 
-/// The engine's part. Without `files` it is off, and the state keeps whole reasons.
+/// The engine's bookkeeping of long reasons. If `files` is `None`, the feature is off and the state keeps whole reasons
+/// in memory.
 #[derive(Default)]
 pub(super) struct Reasons {
     files: Option<Arc<dyn ReasonFiles>>,

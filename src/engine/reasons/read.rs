@@ -46,7 +46,7 @@ impl ReasonFiles for Directory {
     }
 }
 
-/// A reason, or why it cannot be read.
+/// The text of a reason, or why it cannot be read.
 pub(crate) type Text = io::Result<Arc<str>>;
 
 /// Whether an error means that the bytes are gone or wrong. After any other error, a later read may succeed.
@@ -55,7 +55,7 @@ pub(crate) fn is_lost(error: &io::Error) -> bool {
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
 }
 
-/// Reasons to read together, and then the results.
+/// A batch of reasons to read, which also receives the results.
 #[derive(Debug)]
 pub(crate) struct ReasonRead {
     wanted: Vec<StoredReason>,
@@ -71,12 +71,12 @@ impl PartialEq for ReasonRead {
 impl Eq for ReasonRead {}
 
 impl ReasonRead {
-    /// A read of all these reasons.
+    /// Creates a batch with all these reasons.
     pub(crate) fn of(wanted: Vec<StoredReason>) -> Arc<ReasonRead> {
         Arc::new(ReasonRead { wanted, texts: OnceLock::new() })
     }
 
-    /// A read of the first reasons, up to the size of a batch. Equal ones are read once.
+    /// Creates a batch with as many of the first reasons as fit. Identical reasons are read once.
     pub(crate) fn of_first(reasons: impl Iterator<Item = StoredReason>) -> Arc<ReasonRead> {
         let (mut wanted, mut bytes) = (Vec::<StoredReason>::new(), 0);
         for reason in reasons.take(BATCH_REASONS) {
@@ -96,7 +96,8 @@ impl ReasonRead {
         self.texts.get().map(Vec::as_slice)
     }
 
-    /// The result for a reason. A failure counts only for the same locations: the reason may have moved since.
+    /// Returns the result for a reason. An error is returned only if the reason still has the locations that were read,
+    /// because a checkpoint may have moved it since.
     pub(crate) fn get(&self, reason: &StoredReason) -> Option<&Text> {
         let mut results = self.wanted.iter().zip(self.texts()?);
         let found =
@@ -104,7 +105,7 @@ impl ReasonRead {
         found.map(|(_, text)| text)
     }
 
-    /// Reads on this thread.
+    /// Reads the batch on the calling thread.
     pub(crate) fn run_now(&self, directory: &Directory) {
         self.texts.get_or_init(|| self.run(directory));
     }
@@ -120,7 +121,7 @@ impl ReasonRead {
             let (Some((_, first)), Some((_, last))) = (close.first(), close.last()) else { continue };
             let from = start(first, first.place);
             let within = |position: u64| usize::try_from(position - from).unwrap_or(usize::MAX);
-            // After an error, each reason is read alone and reports its own.
+            // If the combined read fails, each reason is read separately below and gets its own error.
             let extent = files.read(first.place.file, from, within(last.place.end)).unwrap_or_default();
             for (index, reason) in close {
                 let bytes = extent.get(within(start(reason, reason.place))..within(reason.place.end));
@@ -148,7 +149,8 @@ fn verified(reason: &StoredReason, bytes: &[u8]) -> Option<Arc<str>> {
     (reason::hash(bytes) == reason.hash).then(|| str::from_utf8(bytes).ok().map(Arc::from))?
 }
 
-/// Tries both locations. If both fail, an error that may pass takes precedence.
+/// Reads one reason from its current location, or else its previous one. If both fail, a possibly temporary error takes
+/// precedence.
 fn read_alone(files: &dyn ReasonFiles, reason: &StoredReason) -> Text {
     let read = |place: ReasonPlace| {
         let position = start(reason, place);
@@ -164,7 +166,8 @@ fn read_alone(files: &dyn ReasonFiles, reason: &StoredReason) -> Text {
     })
 }
 
-/// A batch as the ring takes it. The ring calls `read_at` on an I/O thread, which leaves the results in the batch.
+/// Adapts a batch to the ring's read interface. The ring calls `read_at` on an I/O thread, which stores the results in
+/// the batch.
 struct ReasonJob {
     files: Arc<dyn ReasonFiles>,
     read: Arc<ReasonRead>,
@@ -186,7 +189,7 @@ impl ReadAt for ReasonJob {
 }
 
 impl Drop for ReasonJob {
-    /// A batch that the ring rejected ends too.
+    /// Completes the batch with errors if the ring has rejected the job without running it.
     fn drop(&mut self) {
         let rejected = |_| Err(io::Error::other("no I/O thread is available for the read"));
         self.read.texts.get_or_init(|| self.read.wanted.iter().map(rejected).collect());

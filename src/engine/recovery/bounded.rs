@@ -1,4 +1,7 @@
-//! Bounds the memory of recovery: it stops before the state outgrows its limit, and does not keep every replayed index row.
+//! Bounds the memory of recovery.
+//!
+//! Recovery consults a [`MemoryGuard`] at intervals, and fails with `OutOfMemory` before the state outgrows its limit.
+//! The guard can also have the index rows of replayed segments written to index files and evicted.
 
 use std::io;
 use std::sync::Arc;
@@ -16,74 +19,77 @@ use crate::log::files::Layout;
 use crate::log::sealed::Sealed;
 use crate::types::{FileNumber, LogId, PartitionId};
 
-/// Records, runs and spans between two checks.
+/// The number of records, runs and spans that are applied between two memory checks.
 const CHECK_EVERY: u32 = 1024;
 
-/// What knows the memory of a machine.
+/// Measures and limits the memory of a state machine during recovery. The default methods impose no limit.
 pub(crate) trait MemoryGuard<M> {
-    /// A state with reasons on disk needs an engine that reads them: `Engine::keep_reasons_on_disk`.
+    /// Returns where to keep the long reasons of dead letters. `OnDisk` requires a later call of
+    /// `Engine::keep_reasons_on_disk`, so that the engine can read them back.
     fn long_reasons(&self) -> LongReasons {
         LongReasons::InMemory
     }
 
-    /// Prepares a new machine. Returns whether it can leave partitions in their tables.
+    /// Configures an empty machine. Returns whether it can leave partitions in their tables instead of loading them
+    /// all.
     fn prepare(&mut self, _machine: &mut M) -> bool {
         false
     }
 
-    /// Gives such a machine the manifest of a checkpoint that began in `segment`.
+    /// Gives the machine the table manifest of a checkpoint that began in `segment`. It is called only if `prepare`
+    /// returned `true`.
     fn open_tables(&mut self, _machine: &mut M, _manifest: Manifest, _segment: FileNumber) -> io::Result<()> {
         Ok(())
     }
 
-    /// Whether to verify the tables that the older checkpoint could replace.
+    /// Returns whether to verify the tables that could be rebuilt from the older checkpoint; see `tables::fallback`.
     fn checks_tables(&self) -> bool {
         true
     }
 
-    /// The spans of such a machine's partitions, including those in tables.
+    /// Iterates over the spans of all partitions of a machine that uses tables, including the partitions on disk.
     fn spans<'m>(&self, _machine: &'m M) -> Box<dyn Iterator<Item = (PartitionId, StoredSpan)> + 'm> {
         Box::new(std::iter::empty())
     }
 
-    /// Replacements for the partitions whose rows are lost.
+    /// Returns replacements for partitions whose table rows are lost. Only salvage provides them.
     fn remnants(&self) -> Option<Remnants> {
         None
     }
 
-    /// Whether recovery may go on. `is_complete`: everything has been applied.
+    /// Returns whether the state is within the memory limit. `is_complete` is set for the final check, after replay.
     fn fits(&mut self, _machine: &mut M, _is_complete: bool) -> bool {
         true
     }
 
-    /// The rows of a finished segment, if they should leave memory.
+    /// Returns the index rows of a fully replayed segment, if they should be evicted.
     fn surplus_rows(&self, _machine: &M, _segment: FileNumber) -> Option<Arc<SegmentRows>> {
         None
     }
 
-    /// What to do with surplus rows that no index file has.
+    /// Returns what to do with rows that should be evicted but have no index file.
     fn without_index(&self) -> WithoutIndex {
         WithoutIndex::Write
     }
 
-    /// The segment has an index file now.
+    /// Evicts the rows of a segment, which lookups read from its index file from now on.
     fn forget_rows(&mut self, _machine: &mut M, _segment: FileNumber) {}
 }
 
-/// See [`MemoryGuard::without_index`].
+/// What recovery does with rows that should be evicted but have no index file.
 pub(crate) enum WithoutIndex {
     Write,
     KeepRows,
-    /// The first lookup builds the file from the segment.
+    /// Evict the rows without writing the file. The first lookup builds it from the segment.
     DropRows,
 }
 
-/// No limit.
+/// A guard that imposes no memory limit.
 pub(super) struct Unbounded;
 
 impl<M> MemoryGuard<M> for Unbounded {}
 
-/// Asks a guard at intervals.
+/// Consults a guard once every `CHECK_EVERY` entries, and remembers whether the limit was exceeded.
 pub(super) struct MemoryChecks<'a, M> {
     pub(super) guard: &'a mut dyn MemoryGuard<M>,
     unchecked: u32,
@@ -95,7 +101,7 @@ impl<'a, M> MemoryChecks<'a, M> {
         MemoryChecks { guard, unchecked: 0, has_failed: false }
     }
 
-    /// Counts one entry that is about to be applied, and returns whether it may be. After `false`, recovery must fail.
+    /// Counts one record, run or span, and returns whether it may be applied. After `false`, recovery must fail.
     pub(super) fn allows(&mut self, machine: &mut M) -> bool {
         self.unchecked += 1;
         if self.unchecked >= CHECK_EVERY && !self.has_failed {
@@ -105,7 +111,7 @@ impl<'a, M> MemoryChecks<'a, M> {
         !self.has_failed
     }
 
-    /// Fails if any entry was not allowed.
+    /// Returns `OutOfMemory` if the guard has reported that the state does not fit.
     pub(super) fn result(&self) -> io::Result<()> {
         if self.has_failed { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
@@ -136,10 +142,10 @@ pub(crate) fn read_only<M: Machine + Default, F: Fs>(
 }
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
-    /// Replaces the rows of segments that replay has left by their index files, if the guard asks for it.
+    /// Evicts the rows of fully replayed segments if the guard asks for it, normally after writing their index files.
     ///
-    /// A later start could append to such a segment again until the commit that left it is durable, so this waits for a
-    /// watermark that covers that commit.
+    /// This waits until a watermark covers the first commit in the next segment. Until then, that commit could still be
+    /// discarded, and a later start would append to the segment again.
     pub(super) fn shed_rows(&mut self) {
         while let Some((segment, _)) = self.left.front().copied().filter(|(_, seq)| *seq <= self.durable_seq)
         {

@@ -17,7 +17,8 @@ use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::types::{FileNumber, Seq};
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
-    /// Restores the newest checkpoint that is whole; the older one stands in for a damaged newer one.
+    /// Loads the newest checkpoint, or the older one if the newest is unusable. It verifies both, and lists the valid
+    /// ones in `checkpoints`.
     pub(super) fn restore_checkpoint(&mut self) -> Result<(), RecoveryError> {
         let block = self.superblock.0;
         if block.checkpoint == Seq(0) {
@@ -70,7 +71,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
     }
 
-    /// Verifies a checkpoint as a whole, chunk by chunk; then its records are applied if no other one's were.
+    /// Verifies a whole checkpoint file, and then applies its records unless another checkpoint is already loaded.
     fn load_checkpoint(&mut self, path: &Path, seq: Seq) -> Result<CheckpointInfo, LoadError> {
         let file = self.fs.open(path, OpenMode::Read)?;
         let read = |position, bytes| file.read_at(position, bytes).map_err(LoadError::from);
@@ -79,7 +80,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         if self.checkpoint.is_none() {
             let mut machine = M::default();
             machine.set_log(self.superblock.0.log);
-            // Its records are of different moments; replay of the groups up to `until` makes them one state.
+            // The records were captured at different times while commits continued. The state becomes consistent only
+            // when replay reaches `info.until`.
             machine.set_catching_up(true);
             let reasons = self.checks.guard.long_reasons();
             let keeps_tables = self.checks.guard.prepare(&mut machine);

@@ -1,4 +1,4 @@
-//! Why a start is refused.
+//! The errors that stop a start, with messages that tell the operator what to do.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,109 +14,109 @@ use crate::log::tail::Verdict;
 use crate::log::walk::{Found, OpenError};
 use crate::types::Seq;
 
-/// What to do about corrupt or missing files.
+/// The advice that ends the messages about corrupt or missing files.
 const REMEDY: &str = "nothing was changed. Run `combctl --data DIR verify` to list the damage, then \
                       `combctl --data DIR salvage NEW_DIR` to recover what is readable, or restore a backup";
 
-/// Why a start is refused. Nothing was changed.
+/// Why recovery failed. No acknowledged data was changed.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
-    /// The operating system said no. What it said names the file; nothing is known to be damaged.
+    /// An I/O operation failed. The error names the file, and does not imply corruption.
     #[error(
         "{0}; check the disk and the directory's permissions, then start again. No acknowledged data was changed"
     )]
     Io(#[from] io::Error),
-    /// The superblock cannot be used.
+    /// The superblock is corrupt, or has a newer format version.
     #[error("SUPERBLOCK: {}; {}", .0, superblock_remedy(.0))]
     Superblock(DecodeError),
-    /// There are files and no superblock.
+    /// The directory has log files but no superblock.
     #[error(
         "{dir} holds {files} segment or cursor files and no SUPERBLOCK; nothing was changed. Run `combctl --data {dir} salvage NEW_DIR`, which rebuilds it from the other files, and check the result with `combctl verify`"
     )]
     MissingSuperblock {
         /// The data directory.
         dir: PathBuf,
-        /// Files found.
+        /// The number of segments, cursor files and checkpoints that were found.
         files: usize,
     },
-    /// A file that must be there is not.
+    /// A file that recovery needs is missing.
     #[error("{path} is missing: {why}; {REMEDY}")]
     MissingFile {
-        /// The file.
+        /// The path of the missing file.
         path: PathBuf,
-        /// How that is known.
+        /// The evidence that the file must exist.
         why: String,
     },
-    /// A file cannot be opened for what it is.
+    /// A segment or cursor file has an invalid header or the wrong size.
     #[error("{path}: {error}; {REMEDY}")]
     File {
-        /// The file.
+        /// The path of the invalid file.
         path: PathBuf,
-        /// What is wrong.
+        /// Why the file cannot be opened.
         error: OpenError,
     },
-    /// A newer build wrote to the directory.
+    /// A file has a format that only a newer version can read.
     #[error("{path}: {}; start a build that reads it, nothing was changed", newer_cause(.error))]
     Newer {
-        /// The file.
+        /// The path of that file.
         path: PathBuf,
-        /// What is of a newer version.
+        /// The version or field that this build does not know.
         error: DecodeError,
     },
-    /// No kept checkpoint can be used.
+    /// Neither of the retained checkpoints can be used.
     #[error("{path}: {error}; {REMEDY}")]
     Checkpoint {
-        /// The newest one.
+        /// The path of the newest checkpoint that was tried.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why that checkpoint is unusable.
         error: String,
     },
-    /// An index file was built anew and still cannot be read.
+    /// An index file cannot be read, and rebuilding it did not help or was not possible.
     #[error("{path}: {error}; check the disk and run `combctl verify`. The log was not changed")]
     Index {
-        /// The file.
+        /// The path of the index file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the file cannot be read.
         error: String,
     },
-    /// A segment cannot be read whole.
+    /// A segment is corrupt, so its index file cannot be rebuilt.
     #[error("{0}; {REMEDY}")]
     Segment(IndexFileError),
-    /// What is there does not add up to what the records promise.
+    /// Messages that the recovered state refers to are missing from the segments.
     #[error("{place}: {error}; {REMEDY}")]
     Incomplete {
-        /// The data directory, or the segment that has probably lost its end, and where it ends.
+        /// The segment that was probably truncated and the position at which it ends, or else the data directory.
         place: String,
-        /// What is missing.
+        /// Which messages are missing.
         error: Impossible,
     },
-    /// A record that no writer writes.
+    /// A frame has valid checksums but contents that the engine never writes, which indicates a bug or tampering.
     #[error("{path}: frame at byte {position}, seq {seq}: {}; {REMEDY}", replay_cause(.error))]
     Impossible {
-        /// The file.
+        /// The file that contains the frame.
         path: PathBuf,
-        /// Byte of the frame.
+        /// The byte position of the frame.
         position: u64,
-        /// Its seq.
+        /// The seq in the frame's header.
         seq: Seq,
-        /// What is wrong.
+        /// What is wrong with the contents.
         error: String,
     },
-    /// The tail rule refuses.
+    /// The log has an invalid frame that a torn write cannot explain; see [`tail`](crate::log::tail).
     #[error(
         "{path}: damage at byte {position}, seq {seq}: {} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}",
         describe_verdict(*.verdict)
     )]
     Refused {
-        /// The file.
+        /// The file that contains the invalid frame.
         path: PathBuf,
-        /// Byte of the first frame that is not whole.
+        /// The byte position of the first invalid frame.
         position: u64,
-        /// The first seq that is not whole.
+        /// The seq of the first commit that cannot be recovered.
         seq: Seq,
-        /// The row of the table.
+        /// The rule that ruled out a torn write.
         verdict: Verdict,
-        /// What was found behind it.
+        /// The evidence for the verdict, such as the highest seq known to be durable.
         detail: String,
     },
 }
@@ -130,7 +130,8 @@ pub(super) fn impossible(path: &Path, found: &Found, error: &impl ToString) -> R
     }
 }
 
-/// The frame's hash matches, so an unknown value in it is as it was written, and no copy would be different.
+/// Converts an error from decoding a frame's body. The body matched its hash, so an unknown field value is not
+/// corruption: a newer version wrote it.
 pub(super) fn undecodable(path: &Path, found: &Found, error: DecodeError) -> RecoveryError {
     match error {
         DecodeError::Field { .. } => RecoveryError::Newer { path: path.to_owned(), error },
@@ -167,7 +168,7 @@ fn superblock_remedy(error: &DecodeError) -> &'static str {
 }
 
 impl RecoveryError {
-    /// Whether the files are damaged or missing, so that a cluster member may replace them with another member's.
+    /// Returns whether files are corrupt or missing, so that a cluster member may replace them with another member's.
     pub(crate) fn is_corruption(&self) -> bool {
         !matches!(
             self,
@@ -229,7 +230,8 @@ pub(super) enum LoadError {
     Impossible(#[from] Impossible),
 }
 
-/// A record also fails if its partition table cannot be read, which can be temporary.
+/// Describes why a record could not be applied. Besides a bug, the cause can be a failed read of a partition table,
+/// which may be temporary.
 fn replay_cause(error: &str) -> String {
     if error.contains(Impossible::NOT_LOADED) {
         format!(

@@ -10,8 +10,8 @@ use crate::log::files::Layout;
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, LogId};
 
-/// A file of the log whose header was checked. It is open while it is walked and no longer: there may be more files than
-/// the process has descriptors, and memory for windows.
+/// A segment or cursor file whose header has been verified. It is open only while it is read, because a log can have
+/// more files than the process has descriptors or memory for read buffers.
 pub(super) struct ListedFile<File> {
     pub(super) number: FileNumber,
     pub(super) path: PathBuf,
@@ -39,7 +39,7 @@ impl<File: FsFile> ListedFile<File> {
         })
     }
 
-    /// Stands in for a file whose header is corrupt. It can be removed, but not walked.
+    /// Creates the entry for a file whose header is corrupt. The file can be removed, but not read.
     pub(super) fn unreadable(path: PathBuf, header: FileHeader) -> ListedFile<File> {
         ListedFile { number: header.number, path, header, was_compressed: false, walk: None }
     }
@@ -55,7 +55,7 @@ impl<File: FsFile> ListedFile<File> {
         Walk::open(file, log, kind, number).map_err(|error| RecoveryError::file(path, error))
     }
 
-    /// Its walk; at the beginning, if the file was closed.
+    /// Returns the file's walk. If the file was closed, this reopens it at its first frame.
     pub(super) fn walk<F: Fs<File = File>>(&mut self, fs: &F) -> Result<&mut Walk<File>, RecoveryError> {
         let walk = match self.walk.take() {
             Some(walk) => walk,
@@ -64,8 +64,8 @@ impl<File: FsFile> ListedFile<File> {
         Ok(self.walk.insert(walk))
     }
 
-    /// Syncs what was read and closes the file. What was read may be in a device's cache only, or in pages that are yet
-    /// to be written: the description that it was read through is sure to hear of it if that fails.
+    /// Syncs and closes the file. The data that recovery read may exist only in the page cache or the device's cache.
+    /// Syncing through the descriptor that read it ensures that a write-back error is reported.
     pub(super) fn close(&mut self) -> io::Result<()> {
         match self.walk.take() {
             Some(walk) => walk.file().sync_data(),

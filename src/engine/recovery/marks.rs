@@ -1,73 +1,70 @@
-//! Marks of the decisions of recovery: which of them a set of tests or simulated histories has reached.
+//! Coverage counters for the branches of recovery, which show whether tests and simulations reach each one.
 //!
-//! Purpose: a row that nothing reaches is a row that nothing tests. Counted per thread in tests and with the feature
-//! `sim`; compiled to nothing otherwise.
-//!
-//! Must not: influence a decision.
+//! The counters are per thread, and exist only in tests and with the feature `sim`. They never influence recovery.
 
 use crate::types::enum_table;
 
 enum_table! {
-    /// A decision of recovery.
+    /// A branch that recovery has taken.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub enum Mark {
-        /// The directory was empty: a superblock was made.
+        /// The directory was empty, so a superblock was created.
         FreshDirectory,
-        /// The first files were made.
+        /// The first segment or cursor file was created.
         FirstFiles,
         /// There is no checkpoint yet.
         NoCheckpoint,
         /// The newest checkpoint was restored.
         CheckpointNewest,
-        /// The older checkpoint stood in for the newest.
+        /// The older checkpoint was loaded because the newest was unusable.
         CheckpointOlder,
         /// A checkpoint could not be used.
         CheckpointDamaged,
-        /// A group that the checkpoint covers was passed over.
+        /// A commit was skipped because the checkpoint already includes it.
         GroupCovered,
-        /// A segment ended in a seal while it was indexed.
+        /// A segment that the checkpoint covers was read up to its seal frame.
         SegmentSealed,
-        /// A segment that was left for its successor had no seal yet.
+        /// A segment that the checkpoint covers ended without a seal frame, although writing had moved on.
         SegmentUnsealed,
-        /// The messages of a group are in a later segment.
+        /// Replay moved on to the next segment to find the messages of a commit.
         SegmentLeft,
-        /// The last whole frame stands in a segment that was dropped: its successor goes on.
+        /// Replay ended in a segment that was dropped, so appends continue in a later one.
         DroppedEnd,
-        /// A noop was passed.
+        /// Replay read a no-op frame.
         Noop,
-        /// A cursor file ended in a seal.
+        /// A cursor file ended in a seal frame.
         CursorSealed,
-        /// A cursor file was left for its successor before its seal was written.
+        /// A cursor file ended without a seal frame, and the log continued in the next one.
         CursorUnsealed,
-        /// The cursor frame of a group is whole and its messages are not.
+        /// A commit's cursor frame was valid, but its message frame was not.
         MessagesTorn,
-        /// `Verdict::Corruption`.
+        /// The tail of the log was classified as `Verdict::Corruption`.
         Corruption,
-        /// `Verdict::Impossible`.
+        /// The tail of the log was classified as `Verdict::Impossible`.
         Impossible,
-        /// `Verdict::NotATornWrite`.
+        /// The tail of the log was classified as `Verdict::NotATornWrite`.
         NotATornWrite,
-        /// `Verdict::CutInFlight`.
+        /// The tail of the log was classified as `Verdict::CutInFlight`.
         CutInFlight,
-        /// `Verdict::TornTail`.
+        /// The tail of the log was classified as `Verdict::TornTail`.
         TornTail,
-        /// `Verdict::CleanEnd`.
+        /// The tail of the log was classified as `Verdict::CleanEnd`.
         CleanEnd,
-        /// A stretch was copied to quarantine.
+        /// Discarded bytes were copied to the quarantine directory.
         Quarantined,
-        /// The copy of an interrupted start was kept.
+        /// An interrupted start had already made the quarantine copy, which was kept.
         QuarantinedBefore,
-        /// There was no space for the copy.
+        /// There was no disk space for the quarantine copy.
         QuarantineFull,
-        /// A file that was prepared under other settings was removed.
+        /// An empty file that was preallocated with other settings was removed.
         SpareOutdated,
-        /// A half-made file was removed.
+        /// A temporary file from an earlier run was removed.
         LeftoverFile,
         /// A checkpoint that the superblock does not name was removed.
         LeftoverCheckpoint,
     }
 
-    /// All of them.
+    /// All marks, in the order of their declaration.
     pub const ALL;
 }
 
@@ -82,12 +79,12 @@ mod counted {
         static HITS: RefCell<BTreeMap<Mark, u64>> = const { RefCell::new(BTreeMap::new()) };
     }
 
-    /// Counts a decision.
+    /// Counts that this thread has taken a branch.
     pub(in crate::engine::recovery) fn hit(mark: Mark) {
         HITS.with_borrow_mut(|hits| *hits.entry(mark).or_default() += 1);
     }
 
-    /// What this thread counted since the last call.
+    /// Returns this thread's counters and resets them.
     #[must_use]
     pub fn take() -> BTreeMap<Mark, u64> {
         HITS.take()
@@ -99,7 +96,7 @@ pub(super) use counted::hit;
 #[cfg(any(test, feature = "sim"))]
 pub use counted::take;
 
-/// Counts nothing.
+/// Does nothing, because the counters exist only in tests and simulations.
 #[cfg(not(any(test, feature = "sim")))]
 #[inline(always)]
 pub(super) fn hit(_: Mark) {}

@@ -1,13 +1,17 @@
-//! Bringing the state back at start.
+//! Rebuilds the state from the data directory at every start.
 //!
-//! lock → superblock → newest checkpoint → segments up to it → cursor frames after it, each with the message frame
-//! that it names → the tail rule (`log::tail`) → repair → redo → epoch. The state changes through the same `apply` that runs
-//! live. Nothing is destroyed before its copy is in quarantine; every step may be interrupted and begun again.
+//! 1. Read the superblock and load the newest valid checkpoint (`checkpoint`).
+//! 2. Index the messages that the checkpoint covers, from index files if possible (`index_segments`).
+//! 3. Replay the later commits in seq order (`replay`). A commit is applied only if its cursor frame and the message
+//!    frame that it refers to are both valid. Replay stops at the first one that is not.
+//! 4. Decide whether that is a torn write or corruption, by the rules in [`tail`](crate::log::tail). Discard a torn
+//!    write, and fail on corruption (`repair`).
+//! 5. Write the message frames that existed only as copies in cursor frames (`redo`).
+//! 6. Sync all files, increase the epoch and open the active files (`finish`).
 //!
-//! `repair` holds the end of it, `error` why it may refuse.
-//!
-//! Memory and descriptors: one window and one open file for each file that is being read, besides the state itself and
-//! the files that go on.
+//! Replay uses the same `Machine::apply` as a running daemon, so it produces the same state. Discarded bytes are first
+//! copied to `quarantine/` if there is space, and a crash during any step only makes the next start repeat it. Files
+//! are open only while they are read, so descriptors and read buffers do not grow with the log.
 
 pub(crate) mod bounded;
 mod checkpoint;
@@ -54,46 +58,46 @@ use redo::Redo;
 
 use crate::types::{Epoch, FileNumber, IdHash, LogId, LogTime, MessageId, Seq, WallTime};
 
-/// What recovery did, for the log.
+/// A summary of what recovery did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Checkpoint that it began with; 0 for none.
+    /// The seq of the checkpoint that was loaded, or 0 if there was none.
     pub checkpoint: Seq,
-    /// Groups replayed.
+    /// The number of commits that were replayed.
     pub groups: u64,
-    /// Runs indexed.
+    /// The number of runs that were read from segments and indexed.
     pub runs: u64,
-    /// Highest seq that a watermark vouches for: of the last groups that may be less than the last one that is whole.
+    /// The highest seq that the log records as durable. It can be lower than that of the last recovered commit.
     pub vouched: Seq,
-    /// First seq that was cut, if any.
+    /// The seq of the first commit that was discarded as a torn write, if any.
     pub cut: Option<Seq>,
-    /// Bytes copied to quarantine.
+    /// The number of discarded bytes that were copied to the quarantine directory.
     pub quarantined_bytes: u64,
 }
 
-/// Everything recovery hands over.
+/// The result of a successful recovery.
 pub struct Recovered<M, File> {
-    /// The state.
+    /// The recovered state.
     pub machine: M,
-    /// For the engine.
+    /// The open files and positions from which the engine is constructed.
     pub parts: Parts<File>,
-    /// The superblock and its slot, with the new epoch.
+    /// The superblock with the new epoch, and the slot of the file that holds it.
     pub superblock: (Superblock, usize),
-    /// Kept checkpoints and the first cursor file each needs, older first.
+    /// The retained checkpoints, oldest first, each with the first cursor file that its replay needs.
     pub checkpoints: Vec<(Seq, FileNumber)>,
-    /// Newest wall time in the checkpoint.
+    /// The newest wall-clock timestamp that the checkpoint records.
     pub last_stamp: WallTime,
-    /// What was done.
+    /// The summary of what recovery did.
     pub report: Report,
 }
 
-/// Told how many bytes of how many were read.
+/// A callback that receives the number of bytes read so far and the total size of the log files.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
-/// Recovers a data directory, or makes a new one when it is empty.
+/// Recovers a data directory, or initializes it with the id `new_log` if it is empty.
 ///
 /// # Errors
-/// The start is refused; the error names file and position.
+/// The directory cannot be recovered safely. The error names the file and position.
 pub fn recover<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -105,7 +109,8 @@ pub fn recover<M: Machine + Default, F: Fs>(
     recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, (version, Seq(0)..Seq(0)))
 }
 
-/// Like [`recover`], and leaves the directory at format `version`. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
+/// Like [`recover`], and leaves the directory at format `version`. Corrupt commits in the range `replayable` can be
+/// discarded, because the Raft log has them. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
 pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -177,43 +182,43 @@ struct Recovery<'a, M, F: Fs> {
     machine: M,
     segments: Vec<ListedFile<F::File>>,
     cursors: Vec<ListedFile<F::File>>,
-    /// Index of the segment that the next message frame is expected in.
+    /// The index in `segments` of the file in which the next message frame is expected.
     segment_at: usize,
-    /// Index of the cursor file in which replay stopped.
+    /// The index in `cursors` of the file that replay is reading, or in which it stopped.
     cursor_at: usize,
     checkpoint: Option<CheckpointInfo>,
     checkpoint_bytes: u64,
-    /// The checkpoint has supplied the spans of the segments before it.
+    /// Whether the checkpoint has supplied the spans of earlier segments, so that index files need not.
     has_spans: bool,
     /// The tables of the newest checkpoint, if the machine leaves partitions in them.
     tables: Vec<TableFile>,
-    /// Reading the newest checkpoint or one of its tables failed, but may succeed at the next start.
+    /// Whether reading the newest checkpoint or one of its tables failed in a way that may not recur at the next start.
     is_newest_unread: bool,
     checkpoints: Vec<(Seq, FileNumber)>,
-    /// Last seq that is whole.
+    /// The seq of the last complete commit that was applied.
     last_seq: Seq,
     log_time: LogTime,
     epoch: Epoch,
     durable_seq: Seq,
     redo: Redo,
-    /// Where the lanes go on after the last whole group: index of the file and place in it.
+    /// Where appends continue after the last complete commit: an index in `segments` and a position in that file.
     segment_end: Option<(usize, Resume)>,
     cursor_end: Option<(usize, Resume)>,
-    /// Where the messages should be of the group that ended replay, if its cursor frame is whole.
+    /// The file and position of the invalid message frame, if replay stopped at a commit with a valid cursor frame.
     torn_messages: Option<(PathBuf, u64)>,
     cursor_bytes: u64,
     message_bytes: u64,
     read_bytes: u64,
     all_bytes: u64,
     ids: Vec<(IdHash, MessageId)>,
-    /// Segments in front of the checkpoint's that are in memory for want of space for an index file.
+    /// Segments before the checkpoint whose rows stay in memory, because there is no disk space for an index file.
     unindexed: Vec<FileNumber>,
-    /// Segments whose index files were built anew.
+    /// Segments whose index files were rebuilt during this start.
     rebuilt: Vec<FileNumber>,
     checks: MemoryChecks<'a, M>,
-    /// Segments that replay has left, each with the first commit after it.
+    /// Fully replayed segments, each with the seq of the first commit that has messages in a later segment.
     left: VecDeque<(FileNumber, Seq)>,
-    /// Replayed segments that have an index file instead of rows in memory.
+    /// Replayed segments whose rows `shed_rows` has evicted.
     shed: Vec<FileNumber>,
     report: Report,
 }
@@ -317,7 +322,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         version: u16,
         replayable: &std::ops::Range<Seq>,
     ) -> Result<Recovered<M, F::File>, RecoveryError> {
-        // Files in front of the checkpoint are on their way out, and a crash may take the later one of two first.
+        // Ignore cursor files before the checkpoint's. They are being removed, and a crash can leave gaps among them.
         let first = self.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
         let cursors = self.cursors.iter().map(|open| open.number).filter(|number| *number >= first);
         let cursors: Vec<FileNumber> = cursors.collect();
@@ -340,7 +345,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         self.finish(version)
     }
 
-    /// Whether the loaded checkpoint does not need a file, which only waits for its removal.
+    /// Returns whether a file is only waiting to be removed, because the loaded checkpoint does not need it.
     fn is_obsolete(&self, kind: FileKind, number: FileNumber) -> bool {
         self.checkpoint.is_some_and(|info| match kind {
             FileKind::Segment => number < info.segment && self.machine.is_dropped(number),
@@ -348,7 +353,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         })
     }
 
-    /// Refuses gaps from the first file that must be there on.
+    /// Fails if a file is missing between `first` and the last of `numbers`, unless it is a dropped segment.
     fn check_numbers(
         &self,
         kind: FileKind,
@@ -359,7 +364,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             path: self.layout.path(kind, number),
             why: why.to_owned(),
         };
-        // The first files are made before the first epoch is durable.
+        // The first files are created before the first epoch is durable, so they must exist in any later epoch.
         if numbers.is_empty() && self.superblock.0.epoch > Epoch(0) {
             return Err(missing(
                 first,
@@ -369,7 +374,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         let mut expected = first;
         for number in numbers {
             while expected < *number {
-                // Dropped segments are gone only when the checkpoint says so, whichever of the kept ones it is.
+                // Only a segment may be missing, and only if the loaded checkpoint records that it was dropped.
                 if kind != FileKind::Segment {
                     return Err(missing(
                         expected,
@@ -387,15 +392,15 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(())
     }
 
-    /// The strict checks hold again once every group is in that a checkpoint's records may know of.
+    /// Restores the machine's strict checks once replay has passed every commit that the checkpoint's records reflect.
     fn end_catching_up(&mut self) {
         if self.checkpoint.is_none_or(|info| self.last_seq >= info.until) {
             self.machine.set_catching_up(false);
         }
     }
 
-    /// A checkpoint is named only when everything in it is durable, so a log that ends before is damaged. Its records
-    /// are then of no use: they do not add up to any state.
+    /// Fails if the log ends before the last commit that the checkpoint reflects. The superblock names a checkpoint
+    /// only after that commit is durable, so this is corruption, and the partly replayed state is inconsistent.
     fn check_caught_up(&mut self) -> Result<(), RecoveryError> {
         let Some(info) = self.checkpoint.filter(|info| self.last_seq < info.until) else { return Ok(()) };
         let (path, position, or) = self.first_invalid_frame()?;
@@ -416,8 +421,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         (self.progress)(self.read_bytes.min(self.all_bytes), self.all_bytes);
     }
 
-    /// Takes in the messages that the checkpoint covers: of sealed segments from their index files, of the segment in
-    /// which replay goes on from its frames. All of them are vouched for, so anything that is not whole is corruption.
+    /// Indexes the messages that the checkpoint covers: from index files for earlier segments, and from frames for the
+    /// segment in which replay starts. All these commits were durable, so an invalid frame is corruption.
     fn index_segments(&mut self) -> Result<(), RecoveryError> {
         let Some(info) = self.checkpoint else { return Ok(()) };
         loop {
@@ -444,7 +449,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         }
     }
 
-    /// Takes in what the index file of a segment says, built anew if need be. `false`: there is no space for one.
+    /// Loads a segment's spans from its index file, rebuilding the file if necessary. Returns `false` if there is no
+    /// disk space to rebuild it.
     fn attach_index(&mut self, segment: FileNumber) -> Result<bool, RecoveryError> {
         let log = self.superblock.0.log;
         let path = self.layout.index(segment);
@@ -457,7 +463,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             match index_file::rebuild(self.fs, self.layout, log, segment) {
                 Ok(()) => self.rebuilt.push(segment),
                 Err(IndexFileError::Io(full)) if full.kind() == io::ErrorKind::StorageFull => {
-                    // The segment's frames cannot be applied on top of a part of its index.
+                    // The fallback of indexing the segment's frames is not possible once a part of its index has been
+                    // applied.
                     if is_attached {
                         return Err(RecoveryError::index(path, error));
                     }
@@ -472,7 +479,8 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(true)
     }
 
-    /// Sets `is_attached` once a failure would leave a part of the index in the state.
+    /// Adds a segment and its spans from the index file to the state. Sets `is_attached` once a failure would leave
+    /// only some of the spans applied.
     fn attach_spans(
         &mut self,
         path: &Path,
@@ -485,14 +493,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             self.machine.attach_segment(sealed.info());
             return Ok(());
         }
-        // Checked as a whole before anything of it is taken in.
+        // Verify all spans before applying any of them.
         sealed.spans(&mut |_| ())?;
         self.machine.attach_segment(sealed.info());
         *is_attached = true;
         let mut sizes = RunSizes::default();
         if sealed.content().offloaded_by().is_some() || sealed.each_run(&mut |run| sizes.push(&run)).is_err()
         {
-            // The start does not depend on these rows. The first lookup that needs them rebuilds the file.
+            // Recovery can do without the span sizes. If the run rows are corrupt, the first lookup rebuilds the file.
             sizes = RunSizes::default();
         }
         let (machine, checks) = (&mut self.machine, &mut self.checks);
@@ -503,7 +511,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         })
     }
 
-    /// Takes in the frames of the present segment that the checkpoint covers.
+    /// Indexes the current segment from its frames, up to the position at which the checkpoint's replay starts.
     fn index_frames(&mut self, info: &CheckpointInfo) -> Result<(), RecoveryError> {
         loop {
             let Some(open) = self.segments.get_mut(self.segment_at) else { return Ok(()) };
@@ -539,7 +547,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         }
     }
 
-    /// The refusal of damage below a checkpoint.
+    /// Returns the error for an invalid frame among the commits that a checkpoint covers.
     fn covered(path: PathBuf, resume: Resume, info: &CheckpointInfo) -> RecoveryError {
         RecoveryError::Refused {
             path,
@@ -583,7 +591,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(())
     }
 
-    /// Replays cursor frames until one group is not whole.
+    /// Replays the cursor files from the checkpoint up to the first commit that is incomplete.
     fn replay(&mut self) -> Result<(), RecoveryError> {
         self.end_catching_up();
         self.redo.note_written(self.checkpoint.map_or(Seq(0), |info| info.until));
@@ -645,13 +653,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     }
                 }
             }
-            // Not before: the time of a group that is cut is cut with it, or a start that follows would show another.
+            // Advance the log time only after the commit is applied. A discarded commit must not affect it, or the next
+            // start would recover a different time.
             self.log_time = self.log_time.max(found.header.log_time);
         }
     }
 
-    /// Whether the file after the present one begins with the frame that comes next: the seal of the present one is
-    /// written later than the first frames of its successor.
+    /// Returns whether the next cursor file begins with the expected frame. The current file can lack its seal, because
+    /// that is written after the first frames of the next file.
     fn continues_in_next_file(&mut self) -> Result<bool, RecoveryError> {
         let next_seq = self.last_seq.next();
         let log = self.superblock.0.log;
@@ -666,7 +675,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         })
     }
 
-    /// Applies one group; `false` if its messages are not whole.
+    /// Applies one commit. Returns `false`, and applies nothing, if its message frame is missing or invalid.
     fn replay_commit(&mut self, path: &Path, found: &Found) -> Result<bool, RecoveryError> {
         let seq = found.header.seq;
         if seq != self.last_seq.next() {
@@ -717,7 +726,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         Ok(true)
     }
 
-    /// The message frame that a cursor frame names, if it is whole.
+    /// Returns the message frame that a cursor frame refers to, if it is valid and matches the reference.
     fn message_frame(
         &mut self,
         seq: Seq,
@@ -726,7 +735,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
         loop {
             let Some(open) = self.segments.get_mut(self.segment_at) else { return Ok(None) };
             if open.number < reference.segment {
-                // What is left of this file are noops and a seal; they were written before or beside what follows.
+                // The commit is in a later segment, so only no-op frames and a seal may remain in this one.
                 let walk = open.walk(self.fs)?;
                 while let Some(found) = walk.next_frame()? {
                     self.durable_seq = self.durable_seq.max(found.header.watermark);

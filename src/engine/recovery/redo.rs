@@ -1,11 +1,12 @@
-//! Restores the message frames that a crash kept from their segment, from the copies in cursor frames.
+//! Restores message frames that had not reached their segment before a crash, from their copies in cursor frames.
 //!
-//! The log says how far the segments were written: by a checkpoint, a clean shutdown, a later start, and the watermark of
-//! any frame except a commit in a cursor file. Copies up to that point are ignored, so an invalid frame there still counts
+//! A commit with a small message frame syncs only the cursor file, and the segment is written later. Several things
+//! record how far the segments were written: a checkpoint, a clean shutdown, a later start, and the watermark of any
+//! frame except a commit in a cursor file. Copies up to that point are ignored, so an invalid frame there still counts
 //! as corruption, and a sealed, compressed or shared segment never changes.
 //!
 //! Every later copy is written, even if the segment seems to have it, because the page cache can show the bytes of a
-//! failed write. A redo that is interrupted only repeats identical writes. At most 512 copies are held at a time.
+//! failed write. An interrupted redo only repeats identical writes. At most 512 copies are held at a time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,26 +20,27 @@ use crate::log::files::Layout;
 use crate::log::walk::{Found, Walk};
 use crate::types::{Epoch, Seq};
 
-/// The copies whose segment may lack them.
+/// The copies of message frames that may be missing from their segments.
 #[derive(Debug)]
 pub struct Redo {
     epoch: Epoch,
-    /// The segments had every frame up to this commit.
+    /// The seq up to which all message frames are known to have reached their segments.
     written: Seq,
     copies: VecDeque<(Seq, MessageRef, Vec<u8>)>,
-    /// The first frame that replay had to take from its copy.
+    /// The first message frame that was invalid in its segment, so that replay used the copy.
     missing: Option<(Seq, MessageRef)>,
 }
 
 impl Redo {
-    /// Begins without copies.
+    /// Creates an empty list. The superblock's checkpoint and clean shutdown show which commits need no redo.
     #[must_use]
     pub fn new(block: &Superblock) -> Redo {
         let written = block.clean_seq.max(block.checkpoint);
         Redo { epoch: block.epoch, written, copies: VecDeque::new(), missing: None }
     }
 
-    /// Takes in the next frame of the cursor files.
+    /// Processes the next cursor frame: keeps its copy of a message frame, and drops the copies that it shows to be
+    /// written.
     pub fn note(&mut self, Found { header, body, .. }: &Found) {
         if header.kind != FrameKind::Commit || header.epoch > self.epoch {
             self.epoch = self.epoch.max(header.epoch);
@@ -60,17 +62,18 @@ impl Redo {
         self.copies.drain(..self.copies.partition_point(|(copied, ..)| *copied <= seq));
     }
 
-    /// The copy in the frame that was noted last, if that is commit `seq`.
+    /// Returns the newest copy, if it belongs to commit `seq`.
     fn copy(&self, seq: Seq) -> Option<&[u8]> {
         self.copies.back().filter(|(last, ..)| *last == seq).map(|(.., copy)| copy.as_slice())
     }
 
-    /// Forgets that copy.
+    /// Drops the newest copy if it belongs to commit `seq`, so that it is not written to the segment.
     pub(super) fn discard(&mut self, seq: Seq) {
         self.copies.truncate(self.copies.len() - usize::from(self.copy(seq).is_some()));
     }
 
-    /// The next frame of a segment. The copy of commit `seq` stands in if the walk is at its place and finds none.
+    /// Returns the next frame of a segment. If the frame at the position `at` is invalid, the copy from commit `seq` is
+    /// used instead.
     pub(super) fn next_frame(
         &mut self,
         walk: &mut Walk<impl FsFile>,
@@ -83,7 +86,8 @@ impl Redo {
             self.missing = self.missing.or(found.as_ref().map(|_| (seq, *at)));
             return Ok(found);
         };
-        // A repair or a restore can have given the frame another header, to which the next one is chained.
+        // A repair or restore may have changed the frame's header. Keep that one, because the next frame is chained to
+        // it.
         if copy.is_some_and(|copy| FrameHeader::decode(copy, at.segment) != Ok(found.header)) {
             self.discard(seq);
         }
@@ -91,7 +95,8 @@ impl Redo {
         Ok(Some(found))
     }
 
-    /// A frame that is invalid although it was written.
+    /// Returns a frame that replay took from its copy although it is now known to have reached the segment, which means
+    /// that the segment is corrupt.
     pub(super) fn corrupt(&self) -> Option<(Seq, MessageRef)> {
         self.missing.filter(|(seq, _)| *seq <= self.written)
     }

@@ -1,6 +1,9 @@
-//! The end of recovery: the tail rule, what it cuts, and the lanes that go on.
+//! The last steps of recovery: classifying the tail of the log, discarding a torn write, and opening the active files.
 //!
-//! Invariant: nothing is zeroed before its copy in quarantine, or in the Raft log, is durable.
+//! `resolve_tail` scans everything after the last complete commit, in both the segments and the cursor files, and lets
+//! [`tail`](crate::log::tail) decide whether it is a torn write or corruption. A torn write is zeroed, so that its
+//! remains cannot be mistaken for later frames. Before that, the bytes are durably copied to `quarantine/`, unless the
+//! disk is full or the Raft log holds the commits.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,14 +23,16 @@ use crate::log::files::{prepare, scrub};
 use crate::log::tail::{Findings, UNWRITTEN_COMMITS_MAX, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
-/// No later frame shows whether the last commit was durable, so its corruption looks like an interrupted write.
+/// The explanation in the warning about a torn write. No later frame shows whether the last commit was durable, so
+/// corruption of that commit looks the same.
 const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. A disk that has \
     corrupted the last confirmed write looks the same, so check the disk if it has reported errors";
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
-    /// Fails if replay stopped at a frame of a newer version. Returns the ends of the segment and cursor lanes.
+    /// Fails if replay stopped at a frame with a newer format. Otherwise returns the `append_position` of the segments
+    /// and of the cursor files.
     pub(super) fn reject_newer_frames(&mut self) -> Result<[(usize, u64); 2], RecoveryError> {
-        // A group that was not whole moved the segment's walk past it: go back to the end of the last whole one.
+        // Reading an incomplete commit may have advanced the segment's walk, so go back to the last complete one.
         let (segment_at, segment_from) = self.append_position(FileKind::Segment)?;
         let (cursor_at, cursor_from) = self.append_position(FileKind::Cursor)?;
         for open in self.segments.get_mut(segment_at).into_iter().chain(self.cursors.get_mut(cursor_at)) {
@@ -38,7 +43,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok([(segment_at, segment_from), (cursor_at, cursor_from)])
     }
 
-    /// Fails if replay used a copy for a frame that its segment is now known to have had.
+    /// Fails if replay used the copy of a message frame that is now known to have reached its segment.
     pub(super) fn check_written(&self) -> Result<(), RecoveryError> {
         let Some((seq, at)) = self.redo.corrupt() else { return Ok(()) };
         Err(RecoveryError::Refused {
@@ -50,7 +55,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         })
     }
 
-    /// Collects what stands behind the last whole group in both lanes, decides, and repairs.
+    /// Scans the files after the last complete commit, and discards a torn write or fails on corruption. A cluster
+    /// member can also discard corrupt commits in the range `replayable`, which its Raft log supplies again.
     pub(super) fn resolve_tail(
         &mut self,
         version: u16,
@@ -59,7 +65,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
         let mut found = Findings { vouched: self.durable_seq, ..Findings::default() };
-        // A member writes both files in batches, and Raft applies again what a torn batch has lost.
+        // A cluster member writes both files in batches, so more commits can be in flight. Raft reapplies any that are
+        // lost.
         let is_member = !self.layout.raft_files(self.fs)?.is_empty();
         let batched = if is_member { UNWRITTEN_COMMITS_MAX } else { 0 };
         let mut depth = self.settings.pipeline_depth.max(batched);
@@ -101,8 +108,9 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             Verdict::CleanEnd => Mark::CleanEnd,
         });
         let cursor = self.cursors.get(cursor_at).map(|open| open.path.clone()).unwrap_or_default();
-        // A corrupt segment is repaired from another member instead, and the checkpoints must remain usable.
-        // A backup may share sealed segments.
+        // Corrupt commits can be discarded and replayed from the Raft log only if: no message frame is invalid (that is
+        // repaired from another member); no segment to be zeroed is hard-linked by a backup; the checkpoints stay
+        // usable; and the Raft log has all the affected commits.
         let can_replay = || {
             self.torn_messages.is_none()
                 && self
@@ -177,7 +185,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok(())
     }
 
-    /// Must precede every repair: those can remove frames, or reopen a segment, that the unread checkpoint relies on.
+    /// Removes the newest checkpoint from the superblock if it could not be read. This must precede every repair,
+    /// because a repair can remove frames or reopen a segment that the checkpoint relies on.
     fn withdraw_unread_checkpoint(&mut self, version: u16) -> Result<(), RecoveryError> {
         if std::mem::take(&mut self.is_newest_unread) {
             superblock::WrittenVersion::new(version).write(
@@ -192,11 +201,11 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok(())
     }
 
-    /// Index of the file in which a lane ends and the byte where its next frame goes: behind the last whole group,
-    /// and behind the noops that follow it.
+    /// Returns the index of the file and the byte position at which the next frame of this kind goes: after the last
+    /// complete commit and any no-op frames that follow it.
     ///
-    /// The roll to the last segment may be lost although a record that came behind it, and that dropped the segment
-    /// before, is not: nothing may ever be appended to a segment that is dropped.
+    /// Dropped segments are skipped, because they must never be appended to. Replay can end in one if the record that
+    /// dropped it is durable but the next segment has no commit yet.
     fn append_position(&mut self, kind: FileKind) -> Result<(usize, u64), RecoveryError> {
         if kind == FileKind::Segment {
             let is_dropped = |open: &ListedFile<F::File>| self.machine.is_dropped(open.number);
@@ -218,7 +227,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
         };
         let Some(open) = files.get_mut(at) else { return Ok((at, BLOCK_BYTES as u64)) };
-        // Where the lane has moved on to a file without a whole group, it goes on at that file's beginning.
+        // If the current file has no complete commit, appends continue at its beginning.
         let mut resume = match *end {
             Some((index, resume)) if index == at => resume,
             _ => open.walk(self.fs)?.beginning(),
@@ -239,7 +248,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok((at, resume.position))
     }
 
-    /// File and byte of the first thing that is not whole, for a refusal; and what it may be instead, as words.
+    /// Locates the first invalid frame, for an error message. Returns its file and position, and a text that names
+    /// another possible location, or is empty.
     pub(super) fn first_invalid_frame(&mut self) -> Result<(PathBuf, u64, String), RecoveryError> {
         if let Some((path, position)) = self.torn_messages.take() {
             return Ok((path, position, String::new()));
@@ -253,14 +263,15 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         if let Some((_, resume)) = self.cursor_end {
             walk.rewind(resume);
         }
-        // A file that was left for its successor ends in its seal, in nothing, or in a torn seal.
+        // A file that is no longer written ends in a seal, a torn seal or zeros.
         let is_left = match walk.next_frame()? {
             Some(found) => found.header.kind == FrameKind::Seal,
             None => walk.ends_here()?,
         };
         let later = walk.later_frames(from)?;
         let is_clean = is_left && (walk.resume().position > from || later.dirty_end == from);
-        // Nor need it be this file's damage where no group follows: a noop that a crash took leaves a gap before the seal.
+        // The corruption can also be in the next file if no commit follows in this one, because a no-op frame that was
+        // lost in a crash leaves a gap before the seal.
         let may_be_next = is_left || later.highest_seq.is_none();
         if let Some(next) = self.cursors.get_mut(at + 1).filter(|_| may_be_next) {
             let walk = next.walk(self.fs)?;
@@ -269,7 +280,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             if walk.later_frames(first)?.dirty_end > first {
                 walk.rewind(beginning);
                 return Ok(match is_clean {
-                    // What should stand in front of a whole frame there is what this file lost.
+                    // The next file begins with a valid frame, so the missing commits belong to this file.
                     _ if walk.next_frame()?.is_some() => (path, from, String::new()),
                     true => (next.path.clone(), first, String::new()),
                     false => (path, from, format!(", or at the beginning of {}", next.path.display())),
@@ -279,9 +290,9 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok((path, from, String::new()))
     }
 
-    /// The refusal where messages are missing that the records promise. It names a segment that probably lost its end, which
-    /// looks like one that was left without a seal. Index files that this start made of what is left go: they would be taken
-    /// for those of the whole segment when it is back.
+    /// Builds the error for messages that the state refers to but the segments lack. It names the first segment without
+    /// a seal, which was probably truncated. The index files that this start rebuilt are removed, because they would be
+    /// incomplete once the operator restores the segment.
     pub(super) fn incomplete(&mut self, error: Impossible) -> RecoveryError {
         for segment in std::mem::take(&mut self.rebuilt) {
             if let Err(error) = remove_if_there(self.fs, &self.layout.index(segment)) {
@@ -312,7 +323,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         self.layout.root().display().to_string()
     }
 
-    /// The log ends in a compressed segment only if durable commits were lost, as before a replay from the Raft log.
+    /// Decompresses a segment that has to be written. The log can end in a compressed segment only if durable commits
+    /// were lost, as they are before a replay from the Raft log.
     fn make_writable(&self, listed: &ListedFile<F::File>) -> io::Result<()> {
         if listed.was_compressed {
             expand(self.fs, self.layout, &listed.path, false)?;
@@ -320,8 +332,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok(())
     }
 
-    /// Copies a stretch to quarantine, durably, then zeroes it. A start needs no free space: where there is none for
-    /// the copy, the stretch goes without one.
+    /// Durably copies the bytes `from..to` of a file to the quarantine directory, and then zeroes them. If the disk is
+    /// full, the copy is skipped, because a start must not need free space.
     fn cut(&mut self, kind: FileKind, index: usize, from: u64, to: u64) -> Result<(), RecoveryError> {
         let files = match kind {
             FileKind::Segment => &self.segments,
@@ -329,8 +341,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         };
         let Some(open) = files.get(index) else { return Ok(()) };
         let name = open.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        // Starts that were killed before they were through have the same epoch, and their copy is the better one: the
-        // stretch may be half zeroed by now.
+        // An interrupted start had the same epoch, and so used the same file name. If its copy is complete, keep it,
+        // because the range may be partly zeroed by now.
         let epoch = self.superblock.0.epoch;
         let copy = self
             .layout
@@ -366,7 +378,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok(())
     }
 
-    /// Makes what was read durable, raises the epoch, and opens the lanes.
+    /// Syncs the recovered files, increases the epoch, and opens the active segment and cursor file.
     pub(super) fn finish(mut self, version: u16) -> Result<Recovered<M, F::File>, RecoveryError> {
         let log = self.superblock.0.log;
         for kind in [FileKind::Segment, FileKind::Cursor] {
@@ -382,7 +394,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
         self.drop_outdated_spares()?;
         self.drop_leftovers()?;
-        // Nothing is served before everything that was read is synced; the other files were when they were closed.
+        // Everything that was read must be durable before requests are served. Files closed earlier were synced then.
         for open in self.segments.iter_mut().chain(&mut self.cursors) {
             open.close()?;
         }
@@ -407,7 +419,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         self.report.vouched = self.durable_seq.min(self.last_seq);
         let mut unindexed = self.unindexed;
         let active = segments.active.number();
-        // What was replayed is in memory; whatever is in front of the active file is not written any more.
+        // Replayed segments before the active one receive no more appends, so their index files can be written.
         let replayed = self.checkpoint.map_or(FileNumber(1), |info| info.segment);
         let numbers = self.segments.iter().map(|open| open.number);
         unindexed.extend(numbers.filter(|number| *number >= replayed && *number < active));
@@ -439,8 +451,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         })
     }
 
-    /// Removes the empty files behind the end of each lane that were prepared under other settings, last one first:
-    /// a frame that the present settings allow must find a file that may hold it.
+    /// Removes preallocated empty files whose sizes or pipeline depth differ from the current settings. Otherwise a
+    /// frame that the settings allow might not fit in the next file.
     fn drop_outdated_spares(&mut self) -> Result<(), RecoveryError> {
         let log = self.superblock.0.log;
         for kind in [FileKind::Segment, FileKind::Cursor] {
@@ -454,23 +466,24 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 (header.file_bytes, header.max_frame_bytes, header.pipeline_depth)
                     != (wanted.file_bytes, wanted.max_frame_bytes, wanted.pipeline_depth)
             };
-            // Numbers have no gaps, so everything behind the first outdated one goes.
+            // File numbers must have no gaps, so all files from the first outdated one are removed, starting with the
+            // last.
             let Some(first) = files.iter().skip(at + 1).position(is_outdated) else { continue };
-            // A start before this one may have removed later ones and failed before that was durable.
+            // An interrupted start may have removed later files without syncing the directory.
             self.fs.sync_dir(&self.layout.dir(kind))?;
             while files.len() > at + 1 + first {
                 let Some(open) = files.pop() else { break };
                 hit(Mark::SpareOutdated);
                 self.fs.remove(&open.path)?;
-                // Each for itself: a machine that stops here must not keep a later one without an earlier one.
+                // Sync after each removal, so that a crash cannot leave a gap in the file numbers.
                 self.fs.sync_dir(&self.layout.dir(kind))?;
             }
         }
         Ok(())
     }
 
-    /// Removes what a process left that died while it prepared a file or wrote a checkpoint: half-made files, and
-    /// checkpoints that the superblock does not name.
+    /// Removes the leftovers of a crash: temporary files, stale index files, and checkpoints that the superblock does
+    /// not name.
     fn drop_leftovers(&self) -> Result<(), RecoveryError> {
         for entry in self.fs.list(&self.layout.spare_dir())? {
             if !entry.directory && entry.name.ends_with(".tmp") {
@@ -479,7 +492,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
         }
         let (segments, indexes) = (&self.segments, self.layout.indexes(self.fs)?);
-        // Of a segment that goes on, an index can only be from a roll that was lost.
+        // An index file of the active segment is stale: the move to the next segment was lost in the crash.
         let active = segments.get(self.segment_at).map_or(FileNumber(1), |open| open.number);
         for number in indexes {
             if number >= active || segments.binary_search_by_key(&number, |open| open.number).is_err() {
@@ -524,7 +537,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     }
 }
 
-/// Whether a whole copy is there already; it is durable then.
+/// Returns whether a complete quarantine copy already exists at `path`, and syncs it if so.
 fn copy_of<F: Fs>(fs: &F, path: &Path, bytes: u64) -> io::Result<bool> {
     let file = match fs.open(path, OpenMode::Write) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -537,7 +550,7 @@ fn copy_of<F: Fs>(fs: &F, path: &Path, bytes: u64) -> io::Result<bool> {
     Ok(whole)
 }
 
-/// Copies a stretch of a file into a new one, durably but for its name.
+/// Copies the bytes `from..to` of a file into a new file and syncs it. The caller must sync the directory.
 fn copy_out<F: Fs>(fs: &F, from_file: &F::File, from: u64, to: u64, copy: &Path) -> io::Result<()> {
     let target = fs.open(copy, OpenMode::Create)?;
     let mut position = from;

@@ -11,7 +11,7 @@ use crate::engine::export::invalid;
 use crate::format::table::{BlockIndex, Entries, FOOTER_BYTES, Section, find_block, index_range, open_block};
 use crate::io::FsFile;
 
-/// Bytes that a check reads at a time.
+/// The approximate size of one read while a copy is verified.
 const READ_BYTES: u64 = 128 << 10;
 
 /// Divides a file into its parts: the blocks, the index, the padding and the footer.
@@ -32,7 +32,7 @@ impl TableParts<'_> {
         self.blocks.range_at(position).or_else(rest).unwrap_or(self.padding().end..self.bytes)
     }
 
-    /// Widens a range that is not empty to whole parts.
+    /// Widens a non-empty byte range to the boundaries of the parts that it touches.
     fn around(&self, range: Range<u64>) -> Range<u64> {
         self.at(range.start).start..self.at(range.end - 1).end
     }
@@ -43,7 +43,7 @@ impl TableParts<'_> {
         })
     }
 
-    /// Reads and verifies whole parts.
+    /// Reads a byte range that consists of whole parts, and verifies each part.
     fn read(&self, file: &dyn FsFile, range: Range<u64>) -> io::Result<Bytes> {
         let data = file.read_at(range.start, (range.end - range.start) as usize)?;
         for part in self.within(range.clone()) {
@@ -60,7 +60,7 @@ impl TableParts<'_> {
     }
 }
 
-/// Verifies one copy of a table of `bytes` bytes from a position on, and reports each position that it reaches.
+/// Verifies one copy of a table of `bytes` bytes, starting at `position`. It reports its progress to `advance`.
 pub(crate) fn check_copy(
     file: &dyn FsFile,
     table: u64,
@@ -87,8 +87,8 @@ pub(crate) fn check_copy(
 }
 
 impl Table {
-    /// Every readable row, and an error for what is not. If the index is lost, these are the entries of any section up to
-    /// the first block that is lost too.
+    /// Iterates over every readable row, and yields an error for each unreadable block. If the block index is lost, it
+    /// scans the file instead, and yields the entries of all sections up to the first corrupt block.
     pub(crate) fn rows(self: &Arc<Table>) -> Box<dyn Iterator<Item = io::Result<(u64, Bytes)>> + '_> {
         let error = match self.scan(Section::Rows) {
             Ok(mut scan) => return Box::new(std::iter::from_fn(move || scan.next().transpose())),
@@ -96,7 +96,8 @@ impl Table {
         };
         let mut position = 0;
         let blocks = std::iter::from_fn(move || {
-            // A row with many spans or cursors makes a large block.
+            // Try a small read of each copy first, and then a large one, because a row with many spans or cursors makes
+            // a large block.
             let (contents, bytes) = [(0, 8 << 10), (1, 8 << 10), (0, 8 << 20), (1, 8 << 20)]
                 .into_iter()
                 .find_map(|(copy, max_bytes)| {

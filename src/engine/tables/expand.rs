@@ -16,7 +16,7 @@ use crate::format::table::summary::Summary;
 use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, WallTime};
 
-/// For salvage: what the log tells about a partition whose row is lost.
+/// What salvage can infer from the log about a partition whose table row is lost.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Remnant {
     pub(crate) start: Offset,
@@ -53,9 +53,10 @@ impl Remnant {
 pub(crate) struct Expander {
     directory: Directory,
     manifest: EncodedManifest,
-    /// Stored dead letters. They come last, because their partitions can be in the checkpoint.
+    /// The dead letters in tables. They are emitted last, because their partitions can be defined later in the
+    /// checkpoint.
     letters: Vec<(TableFile, IdSet)>,
-    /// If set, a lost row is no error: a partition is replaced, and a dead letter is left out.
+    /// If set, a lost row is not an error: a partition is replaced by its remnant, and a dead letter is left out.
     remnants: Option<Remnants>,
 }
 
@@ -72,7 +73,8 @@ impl Expander {
         match record {
             _ if self.manifest.collect(record) => Ok(()),
             Record::Attribute(attribute) if attribute.kind == SpanList::KIND => Ok(()),
-            // Partitions follow their queues and groups, and precede everything that refers to them.
+            // Emit the tables' partitions after the queues and consumer groups, and before any record that can refer to
+            // them.
             Record::Delta(
                 Delta::NextIds { .. } | Delta::SegmentsDropped { .. } | Delta::Queue(_) | Delta::Group(_),
             ) => each(record),
@@ -80,7 +82,7 @@ impl Expander {
         }
     }
 
-    /// Passes on the rows that remain. Call it after the last record.
+    /// Emits the table rows that have not been emitted yet. Call it after the last record.
     pub(crate) fn finish<E: From<io::Error>>(
         &mut self,
         each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
@@ -90,7 +92,7 @@ impl Expander {
         self.rows(letters, &SortedMap::new(), each)
     }
 
-    /// Passes on the stored partitions, unless that has happened.
+    /// Emits the partitions that are stored in tables. Only the first call after the manifest does anything.
     fn partitions<E: From<io::Error>>(
         &mut self,
         each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
@@ -130,7 +132,7 @@ impl Expander {
                         row.records.iter().try_for_each(&mut *each)?;
                     }
                     Ok(_) => {}
-                    // It matters only if the block has a current row.
+                    // An unreadable block is an error only if a live row turns out to be missing below.
                     Err(error) => failure = Some(error),
                 }
             }

@@ -18,18 +18,20 @@ use crate::log::files::Layout;
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, Seq};
 
-/// The tables that a replay from a checkpoint needs, if one is possible. Seq 0 is the beginning of the log.
+/// Returns the tables that a replay from the checkpoint `seq` needs, or `None` if such a replay is impossible. Seq 0
+/// means the beginning of the log.
 fn needed_from(fs: &impl Fs, layout: &Layout, block: &Superblock, seq: Seq) -> Option<Vec<TableFile>> {
     if seq > Seq(0) {
         return listed_in(fs, layout, block.log, seq).ok();
     }
     let file = fs.open(&layout.path(FileKind::Cursor, FileNumber(1)), OpenMode::Read).ok()?;
     let walk = Walk::open(file, block.log, FileKind::Cursor, FileNumber(1)).ok()?;
-    // The first cursor file of a copy begins after its checkpoint.
+    // In a copied directory, cursor file 1 can begin after a checkpoint instead of at the beginning of the log.
     (walk.header().after_seq == Seq(0)).then(Vec::new)
 }
 
-/// Why one of the newest checkpoint's `tables` is incomplete, if the older checkpoint does not need that table.
+/// Returns the error of the first of `tables` that is corrupt and can be rebuilt, because the older checkpoint does not
+/// need it.
 pub(in crate::engine) fn find_rebuildable(
     fs: &impl Fs,
     layout: &Layout,
@@ -43,7 +45,7 @@ pub(in crate::engine) fn find_rebuildable(
 }
 
 impl<F: Fs> Maintenance<F> {
-    /// Fails while a start could rebuild a table that is known to be lost.
+    /// Fails if a new checkpoint would delete the files from which a restart could rebuild a lost table.
     pub(in crate::engine) fn allow_checkpoint(&self) -> io::Result<()> {
         let block = &self.superblock.0;
         let is_rebuildable = |number: &&u64| {

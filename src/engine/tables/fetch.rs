@@ -1,4 +1,4 @@
-//! Reads a batch of partitions on an I/O thread.
+//! Reads a batch of partitions from partition tables, by id or by name, on an I/O thread.
 
 use std::io;
 use std::path::Path;
@@ -18,18 +18,18 @@ use crate::types::PartitionId;
 pub(crate) struct TableQuery {
     pub(crate) table: Arc<Table>,
     pub(crate) ids: Vec<PartitionId>,
-    /// Hashes of names, ascending and distinct.
+    /// The hashes of the partition names to find, sorted and without duplicates.
     pub(crate) names: Vec<u64>,
-    /// Whether they have passed the table's Bloom filter.
+    /// Whether `names` has already been checked against the table's Bloom filter.
     pub(crate) is_filtered: bool,
 }
 
-/// What one table has. Its rows can be out of date.
+/// The results of a query on one table. A newer table or the state in memory can supersede its rows.
 #[derive(Debug)]
 pub(crate) struct TableHits {
     pub(crate) table: u64,
     pub(crate) names: Vec<(u64, io::Result<PartitionId>)>,
-    /// One for each id and each name that was found, in ascending order.
+    /// The row of each requested id and of each name that was found, in ascending order of ids.
     pub(crate) rows: Vec<(PartitionId, io::Result<Bytes>)>,
 }
 
@@ -47,7 +47,7 @@ impl TableQuery {
             (self.ids.iter().chain(named).map(|id| id.0).collect(), Vec::new());
         ids.sort_unstable();
         ids.dedup();
-        // A copy, so that a row does not keep its whole block in memory.
+        // Copy each row, so that it does not keep its whole block in memory.
         table.get_all(Section::Rows, &ids, |id, row| {
             found.push((id, row.map(|row| Bytes::copy_from_slice(&row))))
         });
@@ -75,7 +75,7 @@ impl Fetched {
     }
 }
 
-/// The ring calls `read_at` on an I/O thread.
+/// Adapts a batch of queries to the ring's read interface. The ring calls `read_at` on an I/O thread.
 struct FetchJob(Vec<TableQuery>, Fetched);
 
 impl ReadAt for FetchJob {

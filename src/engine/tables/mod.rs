@@ -1,5 +1,8 @@
-//! The files of partition tables (`docs/adr/0069`). Every table is written twice, because both kept checkpoints can
-//! depend on it and the segments cannot rebuild it.
+//! The files of partition tables (`docs/adr/0069`), which keep idle partitions and dead letters out of memory.
+//!
+//! A table is an immutable file of checksummed blocks with three sorted sections: rows by id, ids by name hash, and a
+//! Bloom filter of the names. A checkpoint lists the tables that it needs in its *manifest*. Every table is written
+//! twice, because both retained checkpoints can depend on it and the segments cannot rebuild it.
 
 pub(crate) mod check;
 pub(crate) mod expand;
@@ -21,7 +24,7 @@ use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::log::files::{Layout, table_number};
 use crate::types::{LogId, Seq};
 
-/// A file system without its type, so that the state can hold it.
+/// An object-safe subset of `Fs`, so that the state can hold a file system without a type parameter.
 trait AnyFs: Send + Sync {
     fn open_file(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn FsFile>>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
@@ -42,7 +45,7 @@ impl<F: Fs> AnyFs for F {
     }
 }
 
-/// Where the tables of a data directory are.
+/// The file system and layout through which the tables of a data directory are accessed.
 #[derive(Clone)]
 pub(crate) struct Directory {
     fs: Arc<dyn AnyFs>,
@@ -58,7 +61,8 @@ impl Directory {
         self.fs.open_file(path, OpenMode::Read)
     }
 
-    /// Removes a table during a start. Checkpoints may need the `kept` ones. After an error, the next start removes it.
+    /// Removes both copies of a table during a start. It panics if the table is in `kept`, the tables that checkpoints
+    /// may need. If the removal fails, the next start repeats it.
     pub(crate) fn remove(&self, number: u64, kept: &[u64]) {
         assert!(
             !kept.contains(&number),
@@ -102,7 +106,8 @@ pub(crate) fn manifest_of(
     let mut is_complete = false;
     let collected = Decoder::new(read, file.bytes()?, log, seq).and_then(|mut decoder| {
         decoder.for_each_record(|record| {
-            // The manifest comes first, and only an error ends the walk.
+            // The manifest is at the start of the checkpoint. Return an error after it, which is the only way to stop
+            // the decoder early.
             is_complete = !manifest.collect(record);
             if is_complete { Err("the end of the manifest".into()) } else { Ok(()) }
         })

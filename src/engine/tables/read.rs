@@ -18,10 +18,10 @@ use crate::format::table::{
 };
 use crate::io::{FsFile, OpenMode, page_cache};
 
-/// Maximum device reads in flight for one batch. Commits wait behind them.
+/// The maximum number of device reads in flight for one batch. More would delay commits on the same device.
 const READS_AHEAD: usize = 32;
 
-/// A table. Its files are opened, and its index is read, on first use.
+/// A partition table on disk. Its files are opened, and its block index is read, on first use.
 pub(crate) struct Table {
     pub(crate) file: TableFile,
     directory: Directory,
@@ -89,7 +89,7 @@ impl Table {
         self.either(|file| read_block(file, self.file.number, range.clone()))
     }
 
-    /// Reads from the first copy in which that succeeds.
+    /// Calls `read` on the first copy, and on the second if that fails. Failures mark the table as degraded or lost.
     pub(super) fn either(&self, read: impl Fn(&dyn FsFile) -> io::Result<Bytes>) -> io::Result<Bytes> {
         let from = |copy| read(self.open(copy)?);
         from(0).or_else(|first| match from(1) {
@@ -124,7 +124,8 @@ impl Table {
         Ok(self.index.get_or_init(|| index))
     }
 
-    /// Reports the values of ascending, distinct keys. Each block is read once, and the device reads overlap.
+    /// Calls `each` with the value of every key that is found. `keys` must be sorted and distinct. Each block is read
+    /// once, and later blocks are prefetched.
     pub(super) fn get_all(
         &self,
         section: Section,
@@ -163,7 +164,7 @@ impl Table {
         }
     }
 
-    /// The whole Bloom filter of its names.
+    /// Reads the whole Bloom filter of the table's partition names.
     pub(super) fn filter(self: &Arc<Table>) -> io::Result<Filter> {
         let (mut scan, mut bytes) =
             (self.scan(Section::Filter)?, Vec::with_capacity(self.index()?.filter_bytes as usize));
@@ -173,7 +174,8 @@ impl Table {
         Filter::from_bytes(bytes).ok_or_else(|| self.invalid("the Bloom filter has an invalid size"))
     }
 
-    /// Removes the ascending hashes that the filter on disk rules out. An unreadable part rules out nothing.
+    /// Removes from the sorted `hashes` those that the Bloom filter on disk rules out. An unreadable part of the filter
+    /// rules out nothing.
     pub(super) fn retain_possible(&self, hashes: &mut Vec<u64>) {
         let Ok(index) = self.index() else { return };
         let blocks = (index.filter_bytes / FILTER_BLOCK_BYTES as u64) as u32;
@@ -218,7 +220,7 @@ pub(crate) struct TableScan {
 }
 
 impl TableScan {
-    /// After an error, the next call continues with the next block.
+    /// Returns the next key and value. After an error, the next call continues with the next block.
     pub(crate) fn next(&mut self) -> io::Result<Option<(u64, Bytes)>> {
         loop {
             let entry =

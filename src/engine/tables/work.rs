@@ -28,7 +28,7 @@ pub(crate) enum TableJob {
     Release(u64),
     /// A checkpoint that needs these tables has begun.
     Listed(Seq, Vec<TableFile>),
-    /// All tables in use that have a block which is corrupt in both copies.
+    /// The complete list of tables in use that have a block which is corrupt in both copies.
     Lost(Vec<u64>),
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum TableNews {
 /// The queues between the storage thread and the maintenance thread.
 pub(crate) type TableQueues = Arc<Mutex<(Vec<TableJob>, Vec<TableNews>)>>;
 
-/// The maintenance thread's side.
+/// The maintenance thread's state for writing and removing tables.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct TableWork {
     queues: TableQueues,
@@ -53,7 +53,8 @@ pub(in crate::engine) struct TableWork {
 }
 
 impl TableWork {
-    /// The precondition for deleting a table. A pin can delay that until long after the table was retired.
+    /// Panics if a table is still needed. It is checked right before the deletion, which a pin can delay until long
+    /// after the table was retired.
     pub(in crate::engine) fn assert_unused(&self, number: u64) {
         assert!(
             self.listed.values().flatten().all(|file| file.number != number),
@@ -71,7 +72,7 @@ impl<F: Fs> Maintenance<F> {
         self.removal.tables.queues.clone()
     }
 
-    /// Does one step, and returns whether there is more to do.
+    /// Takes the queued jobs and advances one table writer. Returns whether there is more to do.
     pub(in crate::engine) fn tend_tables(&mut self) -> bool {
         let (work, mut has_released) = (&mut self.removal.tables, false);
         let jobs = std::mem::take(&mut work.queues.lock().0);
@@ -90,7 +91,7 @@ impl<F: Fs> Maintenance<F> {
                 TableJob::Lost(numbers) => work.lost = numbers,
             }
         }
-        // Requests can be waiting for the memory of new rows, so those go first.
+        // Write new rows before merges, because requests can be waiting for the memory that those rows take.
         work.writers.shared_sort_by_key(|writer| !writer.is_merge());
         if has_released {
             self.retire_tables();
@@ -105,7 +106,8 @@ impl<F: Fs> Maintenance<F> {
         !self.removal.tables.writers.is_empty()
     }
 
-    /// A table may use the reserve, but must leave space for the cursor file that the next commits need.
+    /// Fails if the disk lacks space for both copies of a new table. A table may use the reserve, but must leave space
+    /// for the next cursor file.
     fn check_space(&mut self, writer: &TableWriter) -> io::Result<()> {
         if writer.has_begun() {
             return Ok(());
@@ -132,7 +134,7 @@ impl<F: Fs> Maintenance<F> {
         }
         for seq in named {
             if seq != Seq(0) && !work.listed.contains_key(&seq) {
-                // Later checkpoints replace one that cannot be read.
+                // If a checkpoint cannot be read, remove nothing until later checkpoints have replaced it.
                 let Ok(files) = listed_in(&self.fs, &self.layout, self.log, seq) else { return };
                 work.listed.insert(seq, files);
             }

@@ -17,7 +17,7 @@ use crate::types::PartitionId;
 /// A step of a merge ends after this many entries or bytes.
 const STEP_ENTRIES: usize = 32_768;
 const STEP_BYTES: usize = 1 << 20;
-/// A row's entry among the names and its share of the filter.
+/// The estimated bytes per row for its entry in the names section and its share of the Bloom filter.
 const NAME_BYTES: u64 = 16;
 
 /// Rows in ascending order of their ids.
@@ -28,7 +28,7 @@ pub(crate) struct Rows {
     pub(crate) entries: Vec<(PartitionId, u64, usize)>,
 }
 
-/// A table that is merged, with the partitions that are taken from it.
+/// An input table of a merge, with the set of its rows that are still live.
 struct MergeInput {
     table: Arc<Table>,
     live: IdSet,
@@ -44,17 +44,17 @@ enum RowSource {
 /// A durable table and its filter.
 pub(crate) type Written = (Arc<Table>, Filter);
 
-/// A table in progress. Dropping it removes the files, unless it is complete.
+/// A table that is being written. Dropping the writer removes the files, unless the table is complete.
 pub(crate) struct TableWriter {
     directory: Directory,
-    /// Until the table is complete, its size is an estimate.
+    /// The table's number, row count and size. The size is an estimate until the table is complete.
     pub(crate) file: TableFile,
     source: RowSource,
     builder: Builder,
     filter: Option<Filter>,
-    /// The rows and the names that were written.
+    /// The number of rows and the number of names that have been written.
     counts: [u64; 2],
-    /// Why a block of an input was skipped.
+    /// The error of the last input block that could not be read.
     skipped: Option<io::Error>,
     copies: Vec<Box<dyn FsFile>>,
 }
@@ -115,14 +115,14 @@ impl TableWriter {
         !self.copies.is_empty()
     }
 
-    /// Writes the next part. Rows from memory take one step.
+    /// Writes the next part, and returns the table once it is durable. A table of rows from memory takes one step.
     pub(crate) fn step(&mut self) -> io::Result<Option<Written>> {
         // Dropping an unfinished writer deletes the files that it has created.
         assert!(!self.reads(self.file.number), "invariant violated: a merge would replace its own input");
         for path in self.directory.layout.table(self.file.number).iter().skip(self.copies.len()) {
             self.copies.push(self.directory.fs.open_file(path, OpenMode::Create)?);
         }
-        // 16 bits for each name.
+        // Size the Bloom filter for 16 bits per name.
         let size = u32::try_from(self.file.rows * 4 / 3).unwrap_or(u32::MAX);
         let mut filter = self.filter.take().unwrap_or_else(|| Filter::for_messages(size));
         if let RowSource::Rows(rows) = &mut self.source {
@@ -168,10 +168,11 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Returns whether all inputs are used up.
+    /// Merges a bounded number of entries. Returns whether all inputs are exhausted.
     fn merge_some(&mut self, filter: &mut Filter) -> io::Result<bool> {
         let RowSource::Tables(section, inputs) = &mut self.source else { return Ok(true) };
-        // An unreadable block may hold only outdated rows. If not, the counts differ at the end.
+        // Skip an unreadable block, because it may hold only outdated rows. If it held live ones, the final count check
+        // fails.
         let mut next = |scan: &mut TableScan| loop {
             match scan.next() {
                 Ok(entry) => break entry,
@@ -206,7 +207,7 @@ impl TableWriter {
         Ok(false)
     }
 
-    /// Returns the size of the file so far.
+    /// Writes the pending blocks to both copies, and returns the size of the file so far.
     fn flush(&mut self) -> io::Result<u64> {
         let (mut position, bytes) = self.builder.take();
         for part in bytes.chunks(STEP_BYTES).map(AlignedBuf::from) {
@@ -219,7 +220,7 @@ impl TableWriter {
 
 impl Drop for TableWriter {
     fn drop(&mut self) {
-        // After an error, the next start removes the file.
+        // If the removal fails, the next start removes the file.
         self.copies.iter().for_each(|copy| drop(self.directory.fs.remove_file(copy.path())));
     }
 }

@@ -1,10 +1,10 @@
-//! The chunks that were fetched from the archive, in a scratch file.
+//! The cache of chunks that were fetched from the archive, kept in a temporary file.
 //!
-//! Chunks of indexes leave in the order of their last use. Those of messages leave in the order of arrival, because the
-//! least recently used ones lie between a fast reader and a slow one, which needs them next.
+//! Chunks of index files are evicted least recently used first. Chunks of messages are evicted in order of arrival,
+//! because the least recently used ones lie between a fast reader and a slow one, which needs them next.
 //!
-//! A chunk stays while anyone else holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so that a
-//! backlog on a full disk can still be consumed.
+//! A chunk is not evicted while a reader holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so
+//! that a backlog on a full disk can still be consumed.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
-/// A chunk by its number in a file. The chunks of messages sort in log order.
+/// Identifies a chunk by its file (segment or index), segment number and chunk number. Chunks of messages sort in log
+/// order.
 pub(super) type ChunkKey = (Half, FileNumber, usize);
 
 /// The scratch file, divided into slots of one chunk.
@@ -58,7 +59,7 @@ impl ChunkData {
         }
     }
 
-    /// Its size on disk and in memory.
+    /// Returns the bytes that the chunk takes on disk and in memory.
     fn size(&self) -> (u64, u64) {
         match self {
             ChunkData::Disk { bytes, .. } => (*bytes, 0),
@@ -79,7 +80,7 @@ impl Drop for ChunkData {
 struct CachedChunk {
     block: Arc<ChunkData>,
     last_use: u64,
-    /// Messages were read from it.
+    /// Whether a request has read from this chunk, as opposed to it only being fetched ahead.
     is_read: bool,
 }
 
@@ -90,7 +91,7 @@ pub(super) struct ChunkCache {
     uses: u64,
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,
-    /// Removed chunks. Freeing them is disk I/O, which a fetcher does outside the lock.
+    /// Evicted chunks that have not been freed yet. Freeing them is disk I/O, which the fetcher does outside the lock.
     pub(super) removed: Vec<Arc<ChunkData>>,
 }
 
@@ -101,7 +102,7 @@ impl ChunkCache {
 
     pub(super) fn get(&mut self, key: ChunkKey) -> Option<Arc<ChunkData>> {
         let entry = self.entries.get_mut(&key)?;
-        // One of the most recent entries need not move.
+        // Move an index chunk to the end of the eviction order, unless it is already among the last four.
         if key.0 == Half::Index && entry.last_use + 4 <= self.uses {
             self.uses += 1;
             self.by_use.remove(&std::mem::replace(&mut entry.last_use, self.uses));
@@ -114,7 +115,7 @@ impl ChunkCache {
         self.entries.get(&key).is_some_and(|entry| entry.is_read)
     }
 
-    /// Returns whether this is the first read of a cached chunk.
+    /// Marks a cached chunk as read, and returns whether this is its first read.
     pub(super) fn mark_read(&mut self, key: ChunkKey) -> bool {
         self.entries.get_mut(&key).is_some_and(|entry| !std::mem::replace(&mut entry.is_read, true))
     }
@@ -136,7 +137,7 @@ impl ChunkCache {
         self.removed.push(entry.block);
     }
 
-    /// The segment of each chunk.
+    /// Iterates over the segment numbers of all cached chunks, with duplicates.
     pub(super) fn segments(&self) -> impl Iterator<Item = FileNumber> {
         self.entries.keys().map(|(_, segment, _)| *segment)
     }

@@ -1,8 +1,10 @@
-//! Checks that the archives still hold every offloaded segment, and uploads again what this node still has.
+//! Checks that the archives still hold every offloaded segment, and uploads lost objects again if this node has their
+//! data.
 //!
-//! A check lists `segments/` in each archive, which finds missing and truncated objects. Corruption and denied reads do not
-//! show in a listing, so it also reads the next few chunks of a pass over all copies. A chunk that this pass or a consumer
-//! could not read becomes a suspect, and every check reads it again until it is valid or its segment is dropped.
+//! A check lists `segments/` in each archive, which finds missing and truncated objects. Corruption and denied reads do
+//! not show in a listing, so each check also reads the next few chunks of a *sampling pass* over all copies. A chunk
+//! that this pass or a consumer could not read becomes a *suspect*, and every check reads it again until it is valid or
+//! its segment is dropped.
 //!
 //! The name of an object depends on its contents, and the stub has its checksums. Any node can therefore replace a lost
 //! object with matching bytes from its files or its cache, without coordination.
@@ -19,35 +21,35 @@ use crate::format::stub::{Half, RemoteCopy};
 use crate::io::{Fs, ReadAt as _};
 use crate::sorted::{SortedMap, SortedSet};
 
-/// The maximum size that the pass reads in one check.
+/// The maximum number of bytes that the sampling pass reads in one check.
 const SAMPLE_BYTES: u64 = 8 << 20;
 
-/// The maximum number of suspects, and of the pass's requests and of repaired segments in one check.
+/// The limit for each of: the suspect chunks, the sampled chunks per check, and the repaired segments per check.
 pub(super) const REQUESTS_MAX: usize = 32;
 
-/// A chunk of a copy: its segment, its file and its number.
+/// Identifies an archived chunk by its segment number, file (segment or index) and chunk number.
 pub(crate) type Spot = (u64, Half, usize);
 
-/// What is wrong with one archive.
+/// The problems that a check found in one archive.
 #[derive(Default)]
 pub(crate) struct ArchiveFaults {
     /// The segments with a missing or corrupt object, each with the name of one such object.
     pub(crate) lost: SortedMap<u64, String>,
-    /// Why it could not be listed or read.
+    /// Why the archive could not be listed or read.
     pub(crate) failure: Option<String>,
-    /// The number of this node's segments in it.
+    /// The number of this node's segments that are stored in the archive.
     pub(crate) segments: usize,
 }
 
 pub(crate) struct ArchiveCheck {
-    /// The last chunk that the pass has read.
+    /// The last chunk that the sampling pass has read.
     cursor: Option<Spot>,
     pub(crate) suspects: SortedSet<Spot>,
     /// The result of the last check, by the URL of the archive.
     pub(crate) archives: SortedMap<String, ArchiveFaults>,
-    /// The number of objects that it listed.
+    /// The number of objects that the last check listed.
     pub(crate) listed: usize,
-    /// The number of segments that it repaired.
+    /// The number of segments that the last check repaired.
     pub(crate) repaired: usize,
 }
 
@@ -61,7 +63,8 @@ impl ArchiveCheck {
         ArchiveCheck { cursor: None, suspects, archives: SortedMap::new(), listed: 0, repaired: 0 }
     }
 
-    /// Checks all copies. `samples` continues the pass, and `is_owner` allows repairs in the configured archive.
+    /// Checks all archived copies. If `samples` is set, it continues the sampling pass. If `is_owner` is set, it
+    /// repairs the configured archive.
     pub(crate) fn run(
         &mut self,
         node: &TieredNode<impl Fs>,
@@ -69,7 +72,7 @@ impl ArchiveCheck {
         samples: bool,
         is_owner: bool,
     ) {
-        // These copies were complete before the listings begin.
+        // Get the copies before listing, so that an upload in progress is not reported as lost.
         let copies = node.tier.fetcher.copies();
         let urls: SortedSet<&str> =
             copies.iter().flat_map(|it| objects.own().into_iter().chain([&*it.archive])).collect();
@@ -86,7 +89,7 @@ impl ArchiveCheck {
             let faults = self.archives.entry(copy.archive.clone()).or_default();
             faults.segments += 1;
             let mut lost = match listings.get(&*copy.archive) {
-                // Reads try the configured archive first.
+                // A complete copy in the configured archive is enough, because reads try that archive first.
                 _ if own.is_some_and(|own| copy.absent_from(own).is_empty()) => Vec::new(),
                 Some(Ok(listing)) => copy.absent_from(listing),
                 failed => {
@@ -99,7 +102,7 @@ impl ArchiveCheck {
                 if lost.contains(&name) {
                     continue;
                 }
-                // After one failure, each further request could wait for its timeout.
+                // Skip further reads after one failure, because each could wait for its timeout.
                 match faults.failure.is_none().then(|| download(objects, copy, half, &(chunk..chunk + 1))) {
                     Some(Ok(_)) => continue,
                     Some(Err(error)) if is_damage(&error) => lost.push(name),
@@ -121,7 +124,8 @@ impl ArchiveCheck {
         }
     }
 
-    /// Reads the next chunks of the pass. It begins at a random copy, so that restarts do not keep it at the oldest.
+    /// Reads the next chunks of the sampling pass. The pass starts at a random copy, so that frequent restarts do not
+    /// check only the oldest ones.
     fn sample(&mut self, objects: &dyn Objects, copies: &[Arc<RemoteCopy>], random: u64) {
         let first =
             || Some((copies.get((random as usize).checked_rem(copies.len())?)?.segment.0, Half::Messages, 0));
@@ -157,7 +161,8 @@ fn repair(
         if lost.contains(&name)
             && let Some(data) = local_bytes(node, copy, half, &chunks)
         {
-            // The object may have returned since the listing, and a valid one must not be deleted even briefly.
+            // Create before deleting: the object may have reappeared since the listing, and a valid one must not be
+            // deleted even briefly.
             objects.create(&copy.archive, &name, data.clone())?;
             match read_chunks(objects, &copy.archive, copy, half, &chunks) {
                 Err(error) if is_damage(&error) => {

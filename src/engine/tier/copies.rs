@@ -1,6 +1,8 @@
-//! Makes, finds and verifies the copies of segments in an archive.
+//! Uploads, finds and verifies the copies of segments in an archive.
 //!
-//! A copy is complete when its receipt exists: one object with both stubs, created after all others were read back.
+//! A copy consists of the segment and its index file, split into objects of several checksummed chunks. It is complete
+//! when its *receipt* exists: one object that holds the stubs of both files, and is created only after all other
+//! objects were read back.
 
 use std::io;
 use std::ops::Range;
@@ -29,7 +31,7 @@ use crate::types::{FileNumber, LogId, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// The precision with which logical bytes are mapped to chunks.
+/// The granularity at which uncompressed byte ranges are mapped to the stored chunks that they need.
 const STEP_BYTES: u64 = 128 << 10;
 
 /// Blocking access to archives by URL.
@@ -43,10 +45,10 @@ pub(crate) trait Objects {
     /// The size of each object under `segments/`, by name.
     fn list(&self, archive: &str) -> io::Result<SortedMap<String, u64>>;
 
-    /// Fails if the archive was emptied or replaced, and its writer has not noticed that yet.
+    /// Fails if the archive was emptied or replaced, and the node that writes it has not noticed that yet.
     fn check_in_place(&self, archive: &str) -> io::Result<()>;
 
-    /// Stores an object durably and atomically. An existing one stays as it is.
+    /// Stores an object durably and atomically. An existing object with that name is left unchanged.
     fn create(&self, archive: &str, name: &str, data: Bytes) -> io::Result<()>;
 
     fn delete(&self, archive: &str, name: &str) -> io::Result<()>;
@@ -75,7 +77,8 @@ pub(crate) fn read_chunks(
     if copy.file(half).matches(chunks, &data) { Ok(data) } else { Err(mismatch(&name)) }
 }
 
-/// Tries the configured archive, to which a copy may have moved, and then the one that the copy names.
+/// Calls `read` on the configured archive, to which the copy may have been moved, and if that fails on the archive that
+/// the copy names.
 pub(crate) fn in_either<T>(
     objects: &dyn Objects,
     copy: &RemoteCopy,
@@ -94,7 +97,7 @@ pub(crate) fn download(
     in_either(objects, copy, |archive| read_chunks(objects, archive, copy, half, chunks))
 }
 
-/// The stubs of a segment and of its index.
+/// The object that marks an archived copy as complete. It holds the stubs of the segment and of its index file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Receipt {
     messages: Stub,
@@ -128,7 +131,8 @@ impl Receipt {
         Some(Receipt { messages: stub(Half::Messages)?, index: index? })
     }
 
-    /// Reads a copy back. If it is lost and `upload` is given, that makes a new one.
+    /// Reads back and verifies a whole copy, and returns its receipt. If the copy is missing or corrupt and `upload` is
+    /// given, that function uploads a new one.
     pub(crate) fn secure(
         objects: &dyn Objects,
         archive: &str,
@@ -159,7 +163,7 @@ impl Receipt {
         if half == Half::Index { &self.index } else { &self.messages }
     }
 
-    /// Reads the whole copy from the store.
+    /// Downloads the whole copy and verifies its checksums.
     fn verify(&self, objects: &dyn Objects) -> io::Result<()> {
         let copy = self.copy();
         copy.objects()
@@ -177,7 +181,7 @@ impl Receipt {
             let name = copy.object_name(half, chunks.start);
             objects.create(archive, &name, source(half, &chunks)?)?;
             if let Err(error) = read_chunks(objects, archive, copy, half, &chunks) {
-                // Otherwise the next attempt would find the name taken.
+                // Delete the corrupt object, because the next attempt would not overwrite it.
                 if error.kind() == io::ErrorKind::InvalidData {
                     objects.delete(archive, &name)?;
                 }
@@ -193,7 +197,8 @@ impl Receipt {
     }
 }
 
-/// An open file that records which bytes are read. Its name may be given to a compressed file meanwhile.
+/// An open file that records which byte ranges are read. Clones share the descriptor, so they see the same contents
+/// even if compression replaces the file meanwhile.
 struct Recorder<File>(Arc<(File, Mutex<Vec<Range<u64>>>)>);
 
 impl<File: FsFile> ReadAt for Recorder<File> {
@@ -226,7 +231,7 @@ impl<File: FsFile> Recorder<File> {
         Recorder(Arc::clone(&self.0))
     }
 
-    /// Updates the chunks that were read since the last call.
+    /// Applies `update` to each chunk that was read since the last call.
     fn mark(&self, chunks: &mut [Chunk], update: impl Fn(&mut Chunk)) {
         for range in self.0.1.lock().drain(..) {
             let numbers = (range.start / CHUNK_BYTES) as usize..range.end.div_ceil(CHUNK_BYTES) as usize;
@@ -234,7 +239,8 @@ impl<File: FsFile> Recorder<File> {
         }
     }
 
-    /// Hashes the chunks, and finds out which reads need them. `check` sees all logical bytes.
+    /// Hashes the file's chunks, and records which uncompressed ranges need each one. `check` is called with the whole
+    /// uncompressed content, in pieces.
     fn describe(&self, check: impl Fn(u64, &[u8]) -> io::Result<()>) -> io::Result<Stored> {
         let (bytes, mut chunks) = (self.bytes()?, Vec::new());
         for position in (0..bytes).step_by(CHUNK_BYTES as usize) {
@@ -293,7 +299,7 @@ impl<File: FsFile> Local<File> {
         let (messages, index, mut digest) = (open(Half::Messages)?, open(Half::Index)?, 0_u64);
         let sealed =
             Sealed::open(index.share(), log, segment).map_err(|error| invalid(index.path(), error))?;
-        // The times of the runs tell apart two histories of one log.
+        // The digest includes the runs' times, so that it differs between two diverged copies of the same log.
         let hashed = sealed.each_run(&mut |run| {
             let place = u64::from(run.position) << 32 | u64::from(run.bytes);
             let fields = [run.partition.0, run.base.0, run.count.into(), place, run.created.0, run.logged.0];
@@ -303,7 +309,7 @@ impl<File: FsFile> Local<File> {
         Ok(Local { messages, index, info: *sealed.info(), digest })
     }
 
-    /// The name of its receipt.
+    /// Returns the object name of this segment's receipt.
     pub(crate) fn name(&self) -> String {
         receipt_name(self.info.segment, self.digest)
     }
@@ -328,7 +334,7 @@ impl<File: FsFile> Local<File> {
             messages,
             index,
         };
-        // Cluster members compare their histories by the last frame.
+        // The stub keeps the header of the last frame, because cluster members use it to compare their logs.
         let messages = self.messages.stub(
             Half::Messages,
             copy.clone(),
@@ -352,7 +358,7 @@ impl<File: FsFile> Local<File> {
         self.index.stub(Half::Index, copy.clone(), &sections)
     }
 
-    /// Returns the last commit with messages, and the position of its frame.
+    /// Verifies all frames against the index's run count. Returns the seq and position of the last message frame.
     fn verify_frames(&self) -> io::Result<(Seq, u64)> {
         let (path, mut runs, mut last) = (self.messages.path(), 0, (Seq(0), BLOCK));
         let walk = Walk::open(self.messages.share(), self.info.log, FileKind::Segment, self.info.segment);

@@ -1,4 +1,8 @@
-//! Decides which chunks are fetched, reads ahead of sequential readers, and fills the cache.
+//! Decides which chunks are fetched from the archive, reads ahead of sequential readers, and fills the cache.
+//!
+//! A reader calls `Fetcher::hold`, which returns the cached chunks and queues requests for the missing ones. Fetch
+//! threads call `Fetcher::fetch`, which downloads the most urgent request, verifies and caches it, and wakes the
+//! readers. One mutex protects the queue and the cache, and it is never held during I/O.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -20,10 +24,10 @@ use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
-/// One request fetches the wanted chunks of an aligned group of this many.
+/// Chunks are fetched in aligned groups of this size: one download gets the adjacent requested chunks of a group.
 const GROUP_CHUNKS: usize = 8;
 
-/// Of this many chunks before a read, each that was read adds one group to the read-ahead.
+/// The number of preceding chunks that decide the read-ahead. Each one that was read, after the first, adds one group.
 const LOOK_BACK_CHUNKS: usize = 16;
 
 /// A chunk whose fetch failed is not requested again for this long.
@@ -32,20 +36,21 @@ const RETRY_US: u64 = 500_000;
 /// Readers stop waiting when no fetch has succeeded for this long. The fetches continue.
 const STALL_US: u64 = 5_000_000;
 
-/// A segment has a reader for this long after each read.
+/// A segment counts as being read for this long after each read.
 const READING_US: u64 = 150_000;
 
-/// The longest time for which read-ahead waits for slower readers, so that a much slower one is left behind.
+/// The maximum time for which read-ahead waits for slower readers, so that a very slow one does not hold back the
+/// others.
 const PACING_US: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FetchLimits {
     pub(crate) cache_bytes: u64,
-    /// The cache shrinks to leave this much of its disk free.
+    /// The free disk space that the cache must leave. It shrinks if necessary.
     pub(crate) keep_free_bytes: u64,
-    /// For chunks that do not fit on the disk.
+    /// The memory for chunks that do not fit on the disk.
     pub(crate) memory_bytes: u64,
-    /// Readers wait until a fetch has failed, however long that takes.
+    /// Whether readers wait until a fetch fails, however long that takes, instead of giving up after `STALL_US`.
     pub(crate) waits_for_failure: bool,
 }
 
@@ -59,7 +64,7 @@ pub(crate) enum Need {
     IfCached,
 }
 
-/// Chunks that stay in the cache.
+/// References to cached chunks, which prevent their eviction until this is dropped.
 #[derive(Default)]
 pub(crate) struct HeldChunks(SmallVec<[(ChunkKey, Arc<ChunkData>); 3]>);
 
@@ -71,10 +76,11 @@ impl HeldChunks {
 
 struct ChunkRequest {
     copy: Arc<RemoteCopy>,
-    /// The lowest is fetched first.
+    /// The urgency and the order of arrival. The request with the lowest rank is fetched first.
     rank: (Need, u64),
     is_fetching: bool,
-    /// Until this time, it is not fetched while one of these segments has a reader.
+    /// A deadline and a range of segments. Until the deadline, the fetch is delayed while one of those segments is
+    /// being read.
     pacing: Option<(u64, RangeInclusive<FileNumber>)>,
 }
 
@@ -84,24 +90,24 @@ struct FetchState {
     meters: Arc<Meters>,
     limits: FetchLimits,
     slots: Option<Arc<ScratchSlots>>,
-    /// What the cache may take on the disk now.
+    /// The disk space that the cache may currently use, given the free space.
     disk_limit: u64,
     copies: SortedMap<FileNumber, Arc<RemoteCopy>>,
     stored_bytes: u64,
     cache: ChunkCache,
     wanted: SortedMap<ChunkKey, ChunkRequest>,
     requests: u64,
-    /// The segments that were read recently, each with the time until which that counts.
+    /// The segments that were read recently, each with the time until which it counts as being read.
     reading: SortedMap<FileNumber, u64>,
-    /// Recent failures, each with the time until which it stands.
+    /// The chunks whose fetch failed recently, each with the time of the next attempt and the error.
     failed: SortedMap<ChunkKey, (u64, Unavailable)>,
-    /// The last fetch could not reach the store.
+    /// Whether the last fetch could not reach the object store.
     is_down: bool,
     /// Segments with a missing or corrupt object.
     damaged: SortedSet<FileNumber>,
-    /// Chunks whose fetch failed since the last check.
+    /// The chunks whose fetch has failed since the last archive check.
     suspects: SortedSet<Spot>,
-    /// When a fetch last succeeded, or the first one after a pause was requested.
+    /// The time of the last successful fetch, or of the first request after the queue was empty. It detects stalls.
     progress_us: u64,
     finished: u64,
     is_closed: bool,
@@ -115,7 +121,8 @@ fn serves(chunk: &Chunk, range: &Range<u64>) -> bool {
     chunk.serves.start < range.end && range.start < chunk.serves.end
 }
 
-/// The chunks that a read needs, each with whether it holds bytes of the range.
+/// Iterates over the chunks that a read of `range` needs. The flag is `false` for a chunk that is needed only to open
+/// the file.
 fn needed(copy: &RemoteCopy, half: Half, range: &Range<u64>) -> impl Iterator<Item = (ChunkKey, bool)> {
     let chunks = copy.file(half).chunks.iter().enumerate().filter(|(_, it)| it.opens || serves(it, range));
     chunks.map(move |(number, chunk)| ((half, copy.segment, number), serves(chunk, range)))
@@ -137,7 +144,7 @@ impl FetchState {
         recent.map(|(_, failure)| failure.clone())
     }
 
-    /// Why a chunk is not there yet.
+    /// Returns the error to report for a chunk that is not cached: `Pending`, or the reason why it will not arrive.
     fn obstacle(&self, key: ChunkKey) -> Unavailable {
         match self.failure(key) {
             Some(failure) => failure,
@@ -154,7 +161,8 @@ impl FetchState {
         Unavailable::Failed(cause)
     }
 
-    /// Returns the request if it is new.
+    /// Queues a fetch if `need` allows it, or raises the urgency of a queued one. Returns the request only if it is
+    /// new.
     fn request(&mut self, copy: &Arc<RemoteCopy>, key: ChunkKey, need: Need) -> Option<&mut ChunkRequest> {
         if let Some(wanted) = self.wanted.get_mut(&key) {
             wanted.rank.0 = wanted.rank.0.min(need);
@@ -189,12 +197,13 @@ impl FetchState {
         }
     }
 
-    /// Workers pass through the log at different speeds. Once they are further apart than the cache is large, each fetches
-    /// everything again. So read-ahead waits for readers of the segments that it would evict or has just evicted.
+    /// Returns the delay for reading ahead into `segment`. Consumers that are further apart than the cache is large
+    /// each fetch everything again. So read-ahead waits for the readers of the segments that it would evict or has just
+    /// evicted.
     fn pacing(&self, segment: FileNumber) -> Option<(u64, RangeInclusive<FileNumber>)> {
         let cached = (self.capacity() / 8 * 7 / self.mean_bytes()).clamp(3, 1024) as usize;
         let mut behind = self.copies.range(..segment).rev().map(|(number, _)| *number).skip(cached - 1);
-        // Offline commands read each segment once.
+        // Offline commands need no pacing, because they read each segment once.
         let nearest = behind.next().filter(|_| !self.limits.waits_for_failure)?;
         Some((self.clock.boot_us() + PACING_US, behind.take(2 * cached).last().unwrap_or(nearest)..=nearest))
     }
@@ -206,17 +215,19 @@ impl FetchState {
         })
     }
 
-    /// Requests the chunks after one that is read for the first time, in proportion to those read before it.
+    /// Requests the chunks that follow a chunk which is read for the first time. The more of the preceding chunks were
+    /// read, the further it reads ahead.
     fn read_ahead(&mut self, copy: &Arc<RemoteCopy>, (half, segment, chunk): ChunkKey) {
         let keys = |copy: &Arc<RemoteCopy>, end: usize| {
             let segment = copy.segment;
             (0..end.min(copy.file(half).chunks.len())).rev().map(move |chunk| (half, segment, chunk))
         };
-        // Only messages are read in order across files.
+        // Read-ahead crosses file boundaries only for messages, because index files are not read in order.
         let files = if half == Half::Messages { LOOK_BACK_CHUNKS } else { 0 };
         let earlier = self.copies.range(..segment).rev().take(files).flat_map(|(_, it)| keys(it, usize::MAX));
         let before = keys(copy, chunk).chain(earlier).take(LOOK_BACK_CHUNKS);
-        // One read can touch two chunks, and a sparse reader gains nothing.
+        // Do not count the first chunk: a single read can touch two, and a reader that skips around gains nothing from
+        // read-ahead.
         let read = before.filter(|key| self.cache.is_read(*key)).count().saturating_sub(1);
         let mut left = (read * GROUP_CHUNKS).min((self.capacity() / 4 / CHUNK_BYTES) as usize);
         let later = self.copies.range(segment.next()..).take(files).map(|(_, copy)| (Arc::clone(copy), 0));
@@ -241,7 +252,8 @@ impl FetchState {
         }
     }
 
-    /// Takes the most urgent chunk, with its wanted neighbours.
+    /// Selects the most urgent requested chunk and the adjacent requested chunks of its group, and marks them as being
+    /// fetched.
     fn next_fetch(&mut self) -> Option<(Arc<RemoteCopy>, Half, Range<usize>)> {
         let waiting = self.wanted.iter().filter(|(_, wanted)| !wanted.is_fetching && !self.is_paced(wanted));
         let (&(half, segment, chunk), wanted) = waiting.min_by_key(|(_, wanted)| wanted.rank)?;
@@ -299,7 +311,7 @@ pub(crate) struct Fetcher {
     finished: Condvar,
     /// Wakes the storage thread.
     pub(super) waker: OnceLock<Waker>,
-    /// Held while a chunk is written, so that the limits are exact.
+    /// A lock that is held while a chunk is stored, so that concurrent fetches cannot exceed the cache limits.
     storing: Mutex<()>,
 }
 
@@ -317,7 +329,7 @@ impl Fetcher {
         (state.clock, state.meters) = (clock, meters);
     }
 
-    /// Without a file, chunks are cached only in memory.
+    /// Sets the limits and the temporary file of the cache. Without a file, chunks are cached only in memory.
     pub(crate) fn configure(&self, limits: FetchLimits, file: Option<Scratch>) {
         let mut state = self.state.lock();
         (state.limits, state.slots) = (limits, file.map(|file| Arc::new(ScratchSlots::new(file))));
@@ -398,7 +410,8 @@ impl Fetcher {
         1 << (state.capacity() / 4 / state.mean_bytes()).max(1).ilog2()
     }
 
-    /// Adds the cached chunks that a read of these logical bytes needs to `held`. Fails if any is missing.
+    /// Adds to `held` the cached chunks that a read of the uncompressed `range` needs. If any is missing, it is
+    /// requested according to `need`, and the call fails.
     pub(super) fn hold(
         &self,
         copy: &Arc<RemoteCopy>,
@@ -433,7 +446,7 @@ impl Fetcher {
         result
     }
 
-    /// Waits briefly, unless more than `finished` fetches have ended.
+    /// Waits up to 100 ms for a fetch to end, unless one has ended since `finished()` returned this value.
     pub(super) fn wait(&self, finished: u64) {
         let state = self.state.lock();
         if state.finished == finished {
@@ -460,12 +473,12 @@ impl Fetcher {
         self.state.lock().cache.get(key)
     }
 
-    /// Makes one request to the store, after waiting up to `timeout` for work. Returns whether there was any.
+    /// Performs one download, after waiting up to `timeout` for a request. Returns whether there was one.
     pub(crate) fn fetch(&self, objects: &dyn Objects, timeout: Duration) -> bool {
         let mut state = self.state.lock();
         let mut next = state.next_fetch();
         if next.is_none() && !timeout.is_zero() && !state.is_closed {
-            // Nothing signals the end of pacing.
+            // Poll while requests are delayed by pacing, because nothing signals the end of the delay.
             let is_pacing = state.wanted.values().any(|wanted| !wanted.is_fetching);
             state = wait(
                 &self.requested,
@@ -506,13 +519,13 @@ impl Fetcher {
         self.make_space(0);
     }
 
-    /// Returns the file, if it can take this many more bytes.
+    /// Evicts chunks to make space for `bytes` more on disk. Returns the cache file if they fit.
     fn make_space(&self, bytes: u64) -> Option<Arc<ScratchSlots>> {
         let slots = self.state.lock().slots.clone();
         let free_bytes = slots.as_ref().map_or(0, |slots| slots.file.free_bytes());
         let mut state = self.state.lock();
         let available = (state.cache.disk_bytes + free_bytes).saturating_sub(state.limits.keep_free_bytes);
-        // A cache of a few chunks would evict them before they are read.
+        // Do not use the disk if only a few chunks fit, because they would be evicted before they are read.
         let is_useful = available >= state.limits.memory_bytes;
         let limit = if is_useful { state.limits.cache_bytes.min(available) } else { 0 };
         state.disk_limit = limit;

@@ -1,11 +1,15 @@
-//! Tiering: segments whose local files were replaced by stubs, and the reads from their copies in the archive.
+//! Tiering: replaces old segments with small local stubs, and reads them from their copies in the archive.
 //!
-//! `docs/storage/TIERING.md` describes its use, and ADR 75 the design. This module starts no threads; `archive::tiering` does.
+//! Such a segment is called *remote*. `offload` uploads segments and writes the stubs, `fetch` downloads *chunks* of
+//! the copies into `cache`, `reader` serves reads from that cache, and `check` verifies the archive.
+//! `docs/storage/TIERING.md` describes its use, and ADR 75 the design. This module starts no threads;
+//! `archive::tiering` does.
 //!
 //! Invariants:
-//! - The storage, lookup and maintenance threads never wait for the store. They get `Unavailable::Pending` and try again.
+//! - The storage, lookup and maintenance threads never wait for the object store. They get `Unavailable::Pending` and
+//!   try again.
 //! - Only bytes that match the checksums in the stub enter the cache. Any other outcome of a fetch is `Unavailable`.
-//! - A segment becomes remote only on the storage thread, so it does not change within a step.
+//! - A segment becomes remote only on the storage thread, so that cannot happen in the middle of a task's step.
 
 mod cache;
 pub(crate) mod check;
@@ -47,7 +51,7 @@ pub(crate) fn path_of(layout: &Layout, segment: FileNumber, half: Half) -> PathB
     }
 }
 
-/// The copies that the segments of a directory refer to.
+/// Returns the archived copies that the stubs of a data directory refer to.
 pub(crate) fn stubs_in(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<RemoteCopy>> {
     let (directory, mut copies) = (layout.dir(FileKind::Segment), Vec::new());
     for entry in fs.list(&directory)? {
@@ -77,11 +81,12 @@ pub(crate) struct Tier {
     pub(crate) fetcher: Arc<Fetcher>,
     files: Arc<OpenFiles>,
     readers: Mutex<SortedMap<FileNumber, Arc<RemoteReader>>>,
-    /// No remote segment has a higher number, so reads of recent messages take no lock.
+    /// An upper bound for the numbers of remote segments, which lets reads of newer segments skip the lock.
     highest: AtomicU64,
     exchange: Mutex<Exchange>,
     wants_survey: AtomicBool,
-    /// Segments are due that a kept checkpoint still needs for its replay.
+    /// Whether segments should be offloaded but must wait for a new checkpoint, because recovery would still replay
+    /// them.
     wants_checkpoint: AtomicBool,
     overdue: AtomicU64,
     /// Whether the engine has ended. The offloader holds this lock while it replaces a file.
@@ -105,7 +110,7 @@ impl Tier {
         self.highest.fetch_max(copy.segment.0, SeqCst);
         let reader = self.reader(Arc::clone(&copy), Half::Messages, Wait::Block);
         let old = self.readers.lock().insert(copy.segment, reader);
-        // A copy that was uploaded again can have other stored bytes.
+        // Discard the cached chunks if the segment was uploaded again with different stored bytes.
         if let Some(old) =
             old.filter(|old| (&old.copy.messages, &old.copy.index) != (&copy.messages, &copy.index))
         {
@@ -137,17 +142,17 @@ impl Tier {
         self.get(segment).is_some()
     }
 
-    /// The reader of a remote segment. It waits for the store, unless the range is held.
+    /// Returns the reader of a remote segment. Its reads block on the object store unless their chunks are cached.
     pub(crate) fn source(&self, segment: FileNumber) -> Option<Arc<dyn ReadAt>> {
         Some(self.get(segment)?)
     }
 
-    /// Reads the logical bytes of a file of a copy.
+    /// Creates a reader for the uncompressed contents of an archived segment or index file.
     pub(crate) fn reader(&self, copy: Arc<RemoteCopy>, half: Half, wait: Wait) -> Arc<RemoteReader> {
         Arc::new(RemoteReader::new(&self.fetcher, &self.files, copy, half, wait))
     }
 
-    /// Lets a file read from the archive, if it is a stub.
+    /// Connects a stub to its archived copy, so that it can read any range. It does nothing for other files.
     pub(crate) fn attach(&self, content: &Content<impl FsFile>, wait: Wait) {
         if let Some(stub) = content.offloaded() {
             stub.remote
@@ -155,7 +160,8 @@ impl Tier {
         }
     }
 
-    /// Keeps a run in the cache until `held` is dropped. A local run needs nothing.
+    /// Keeps a remote run's chunks in the cache until `held` is dropped, and fails if they are not cached yet. It does
+    /// nothing for a local run.
     pub(crate) fn hold(&self, run: &Run, need: Need, held: &mut HeldChunks) -> Result<(), Unavailable> {
         let Some(reader) = self.get(run.place.segment) else { return Ok(()) };
         self.fetcher.hold(&reader.copy, Half::Messages, &extent(run), need, held)
@@ -166,19 +172,20 @@ impl Tier {
         self.get(run.place.segment).is_some_and(|reader| self.fetcher.is_coming(&reader.copy, &extent(run)))
     }
 
-    /// The outcome of the fetch that a request has started for this run, if any.
+    /// Fails with `Pending` or the fetch's error if a request is waiting for a chunk of this run.
     pub(crate) fn awaited(&self, run: &Run) -> Result<(), Unavailable> {
         self.get(run.place.segment).map_or(Ok(()), |reader| self.fetcher.awaited(&reader.copy, &extent(run)))
     }
 
-    /// Has everything that this node keeps of a remote segment fetched again. Returns `false` for a local segment.
+    /// Discards the cached chunks of a remote segment, and asks the offloader to rewrite its stubs. Returns `false` for
+    /// a local segment.
     pub(crate) fn repair(&self, segment: FileNumber) -> bool {
         let Some(reader) = self.get(segment) else { return false };
         self.exchange.lock().corrupt.insert(segment);
         reader.discard_cached()
     }
 
-    /// The newest segment that was due to leave the disk, and was held back so that it could be compacted.
+    /// Returns the newest segment whose offloading was postponed so that it could be compacted instead.
     pub(crate) fn overdue(&self) -> FileNumber {
         FileNumber(self.overdue.load(SeqCst))
     }
@@ -187,7 +194,7 @@ impl Tier {
         self.wants_checkpoint.load(SeqCst)
     }
 
-    /// A checkpoint was requested. The offloader asks again if it needs another.
+    /// Records that the engine has requested a checkpoint. The offloader asks again if it needs another.
     pub(super) fn note_checkpoint(&self) {
         self.wants_checkpoint.store(false, SeqCst);
     }
@@ -198,7 +205,7 @@ impl Tier {
     }
 }
 
-/// The engine's reference to its tier, which closes with the engine.
+/// The engine's reference to its `Tier`. Dropping it closes the tier.
 #[derive(Default)]
 pub(crate) struct OwnedTier(Arc<Tier>);
 

@@ -26,21 +26,23 @@ use crate::log::sealed::Sealed;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, LogId, PartitionId, Seq};
 
-/// The maximum number of segments that are uploaded and still local, and of other transfers in a step.
+/// The maximum number of segments that are uploaded but still local. One step also makes at most twice as many other
+/// transfers.
 const BATCH: usize = 4;
 
-/// A sparse segment is given this long to be compacted or dropped instead.
+/// How long the offloading of a segment with little live data is postponed, so that it can be compacted or dropped
+/// instead.
 const COMPACTION_GRACE_US: u64 = 120_000_000;
 
-/// The first and the longest pause before a segment is tried again.
+/// The initial and the maximum delay before a failed step of a segment is retried.
 const PAUSES_US: (u64, u64) = (500_000, 60_000_000);
 
-/// When a segment is due. With both limits at 0, none is.
+/// The limits on size and age beyond which segments are offloaded. If both are 0, tiering is off.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct OffloadPolicy {
     pub(crate) local_bytes: u64,
     pub(crate) local_seconds: u64,
-    /// With less free space, segments leave before they reach a limit.
+    /// If the disk has less free space than this, segments are offloaded before they reach a limit.
     pub(crate) free_bytes: u64,
 }
 
@@ -53,9 +55,9 @@ impl OffloadPolicy {
 /// How far the configured archive may be relied on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// No messages move there.
+    /// No segments are offloaded to it.
     None,
-    /// Segments leave only to keep the disk from filling.
+    /// Segments are offloaded only to keep the disk from filling up.
     Low,
     Full,
 }
@@ -63,15 +65,15 @@ pub(crate) enum Trust {
 /// A sealed and indexed segment, as the storage thread sees it.
 pub(crate) struct SurveyedSegment {
     pub(crate) number: FileNumber,
-    /// Of its newest message.
+    /// The age of the segment's newest message.
     pub(crate) age_seconds: u64,
     pub(crate) is_sparse: bool,
-    /// A request holds the reader of its local file.
+    /// Whether a request is still reading the segment's local file.
     pub(crate) is_read: bool,
 }
 
 pub(crate) struct SegmentSurvey {
-    /// Oldest first.
+    /// The sealed and indexed segments, oldest first.
     pub(crate) segments: Vec<SurveyedSegment>,
     /// The longest deduplication window of any queue.
     pub(crate) dedup_seconds: u64,
@@ -82,9 +84,9 @@ pub(crate) struct SegmentSurvey {
 /// What the offloader remembers of a segment.
 #[derive(Default)]
 struct OffloadState {
-    /// Set from step 1 to step 3.
+    /// The receipt of the verified copy. It is set from the upload until the stub has replaced the segment.
     receipt: Option<Box<Receipt>>,
-    /// `None` until the index of a remote segment was examined.
+    /// Whether a remote segment has its full index file locally. It is `None` until the file has been examined.
     has_index: Option<bool>,
     has_ledger: bool,
     is_corrupt: bool,
@@ -94,7 +96,8 @@ struct OffloadState {
     failure: Option<String>,
 }
 
-/// Replaces a file with its stub, if `rename` agrees by calling its argument.
+/// Writes a stub to a temporary file, and passes `rename` a function that moves it over the original. `rename` decides
+/// whether to call that function.
 pub(crate) fn write_stub(
     fs: &impl Fs,
     layout: &Layout,
@@ -119,16 +122,16 @@ pub(crate) struct TieredNode<F> {
     pub(crate) clock: Clock,
 }
 
-/// Compresses a segment before its upload. Only the node that writes the archive has one.
+/// A callback that compresses a segment before its upload. It is `None` on nodes that do not write the archive.
 pub(crate) type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
 
 pub(crate) struct Offloader<F> {
     node: TieredNode<F>,
     policy: OffloadPolicy,
     known: SortedMap<FileNumber, OffloadState>,
-    /// The older kept checkpoint, and the segment in which its replay starts.
+    /// The seq of the older retained checkpoint, and the segment in which its replay starts.
     replay: (Seq, FileNumber),
-    /// The transfers that this step may still make.
+    /// The number of transfers that the current step may still make.
     budget: usize,
 }
 
@@ -146,7 +149,7 @@ impl<F: Fs> Offloader<F> {
         self.known.len()
     }
 
-    /// Why a segment cannot take its next step.
+    /// Returns the last error of the first segment whose offloading is failing.
     pub(crate) fn failure(&self) -> Option<String> {
         self.known
             .iter()
@@ -162,7 +165,7 @@ impl<F: Fs> Offloader<F> {
         }
     }
 
-    /// Returns whether the next step should follow soon.
+    /// Advances a bounded number of segments by one step each. Returns whether to call it again soon.
     pub(crate) fn step(
         &mut self,
         objects: &dyn Objects,
@@ -172,7 +175,7 @@ impl<F: Fs> Offloader<F> {
         let tier = Arc::clone(&self.node.tier);
         let survey = {
             let mut exchange = tier.exchange.lock();
-            // The next survey must be taken after this step.
+            // Cancel any pending request, because the next survey must reflect the changes of this step.
             exchange.survey.take().inspect(|_| tier.wants_survey.store(false, SeqCst))
         };
         let Some(survey) = survey else { return Ok(true) };
@@ -236,7 +239,7 @@ impl<F: Fs> Offloader<F> {
             Err(_) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1),
         };
         known.retry_us = node.clock.boot_us() + known.pause_us;
-        // Compaction may have removed the segment since the survey.
+        // Ignore a first `NotFound`, because compaction may have removed the segment since the survey.
         known.failure = result
             .err()
             .filter(|error| is_repeated || error.kind() != io::ErrorKind::NotFound)
@@ -244,7 +247,7 @@ impl<F: Fs> Offloader<F> {
         self.budget -= 1;
     }
 
-    /// The local segments that should leave and that no start would replay, oldest first.
+    /// Returns the local segments that should be offloaded and that recovery would not replay, oldest first.
     fn due(&mut self, survey: &SegmentSurvey, trust: Trust) -> io::Result<Vec<FileNumber>> {
         let (TieredNode { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
         if !policy.is_enabled() {
@@ -290,10 +293,12 @@ impl<F: Fs> Offloader<F> {
             let ((block, _), format) = superblock::read_with_version(fs, layout)
                 .map_err(io::Error::other)?
                 .ok_or(io::ErrorKind::NotFound)?;
-            // An older member could not read a snapshot with stubs.
+            // Offload only once the directory's format supports stubs, because an older cluster member could not read a
+            // snapshot with them.
             if format >= SINCE_FORMAT {
                 let seq = block.previous_checkpoint;
-                // A checkpoint that was just removed, or is corrupt, is followed by another.
+                // If the checkpoint was just removed or is corrupt, keep the old value; a later checkpoint will update
+                // it.
                 if seq != self.replay.0
                     && let Ok(segment) = self.node.replay_start(seq)
                 {
@@ -311,7 +316,7 @@ impl<F: Fs> Offloader<F> {
 enum OffloadProgress {
     Idle,
     Taken,
-    /// Another node has to upload the segment first.
+    /// The step waits for another node to upload the segment.
     Awaited,
 }
 
@@ -331,12 +336,14 @@ impl<F: Fs> TieredNode<F> {
         FileId { kind: FileKind::Segment, number: segment, dropped: Some(last_seq.next()) }
     }
 
-    /// Whether a snapshot is copying the segment, or the archive's log has not passed this commit.
+    /// Returns whether a pin holds the segment: a snapshot is copying it, or the commits up to `last_seq` are not
+    /// archived yet.
     fn is_pinned(&self, segment: FileNumber, last_seq: Seq) -> bool {
         self.pins.lock().holds(Self::file_id(segment, last_seq))
     }
 
-    /// Returns the receipt of a copy that this node has just verified.
+    /// Verifies the archived copy of a segment, uploading it first if this node writes the archive. Returns `None` if
+    /// there is no copy yet.
     fn secure(
         &self,
         objects: &dyn Objects,
@@ -345,7 +352,7 @@ impl<F: Fs> TieredNode<F> {
         uploader: Uploader<'_>,
     ) -> io::Result<Option<Receipt>> {
         let open = || Local::open(&self.fs, &self.layout, self.log, segment);
-        // A snapshot from another member can bring the stub of an index alone.
+        // The index file can already be a stub if it came with another member's snapshot. It then names the copy.
         let name = match copy_of(&self.open(segment, Half::Index)?)? {
             Some(copy) => copy.name(),
             None => open()?.name(),
@@ -359,7 +366,8 @@ impl<F: Fs> TieredNode<F> {
         Receipt::secure(objects, own, &name, upload)
     }
 
-    /// Brings the local files of a remote segment into the form that they should have.
+    /// Makes the next change to a remote segment's local files: replaces the segment or its index with a stub, repairs
+    /// corrupt stubs, or restores an index that deduplication needs again.
     fn settle(
         &self,
         objects: &dyn Objects,
@@ -453,7 +461,7 @@ impl<F: Fs> TieredNode<F> {
             return Ok(OffloadProgress::Awaited);
         };
         objects.check_in_place(own)?;
-        // The stub of the messages comes last, because it tells the next start that this is done.
+        // Replace the segment's stub last, because it tells the next start that the move is complete.
         let has_index = read_stub(&self.open(copy.segment, Half::Index)?)?.is_none();
         if (has_index || self.install(receipt.stub(Half::Index))?)
             && self.install(receipt.stub(Half::Messages))?

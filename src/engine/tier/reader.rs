@@ -1,4 +1,4 @@
-//! Reads the logical bytes of a remote file from the cache.
+//! Reads the uncompressed contents of an archived file, through the cache of fetched chunks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,18 +17,18 @@ use crate::types::FileNumber;
 /// The maximum number of remote files whose block tables are in memory.
 const OPEN_MAX: usize = 64;
 
-/// How often a read fetches its chunks if the cache fails to return them.
+/// The number of attempts that a read makes if the local cache fails to return its chunks.
 const READ_ATTEMPTS: u32 = 3;
 
 /// What a read does while its chunks are being fetched.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Block,
-    /// It fails with `Unavailable::Pending`.
+    /// The read fails with `Unavailable::Pending` instead of waiting.
     Never,
 }
 
-/// The stored bytes of a remote file. The caller holds the chunks that it reads.
+/// The stored, possibly compressed bytes of a remote file. The caller must hold the chunks that it reads in the cache.
 #[derive(Clone)]
 struct CachedFile {
     fetcher: Arc<Fetcher>,
@@ -138,7 +138,8 @@ impl ReadAt for RemoteReader {
                 Ok(data) => return Ok(data),
                 Err(error) => error,
             };
-            // Otherwise another reader has just discarded the chunks.
+            // Discard the cached chunks so that they are fetched again. `NotFound` means that another reader has just
+            // done so.
             if error.kind() != io::ErrorKind::NotFound {
                 self.discard_cached();
             }
@@ -154,7 +155,7 @@ impl ReadAt for RemoteReader {
         let mut held = HeldChunks::default();
         reads(&mut |position, buffer| {
             let range = position..position + buffer.len() as u64;
-            // The read that follows reports a failure.
+            // Ignore a failure here, because the actual read will report it.
             let _ = self.file.fetcher.hold(&self.copy, self.file.id.0, &range, Need::Soon, &mut held);
             false
         });

@@ -1,7 +1,7 @@
-//! The maintenance thread's copy of the tiers.
+//! The maintenance thread's mutable copy of the Bloom filter tiers.
 //!
-//! In a daemon, `engine::id_maps` decides what it holds. A program that drives `Maintenance` itself names segments with
-//! `want`, and gets a leaf for each.
+//! In a daemon, `engine::id_maps` decides which filters it holds. A program that drives `Maintenance` itself requests
+//! segments with `want`, and gets a leaf for each.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -10,41 +10,41 @@ use super::{Keys, Leaf, Tiers};
 use crate::sorted::{SharedSort as _, SortedSet};
 use crate::types::FileNumber;
 
-/// What is to be read next.
+/// What to read from a segment's index file in order to build its leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// The filter of a segment; `Builder::insert` takes it.
+    /// Read only the stored filter, and pass the leaf to `Builder::insert`.
     Filter(FileNumber),
-    /// The ids of a segment, for a leaf with a second filter; `Builder::insert` takes it.
+    /// Read all ids to build a leaf with both filters, and pass it to `Builder::insert`.
     Leaf(FileNumber),
-    /// Never due; kept for compatibility.
+    /// Read the ids for an id map. `Builder::due` never returns this variant.
     Ids(FileNumber),
 }
 
-/// Has no values; kept for compatibility.
+/// An uninhabited type that is kept for compatibility with earlier releases.
 #[derive(Debug)]
 pub enum Sharing {}
 
 impl Sharing {
-    /// Cannot be called.
+    /// Kept for compatibility. It cannot be called, because `Sharing` has no values.
     pub fn insert(&mut self, _: Keys) {
         match *self {}
     }
 }
 
-/// The tiers and what they lack.
+/// The mutable tiers, and the segments whose leaves still have to be loaded.
 #[derive(Debug, Default)]
 pub struct Builder {
     pub(crate) tiers: Tiers,
     /// Segments whose leaf is to be read.
     wanted: SortedSet<FileNumber>,
-    /// Segments that could not be read. They are tried again after the next seal, because a lookup may have rebuilt
-    /// their index by then.
+    /// Segments whose index file could not be read. They are retried after the next seal, because a lookup may have
+    /// rebuilt the file by then.
     failed: SortedSet<FileNumber>,
 }
 
 impl Builder {
-    /// The tiers as they are, to be handed out.
+    /// Returns an immutable copy of the tiers for the storage thread.
     #[must_use]
     pub fn tiers(&self) -> Arc<Tiers> {
         let mut by_age = Vec::from_iter(self.tiers.leaves.clone());
@@ -52,32 +52,32 @@ impl Builder {
         Arc::new(Tiers { by_age, ..self.tiers.clone() })
     }
 
-    /// Names sealed segments that have an index file and no filter here.
+    /// Requests leaves for sealed segments that have an index file. Segments that are already covered are ignored.
     pub fn want(&mut self, segments: impl IntoIterator<Item = FileNumber>) {
         self.wanted.extend(segments.into_iter().filter(|segment| !self.tiers.knows(*segment)));
     }
 
-    /// Puts a leaf in its place.
+    /// Sets the leaf of a segment, replacing any earlier leaf or id map membership.
     pub fn insert(&mut self, segment: FileNumber, leaf: Leaf) {
         self.remove(segment);
         self.tiers.leaves.insert(segment, Arc::new(leaf));
     }
 
-    /// A segment was sealed and has its leaf.
+    /// Inserts the leaf of a newly sealed segment, and requests the leaves that failed earlier again.
     pub fn insert_sealed(&mut self, segment: FileNumber, leaf: Leaf) {
         self.insert(segment, leaf);
         let failed = std::mem::take(&mut self.failed);
         self.want(failed);
     }
 
-    /// What is due could not be read, so the segment has no filter for now.
+    /// Records that the read for `due` failed. The segment has no filter until a retry succeeds.
     pub fn fail(&mut self, due: Due) {
         let (Due::Filter(segment) | Due::Leaf(segment) | Due::Ids(segment)) = due;
         self.wanted.remove(&segment);
         self.failed.insert(segment);
     }
 
-    /// Forgets a segment that is gone.
+    /// Removes a segment from both tiers and from the pending requests.
     pub fn remove(&mut self, segment: FileNumber) {
         self.wanted.remove(&segment);
         self.failed.remove(&segment);
@@ -87,17 +87,17 @@ impl Builder {
         }
     }
 
-    /// What is to be read next, if anything.
+    /// Returns the read for the newest segment whose leaf is still wanted.
     pub fn due(&mut self) -> Option<Due> {
         self.wanted.last().copied().map(Due::Leaf)
     }
 
-    /// Always `None`, because [`Due::Ids`] is never due.
+    /// Always returns `None`. It is kept for compatibility with earlier releases.
     pub fn sharing(&mut self) -> Option<&mut Sharing> {
         None
     }
 
-    /// Always `false`, because [`Due::Ids`] is never due.
+    /// Always returns `false`. It is kept for compatibility with earlier releases.
     pub fn read(&mut self) -> bool {
         false
     }

@@ -1,4 +1,9 @@
-//! Finds and decodes the blocks of a compressed file.
+//! Finds and decompresses the blocks of a compressed file.
+//!
+//! The file's block table is a sorted list of *bounds*. Each maps the start of a block in the original file to its
+//! position in the stored file. A read finds the bounds for its range, reads those blocks and decompresses them with
+//! the file's dictionary. The header and the dictionary are stored twice, and a corrupt table is rebuilt by scanning
+//! the blocks.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -11,25 +16,28 @@ use crate::format::compressed::{BLOCK_BYTES_MAX, Bound, Decoder, Dictionary, Hea
 use crate::io::{BLOCK_BYTES, ReadAt};
 use crate::sync::Mutex;
 
-/// Idle decoders, of about 130 KiB each. One per thread would multiply with the blocking threads.
+/// A pool of idle decoders, of about 130 KiB each. One per thread would take too much memory, because there can be many
+/// blocking threads.
 static DECODERS: Mutex<Vec<Decoder>> = Mutex::new(Vec::new());
 const DECODERS_MAX: usize = 16;
 
-/// Bytes read at a time while a lost table is rebuilt.
+/// The size of one read while a corrupt block table is rebuilt.
 const SCAN_BYTES: usize = 1 << 20;
 
 pub(super) struct Blocks {
     header: Header,
-    /// The actual size, which is less than the header's if the file is truncated.
+    /// The size of the file on disk. It is less than the header states if the file is truncated.
     stored_bytes: u64,
-    /// Loaded on demand, because a start reads only the headers of most segments.
+    /// The block table and dictionary. They are loaded on demand, because recovery reads only the headers of most
+    /// segments.
     tables: OnceLock<BlockTables>,
     decoded_bytes: AtomicU64,
 }
 
 struct BlockTables {
     bounds: Vec<Bound>,
-    /// The position of every `STRIDE`th bound. A search of the whole table would miss the CPU cache at most steps.
+    /// The original position of every `STRIDE`th bound, which is searched first. A binary search of the whole table
+    /// would miss the CPU cache at most steps.
     sparse: Vec<u32>,
     dictionary: Dictionary,
 }
@@ -45,7 +53,7 @@ impl BlockTables {
         }
     }
 
-    /// The bounds from the start of the block that holds a position.
+    /// Returns the bounds from the start of the block that contains `position` to the end of the file.
     fn bounds_from(&self, position: usize) -> &[Bound] {
         let stride = self.sparse.partition_point(|start| *start as usize <= position).saturating_sub(1);
         let bounds = self.bounds.get(stride * STRIDE..).unwrap_or_default();
@@ -82,7 +90,7 @@ impl Blocks {
         Ok(size_of_val(tables.bounds.as_slice()) + tables.dictionary.memory_bytes())
     }
 
-    /// How much of a range the file has.
+    /// Returns how many bytes of the given range exist in the stored file.
     fn available(&self, position: u64, bytes: usize) -> usize {
         self.stored_bytes.saturating_sub(position).min(bytes as u64) as usize
     }
@@ -118,7 +126,7 @@ impl Blocks {
         Ok(self.tables.get_or_init(|| tables))
     }
 
-    /// Rebuilds the table from the blocks, up to the first corrupt one.
+    /// Rebuilds the block table by scanning the blocks, up to the first corrupt one.
     fn scan(&self, file: &dyn ReadAt) -> io::Result<Vec<Bound>> {
         let (mut start, mut window) = (self.header.start(), Bytes::new());
         let mut bounds = vec![start];
@@ -134,7 +142,8 @@ impl Blocks {
         }
     }
 
-    /// Fills `out`, whose range the file `contains`, with at most one call of `stored`.
+    /// Fills `out` with the original bytes at `position`. The caller must have checked the range with `contains`.
+    /// `stored` reads the compressed bytes, and is called at most once.
     pub(super) fn read<B: AsRef<[u8]>>(
         &self,
         file: &dyn ReadAt,

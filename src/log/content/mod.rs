@@ -1,10 +1,13 @@
-//! Reads a segment or index file by the positions of its uncompressed form, whichever form is stored.
+//! Reads a segment or index file by its uncompressed positions, however it is stored.
+//!
+//! The file on disk can be the original, a compressed version, or a stub whose contents are in the archive. [`Content`]
+//! detects the form from the first block and hides it from readers.
 //!
 //! Invariants:
-//! - A corrupt or missing block reads as `0xFF` bytes. No frame, run, entry or page consists of those, and they are not
-//!   a blank tail, so every reader finds the corruption with the checks that it applies to an uncompressed file.
+//! - A corrupt or missing compressed block reads as `0xFF` bytes. Those are neither valid data nor the zeros at the end
+//!   of a file, so readers detect the corruption with the same checks as in an uncompressed file.
 //! - An I/O error is passed on unchanged.
-//! - A compressed file is never written; see [`expand`].
+//! - A compressed file is never modified. To write to it, first replace it with [`expand`].
 
 mod blocks;
 mod write;
@@ -24,7 +27,7 @@ use crate::format::DecodeError;
 use crate::format::compressed::Header;
 use crate::io::{AlignedBuf, BLOCK_BYTES, CachedRead, Fs, FsFile, OpenMode, ReadAt, with_path};
 
-/// What the bytes of a corrupt block read as.
+/// The byte value that reads return for a corrupt block.
 pub(crate) const CORRUPT: u8 = 0xFF;
 
 /// The uncompressed content of a file.
@@ -36,23 +39,24 @@ pub struct Content<File> {
 }
 
 impl<File: FsFile> Content<File> {
-    /// Opens a file in either form.
+    /// Opens a file and detects its stored form.
     ///
     /// # Errors
-    /// It cannot be read, or a newer version compressed it.
+    /// The file cannot be read, or a newer version compressed it.
     pub fn open<F: Fs<File = File>>(fs: &F, path: &Path, mode: OpenMode) -> io::Result<Content<File>> {
         Content::new(fs.open(path, mode)?)
     }
 
-    /// Detects the form of an open file.
+    /// Detects the stored form of an open file.
     ///
     /// # Errors
-    /// As [`Content::open`].
+    /// The same as for [`Content::open`].
     pub fn new(file: File) -> io::Result<Content<File>> {
         Content::with_header(file).map(|(content, ..)| content)
     }
 
-    /// Also returns the content's size and its first block, which is empty if the file is shorter.
+    /// Like `new`, and also returns the uncompressed size and the first block. The block is empty if the file is
+    /// shorter than one block.
     pub(super) fn with_header(file: File) -> io::Result<(Content<File>, u64, Bytes)> {
         let stored_bytes = file.bytes()?;
         let Some(last) = stored_bytes.checked_sub(BLOCK_BYTES as u64) else {
@@ -97,19 +101,20 @@ impl<File: FsFile> Content<File> {
         self.stub.as_deref()
     }
 
-    /// The file as it is stored.
+    /// Returns the underlying file, whose reads are not decompressed.
     pub fn stored(&self) -> &File {
         &self.file
     }
 
-    /// The bytes that reads have decompressed.
+    /// Returns the total number of bytes that reads have decompressed so far.
     #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only the tools use it"))]
     pub fn decoded_bytes(&self) -> u64 {
         self.blocks.as_ref().map_or(0, |blocks| blocks.decoded_bytes())
     }
 
-    /// Checks the parts of a compressed file that reads can do without. Returns the position and a description of the
-    /// first corrupt one.
+    /// Verifies the size and the redundant parts of a compressed file: both headers, both dictionaries and the block
+    /// table. Reads tolerate corruption there, so they do not report it. Returns the position and a description of the
+    /// first problem.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -122,7 +127,8 @@ impl<File: FsFile> Content<File> {
         self.blocks.as_ref().map_or(Ok(0), |blocks| blocks.load(&self.file))
     }
 
-    /// Fills `out` if `read` supplies the stored bytes for it. Call `load` first.
+    /// Fills `out` with the content at `position`, taking the stored bytes from `read` instead of the file. Returns
+    /// `false` if `read` does not have them. Call `load` first.
     pub(crate) fn read_through(&self, position: u64, out: &mut [u8], read: &mut CachedRead<'_>) -> bool {
         let Some(blocks) = &self.blocks else { return self.stub.is_none() && read(position, out) };
         let stored = |position, bytes| {

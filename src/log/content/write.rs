@@ -1,9 +1,12 @@
-//! Rewrites a sealed segment or an index file in its other form.
+//! Compresses a sealed segment or an index file, or decompresses it again, by writing a replacement file.
+//!
+//! The input is divided into *slices* at the boundaries of runs or pages, so that a later read decompresses little more
+//! than it needs.
 //!
 //! Invariants:
-//! - Only verified frames and pages are compressed, so corruption never gets a new checksum.
-//! - The new file is durable before it atomically takes the name. A crash leaves one whole form, and possibly a
-//!   temporary file that recovery removes.
+//! - Only verified frames and pages are compressed, so corrupt data never gets a new checksum.
+//! - The replacement is durable before it is atomically renamed over the original. A crash leaves one complete version
+//!   of the file, and possibly a temporary file that recovery removes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,20 +25,21 @@ use crate::log::sealed::Sealed;
 use crate::log::walk::{Found, Walk};
 use crate::types::{FileNumber, LogId};
 
-/// A slice ends with the run that brings it to this size. A read of one run thus decodes little else.
+/// A slice ends with the first run that brings it to this size, so reading one run decompresses little else.
 const SLICE_BYTES_MIN: usize = 256;
 
-/// A commit shares the device with at most one read of this size, or of one frame.
+/// The size of one read, unless a frame is larger. It limits how long compression can delay a commit on the same
+/// device.
 const READ_BYTES: usize = 128 << 10;
 
-/// Original bytes that are encoded in one job.
+/// The uncompressed bytes that are compressed in one job.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// The sample from which the saving is estimated and the dictionary is built.
+/// The number of excerpts that are sampled from a segment, to estimate the saving and to build the dictionary.
 const EXCERPTS: u64 = 32;
 const EXCERPT_BYTES: u64 = 16 << 10;
 
-/// Whether the saving is worth the cost of decoding.
+/// Returns whether compression saves at least 15 %, which justifies the cost of decompressing.
 fn saves_enough(stored_bytes: u64, original_bytes: u64) -> bool {
     stored_bytes * 100 <= original_bytes * 85
 }
@@ -46,13 +50,13 @@ fn invalid(error: impl ToString) -> io::Error {
 
 /// Decides where the CPU-bound parts of a compression run. An error abandons the compression.
 pub(crate) trait CompressionRunner {
-    /// Part of the temporary name, so that two runners can work on one file.
+    /// A part of the temporary file's name, so that two runners can compress the same file at once.
     const NAME: &str;
 
     fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T>;
 }
 
-/// Runs them on the calling thread.
+/// A runner that compresses on the calling thread.
 pub(crate) struct Inline;
 
 impl CompressionRunner for Inline {
@@ -63,7 +67,7 @@ impl CompressionRunner for Inline {
     }
 }
 
-/// The replacement of a file, under a temporary name. It is removed unless it is installed.
+/// The new version of a file, under a temporary name. Dropping it without `install` removes the temporary file.
 pub(crate) struct Replacement<F: Fs> {
     fs: F,
     file: F::File,
@@ -83,7 +87,7 @@ impl<F: Fs> Replacement<F> {
     fn create(fs: &F, layout: &Layout, path: &Path, form: &str) -> io::Result<Replacement<F>> {
         let name = path.file_name().unwrap_or_default().display();
         let temporary = layout.spare_dir().join(format!("{name}.{form}.tmp"));
-        // If a leftover stays, the creation reports it.
+        // Remove the file of an earlier attempt. If that fails, creating the new one reports the error.
         let _ = fs.remove(&temporary);
         Ok(Replacement {
             fs: fs.clone(),
@@ -100,14 +104,14 @@ impl<F: Fs> Replacement<F> {
         Ok(self)
     }
 
-    /// Replaces the original, which must not be removed meanwhile.
+    /// Renames this file over the original. The caller must prevent the original from being removed meanwhile.
     pub(crate) fn install(self) -> io::Result<()> {
         assert!(self.is_durable, "invariant violated: the replacement of {:?} is not durable", self.path);
         self.fs.replace(&self.temporary, &self.path)?;
         self.path.parent().map_or(Ok(()), |directory| self.fs.sync_dir(directory))
     }
 
-    /// Compresses a segment that has an index. `None` if that saves too little.
+    /// Compresses a segment that has an index file. Returns `None` if that would save too little space.
     pub(crate) fn segment<R: CompressionRunner>(
         fs: &F,
         layout: &Layout,
@@ -141,7 +145,7 @@ impl<F: Fs> Replacement<F> {
         writer.finish(runner)
     }
 
-    /// Compresses the index of a segment. `None` if that saves too little.
+    /// Compresses the index file of a segment. Returns `None` if that would save too little space.
     pub(crate) fn index<R: CompressionRunner>(
         fs: &F,
         layout: &Layout,
@@ -184,7 +188,7 @@ impl<F: Fs> Replacement<F> {
     }
 }
 
-/// Builds the dictionary of a segment, unless a sample shows that it does not compress.
+/// Builds a compression dictionary from excerpts of a segment. Returns `None` if the excerpts compress poorly.
 fn sample(file: &impl FsFile, log: LogId, runner: &impl CompressionRunner) -> io::Result<Option<Vec<u8>>> {
     let (bytes, block) = (file.bytes()?, BLOCK_BYTES as u64);
     let step = (bytes / EXCERPTS).next_multiple_of(block).max(EXCERPT_BYTES);
@@ -197,7 +201,7 @@ fn sample(file: &impl FsFile, log: LogId, runner: &impl CompressionRunner) -> io
     })
 }
 
-/// Has slices encoded in batches, and writes the result.
+/// Collects slices, compresses them in batches and writes the result to the replacement file.
 struct CompressedWriter<F: Fs> {
     staged: Replacement<F>,
     encoder: Encoder,
@@ -289,9 +293,10 @@ pub fn compress_segment<F: Fs>(fs: &F, layout: &Layout, log: LogId, segment: Fil
     Replacement::index(fs, layout, (log, segment), &Inline)?.map_or(Ok(()), Replacement::install)
 }
 
-/// Replaces a compressed file with its content, so that it can be written. Returns whether it was compressed.
+/// Replaces a compressed file with its uncompressed content, so that it can be modified. Returns whether it was
+/// compressed.
 ///
-/// If `is_repair`, a part that repeatedly cannot be read becomes corruption, which the caller replaces.
+/// If `is_repair` is set, a range that fails three reads is filled with `CORRUPT`, for the caller to repair.
 pub(crate) fn expand<F: Fs>(fs: &F, layout: &Layout, path: &Path, is_repair: bool) -> io::Result<bool> {
     let content = Content::open(fs, path, OpenMode::Read)?;
     if !content.is_compressed() {

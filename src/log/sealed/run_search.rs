@@ -1,7 +1,8 @@
-//! Finds a partition's runs in the sorted run section of an index file, normally with at most one page read.
+//! Finds a partition's runs in the sorted runs section of an index file, normally with at most one page read.
 //!
-//! Invariant: everything that is remembered comes from verified pages and follows from the segment alone, so it stays
-//! valid when the file is closed, corrupted or rebuilt.
+//! A binary search over the pages remembers the first key of each page that it reads, so later searches skip those
+//! reads. The remembered keys come from verified pages and depend only on the segment, so they stay valid when the file
+//! is closed, corrupted or rebuilt.
 
 use bytes::Bytes;
 
@@ -10,17 +11,19 @@ use crate::format::index::{Row, RunRow, Section};
 use crate::io::FsFile;
 use crate::types::{Offset, PartitionId};
 
-/// Partition and offset: the sort order of the section.
+/// A partition id and an offset, by which the runs section is sorted.
 type RunKey = (u64, u64);
 
-/// Sorts after every run. It stands for an empty cell, and for the first key of a page that has not been read.
+/// A key that sorts after every run. It stands for an empty row, and for the first key of a page that has not been
+/// read.
 const NO_KEY: RunKey = (u64::MAX, u64::MAX);
 
 /// The search state of one index file: 16 bytes per page of 78 runs, and one page.
 #[derive(Debug, Default)]
 pub(crate) struct RunSearch {
     first_keys: Vec<RunKey>,
-    /// The page that was read last. Consumers of a backlog often ask for neighbouring partitions next.
+    /// The number of the page in `rows`. It is kept because consumers of a backlog often read neighbouring partitions
+    /// next.
     current: Option<usize>,
     rows: Bytes,
 }
@@ -31,8 +34,8 @@ impl RunSearch {
         (self.current, self.rows) = (None, Bytes::new());
     }
 
-    /// Calls `each` with up to `limit` consecutive readable runs, starting with the one that holds `from`. Returns how
-    /// many there were. A segment can hold several copies of a run; if the last one has no payloads, none is found.
+    /// Calls `each` with up to `limit` consecutive runs that have payloads, starting with the one that contains `from`.
+    /// Returns their number. A segment can hold several copies of a run; if the last copy has only ids, this returns 0.
     pub(crate) fn runs<File: FsFile>(
         &mut self,
         file: &Sealed<File>,
@@ -69,7 +72,7 @@ impl RunSearch {
         Ok(found)
     }
 
-    /// The last page whose first key is not above `key`.
+    /// Returns the last page whose first key is at most `key`.
     fn page_of<File: FsFile>(
         &mut self,
         file: &Sealed<File>,
