@@ -4,7 +4,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::object::Entry;
 use super::{ArchiveError, Result};
-use crate::engine::rebuild::{CommitContents, Messages};
+use crate::engine::rebuild::{Messages, RawCommit};
 use crate::format::frame::{MessageRef, frame_bytes};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
 
@@ -25,7 +25,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn push(&mut self, group: CommitContents) {
+    pub(super) fn push(&mut self, group: RawCommit) {
         self.log_bytes += frame_bytes(MessageRef::BYTES + group.records.len())
             + group.messages.as_ref().map_or(0, |messages| frame_bytes(messages.runs.len()));
         let Messages { segment, segment_bytes, max_frame_bytes, run_count, runs } =
@@ -53,7 +53,7 @@ impl Batch {
 }
 
 /// Decodes the body of a log object, and checks it against the header.
-pub(super) fn decode(entry: &Entry, mut body: Bytes) -> Result<Vec<CommitContents>> {
+pub(super) fn decode(entry: &Entry, mut body: Bytes) -> Result<Vec<RawCommit>> {
     let corrupt = || ArchiveError::corrupt(&Entry::name(entry.number), "its commits do not match its header");
     let mut groups = Vec::new();
     for seq in (entry.first_seq..=entry.last_seq).take_while(|_| !entry.is_gap()) {
@@ -62,7 +62,7 @@ pub(super) fn decode(entry: &Entry, mut body: Bytes) -> Result<Vec<CommitContent
     if body.is_empty() { Ok(groups) } else { Err(corrupt()) }
 }
 
-fn next_group(body: &mut Bytes) -> Option<CommitContents> {
+fn next_group(body: &mut Bytes) -> Option<RawCommit> {
     let mut take = |bytes: usize| (bytes <= body.len()).then(|| body.split_to(bytes));
     let mut header = take(HEADER_BYTES)?;
     let [seq, log_time, epoch, segment] = std::array::from_fn(|_| header.get_u64_le());
@@ -70,7 +70,7 @@ fn next_group(body: &mut Bytes) -> Option<CommitContents> {
         std::array::from_fn(|_| header.get_u32_le());
     let (records, runs) = (take(record_bytes as usize)?, take(run_bytes as usize)?);
     let messages = Messages { segment: FileNumber(segment), segment_bytes, max_frame_bytes, run_count, runs };
-    Some(CommitContents {
+    Some(RawCommit {
         seq: Seq(seq),
         log_time: LogTime(log_time),
         epoch: Epoch(epoch),

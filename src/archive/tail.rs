@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::batch::Batch;
 use crate::engine::Layout;
 use crate::engine::export::{Pins, invalid, open_walk};
-use crate::engine::rebuild::{CommitContents, Messages};
+use crate::engine::rebuild::{Messages, RawCommit};
 use crate::format::attribute::lost_interval::records_loss;
 use crate::format::attribute::shards::ShardHistory;
 use crate::format::attribute::steady_clock::SteadyAnchor;
@@ -205,14 +205,7 @@ impl LogFiles {
                 None => None,
             };
             let FrameHeader { seq, log_time, epoch, records: record_count, .. } = *header;
-            batch.push(CommitContents {
-                seq,
-                log_time,
-                epoch,
-                record_count,
-                records: records.clone(),
-                messages,
-            });
+            batch.push(RawCommit { seq, log_time, epoch, record_count, records: records.clone(), messages });
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::format::DecodeError;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind};
 use crate::format::index::{Builder, RunRow, SpanRow};
-use crate::format::run::{RunForm, Runs};
+use crate::format::run::{RunForm, RunHeader, Runs};
 use crate::index::rows::SegmentRows;
 
 use crate::index::tiers::{self, Due, Keys, Leaf};
@@ -102,21 +102,7 @@ pub fn write<F: Fs>(
         ids.clear();
         ids.extend(of_run);
         ids.iter().for_each(|(hash, _)| leaf.insert(Keys::of(partition, *hash)));
-        builder.push_run(
-            RunRow {
-                partition,
-                base: run.base,
-                count: run.count,
-                bytes: run.bytes,
-                created: run.created,
-                logged: run.logged,
-                position: u32::try_from(run.place.position).unwrap_or(u32::MAX),
-                first_id: 0,
-                bare,
-                packing: run.packing,
-            },
-            &ids,
-        );
+        builder.push_run(run_row(&run.header(partition), run.place.position, bare), &ids);
     });
     store(fs, layout, segment, builder)?;
     Ok(leaf)
@@ -260,11 +246,18 @@ pub(crate) fn gather_spans(
 ) -> io::Result<()> {
     let mut builder = Builder::new(log, segment);
     for found in frames {
-        let _ = add_frame(&mut builder, &found?); // runs in front of the one that cannot be read are in
+        // After an error, the frame's earlier runs stay in the index.
+        let _ = add_frame(&mut builder, &found?);
     }
     builder.fill_gaps(spans);
     builder.fill_to(messages);
     store(fs, layout, segment, builder)
+}
+
+fn run_row(run: &RunHeader, position: u64, bare: bool) -> RunRow {
+    let RunHeader { partition, base, count, bytes, created, logged, packing, .. } = *run;
+    let position = u32::try_from(position).unwrap_or(u32::MAX);
+    RunRow { partition, base, count, bytes, created, logged, position, first_id: 0, bare, packing }
 }
 
 fn add_frame(builder: &mut Builder, found: &Found) -> Result<(), DecodeError> {
@@ -275,21 +268,7 @@ fn add_frame(builder: &mut Builder, found: &Found) -> Result<(), DecodeError> {
         item.ids(&mut ids)?;
         let run = item.header;
         let position = found.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
-        builder.push_run(
-            RunRow {
-                partition: run.partition,
-                base: run.base,
-                count: run.count,
-                bytes: run.bytes,
-                created: run.created,
-                logged: run.logged,
-                position: u32::try_from(position).unwrap_or(u32::MAX),
-                first_id: 0,
-                bare: run.form == RunForm::Bare,
-                packing: run.packing,
-            },
-            &ids,
-        );
+        builder.push_run(run_row(&run, position, run.form == RunForm::Bare), &ids);
     }
     Ok(())
 }

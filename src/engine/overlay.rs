@@ -67,11 +67,11 @@ pub struct Horizon {
 #[derive(Clone, Debug)]
 pub struct View {
     disk: OsFs,
-    shared: Arc<OverlayState>,
+    shared: Arc<ViewState>,
 }
 
 #[derive(Debug)]
-struct OverlayState {
+struct ViewState {
     horizon: Horizon,
     /// The files that were opened, created or removed in this view, by path. `None` marks a removed file.
     nodes: Mutex<HashMap<PathBuf, Option<Arc<OverlayFile>>>>,
@@ -80,7 +80,7 @@ struct OverlayState {
     scratch_bytes: AtomicU64,
 }
 
-impl OverlayState {
+impl ViewState {
     /// Appends `data` to the temporary file and returns its position. Returns `None` if the data is small or all zeros,
     /// or if the write fails; the caller then keeps it in memory.
     fn set_aside(&self, data: &[u8]) -> Option<u64> {
@@ -135,7 +135,7 @@ impl View {
             (path.clone(), Some(Arc::new(OverlayFile { on_disk, changes })))
         });
         let nodes = Mutex::new(made_up.collect());
-        let shared = Arc::new(OverlayState {
+        let shared = Arc::new(ViewState {
             horizon,
             nodes,
             scratch: OnceLock::new(),
@@ -230,7 +230,7 @@ pub struct ViewFile {
     /// in the view.
     visible_bytes: u64,
     node: Arc<OverlayFile>,
-    shared: Arc<OverlayState>,
+    shared: Arc<ViewState>,
 }
 
 impl ViewFile {

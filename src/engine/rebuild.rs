@@ -29,7 +29,7 @@ const SKIPPED_MAX: u64 = 1 << 16;
 
 /// The records and messages of one commit, independent of their frames.
 #[derive(Clone, Debug)]
-pub(crate) struct CommitContents {
+pub(crate) struct RawCommit {
     pub(crate) seq: Seq,
     pub(crate) log_time: LogTime,
     pub(crate) epoch: Epoch,
@@ -121,7 +121,7 @@ impl<F: Fs> Rebuild<F> {
     }
 
     /// Appends a commit, which must be the one after `self.seq`.
-    pub(crate) fn append(&mut self, group: &CommitContents) -> io::Result<()> {
+    pub(crate) fn append(&mut self, group: &RawCommit) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
             epoch: group.epoch,

@@ -46,7 +46,6 @@ pub mod runs;
 mod search;
 pub(crate) mod sizes;
 pub mod spans;
-mod stored;
 pub mod tiers;
 
 use std::sync::Arc;
@@ -356,7 +355,7 @@ impl Index {
         });
         segment.last_logged = segment.last_logged.max(run.logged);
         let Some(rows) = segment.rows.as_mut().and_then(Arc::get_mut) else {
-            unreachable!("only the segment that is written takes runs, and nobody else holds its rows")
+            unreachable!("runs are added only to the active segment, whose rows are not shared")
         };
         segment.runs += 1;
         let before = rows.bytes();
@@ -372,15 +371,8 @@ impl Index {
         segment.entry_bytes += u64::from(run.bytes);
         if readable {
             segment.live += u64::from(run.count);
-            let at = Run {
-                base: run.base,
-                count: run.count,
-                bytes: run.bytes,
-                packing: run.packing,
-                created: run.created,
-                logged: run.logged,
-                place,
-            };
+            let RunHeader { base, count, bytes, packing, created, logged, .. } = *run;
+            let at = Run { base, count, bytes, packing, created, logged, place };
             let before = rows.bytes();
             let covered = spans.place(&at, row, &mut rows.lists);
             if covered.is_some() {
@@ -412,6 +404,41 @@ impl Index {
         segment.entry_bytes = info.entry_bytes;
         segment.runs = u64::from(info.runs);
         segment.bare = u64::from(info.bare);
+    }
+
+    /// Adds to a segment's live count the messages whose spans are in a partition table.
+    pub(crate) fn add_live(&mut self, segment: FileNumber, messages: u64) {
+        self.known(segment).live += messages;
+    }
+
+    pub(crate) fn is_indexed(&self, segment: FileNumber) -> bool {
+        self.segments.get(&segment).is_some_and(|segment| segment.indexed)
+    }
+
+    /// Returns the oldest segment that has no index file yet.
+    pub(crate) fn first_unindexed(&self) -> Option<FileNumber> {
+        self.with_rows.iter().copied().find(|number| !self.is_indexed(*number))
+    }
+
+    /// About how many partitions have messages in a segment whose rows are in memory.
+    pub(crate) fn partitions_in(&self, segment: FileNumber) -> usize {
+        self.resident(segment).map_or(0, |rows| rows.partitions().len())
+    }
+
+    /// Makes a known segment resident with empty rows, so that `add` can fill them. Recovery needs this if there is no
+    /// disk space for the segment's index file.
+    pub(crate) fn reopen(&mut self, segment: FileNumber) {
+        self.known(segment).rows.get_or_insert_with(|| Arc::new(SegmentRows::with_capacity(0)));
+        self.with_rows.insert(segment);
+        self.unknown.remove(&segment);
+    }
+
+    /// Adds a run's messages to its segment's count without creating a row. The run must never be looked up.
+    pub(crate) fn add_unlisted(&mut self, run: &RunHeader, segment: FileNumber) {
+        if self.resident(segment).is_none() {
+            self.reopen(segment);
+        }
+        self.known(segment).messages += u64::from(run.count);
     }
 
     /// Removes the segments `first..=last` from the index. No span may still refer to them.

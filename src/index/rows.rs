@@ -176,16 +176,10 @@ impl SegmentRows {
     /// Returns the run with this row number. `segment` is the number of the segment that these rows describe.
     #[must_use]
     pub fn run(&self, row: u32, segment: FileNumber) -> Option<Run> {
-        let row = self.runs.get(row as usize)?;
-        Some(Run {
-            base: row.base,
-            count: row.count,
-            bytes: row.bytes,
-            packing: row.packing,
-            created: row.created,
-            logged: row.logged,
-            place: Place { segment, position: u64::from(row.position) },
-        })
+        let ResidentRun { base, count, bytes, packing, created, logged, position, .. } =
+            *self.runs.get(row as usize)?;
+        let place = Place { segment, position: u64::from(position) };
+        Some(Run { base, count, bytes, packing, created, logged, place })
     }
 
     /// Returns whether a message of the partition may have this id, with one memory access. It compares only the hash

@@ -58,15 +58,7 @@ impl Run {
     /// Reconstructs the run's header. Its `form` is always `Pushed`, because `Run` does not record the form.
     #[must_use]
     pub fn header(&self, partition: PartitionId) -> RunHeader {
-        RunHeader {
-            form: RunForm::Pushed,
-            packing: self.packing,
-            partition,
-            base: self.base,
-            count: self.count,
-            bytes: self.bytes,
-            created: self.created,
-            logged: self.logged,
-        }
+        let Run { base, count, bytes, packing, created, logged, .. } = *self;
+        RunHeader { form: RunForm::Pushed, packing, partition, base, count, bytes, created, logged }
     }
 }

@@ -34,7 +34,7 @@ const UNKNOWN: u32 = u32::MAX;
 
 fn narrow(number: u64) -> u32 {
     u32::try_from(number)
-        .unwrap_or_else(|_| unreachable!("a log has fewer than 2^32 segments, and a segment fewer messages"))
+        .unwrap_or_else(|_| unreachable!("segment numbers, and counts within a segment, are below 2^32"))
 }
 
 impl Span {

@@ -135,7 +135,9 @@ impl<File> Appender<File> {
     /// Returns the open file to use for the commit in this pipeline slot.
     #[must_use]
     pub fn slot(&self, slot: usize) -> &Arc<File> {
-        self.slots.get(slot % self.slots.len()).unwrap_or_else(|| unreachable!("there is a slot at least"))
+        self.slots
+            .get(slot % self.slots.len())
+            .unwrap_or_else(|| unreachable!("an appender has at least one slot"))
     }
 
     /// Completes the next frame and advances the position past it. `data` holds `FRAME_HEADER_BYTES` bytes reserved for
@@ -167,7 +169,7 @@ impl<File> Appender<File> {
         let room = data
             .as_mut_slice()
             .first_chunk_mut::<FRAME_HEADER_BYTES>()
-            .expect("the caller leaves room for the header");
+            .expect("the caller reserves space for the header");
         header.encode(room);
         self.chain = chain_after(room);
         data.pad_to_block();

@@ -9,7 +9,7 @@ use super::api::NodeId;
 use super::log::Place;
 use super::membership::Geometry;
 use super::wire::{Entry, Payload};
-use crate::engine::rebuild::{CommitContents, Messages, Rebuild};
+use crate::engine::rebuild::{Messages, RawCommit, Rebuild};
 use crate::engine::replicated::Commit;
 use crate::engine::{EngineSettings, Layout};
 use crate::format::delta::Deltas;
@@ -147,7 +147,7 @@ impl RaftTail {
                 run_count: commit.runs,
                 runs: commit.messages,
             });
-            rebuild.append(&CommitContents {
+            rebuild.append(&RawCommit {
                 seq: commit.mark.seq,
                 log_time: commit.mark.log_time,
                 epoch: Epoch(2 * term),

@@ -15,7 +15,7 @@ use crate::archive::home::Standing;
 use crate::archive::memo;
 use crate::engine::tier::check::{ArchiveCheck, ArchiveFaults, Spot};
 use crate::engine::tier::copies::Objects;
-use crate::engine::tier::offload::{OffloadPolicy, Offloader, TieredNode, Trust, Uploader};
+use crate::engine::tier::offload::{OffloadPolicy, Offloader, TierNode, Trust, Uploader};
 use crate::io::Fs;
 use crate::io::volumes::inode;
 use crate::meters::Meters;
@@ -63,7 +63,7 @@ pub(super) fn note_restored(fs: &impl Fs, directory: &Path) {
 
 pub(super) struct Keeper<F> {
     pub(super) offloader: Offloader<F>,
-    node: TieredNode<F>,
+    node: TierNode<F>,
     meters: Arc<Meters>,
     interval_us: u64,
     check: ArchiveCheck,
@@ -79,7 +79,7 @@ pub(super) struct Keeper<F> {
 
 impl<F: Fs> Keeper<F> {
     pub(super) fn new(
-        node: TieredNode<F>,
+        node: TierNode<F>,
         policy: OffloadPolicy,
         meters: Arc<Meters>,
         interval_us: u64,

@@ -26,7 +26,7 @@ use super::tail::LogFiles;
 use crate::broker::runtime::status::Status;
 use crate::config::Settings;
 use crate::engine::compression::compress_now;
-use crate::engine::tier::offload::{OffloadPolicy, TieredNode};
+use crate::engine::tier::offload::{OffloadPolicy, TierNode};
 use crate::engine::tier::{FetchLimits, Fetcher};
 use crate::engine::{Layout, superblock};
 use crate::io::background::sleep;
@@ -128,8 +128,7 @@ fn offload(
     let (fs, clock) = (OsFs::for_serving(layout.root())?, Clock::system());
     let log = superblock::read(&fs, layout).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?.0.log;
     let (pins, layout) = (status.pins().clone(), layout.clone());
-    let node =
-        TieredNode { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
+    let node = TierNode { fs: fs.clone(), layout: layout.clone(), log, pins, tier: Arc::clone(tier), clock };
     let directory = inode(layout.root()).unwrap_or_default();
     let mut keeper = Keeper::new(node, policy, Arc::clone(status.meters()), interval_us, directory);
     let files = LogFiles { fs, layout, log, pins: status.pins().clone() };

@@ -17,7 +17,7 @@ use crate::archive::object::{self, HOLDS};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
 use crate::engine::tier::copies::Objects;
-use crate::engine::tier::offload::{OffloadPolicy, TieredNode};
+use crate::engine::tier::offload::{OffloadPolicy, TierNode};
 use crate::engine::tier::{FetchLimits, Tier};
 use crate::io::sim::SimFs;
 use crate::io::{Clock, Fs as _};
@@ -117,14 +117,8 @@ impl SimTiering {
     pub fn new(fs: SimFs, data: &Path, log: LogId, status: &Status, clock: Clock) -> SimTiering {
         let (tier, pins) = (Arc::clone(&status.tier), status.pins().clone());
         tier.fetcher.configure(FetchLimits { memory_bytes: 8 << 20, ..FetchLimits::default() }, None);
-        let node = TieredNode {
-            fs: fs.clone(),
-            layout: Layout::new(data),
-            log,
-            pins,
-            tier: Arc::clone(&tier),
-            clock,
-        };
+        let node =
+            TierNode { fs: fs.clone(), layout: Layout::new(data), log, pins, tier: Arc::clone(&tier), clock };
         SimTiering {
             is_contested: false,
             problems: Vec::new(),

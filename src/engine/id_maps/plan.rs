@@ -65,7 +65,7 @@ impl MapPlan {
         needs: &Needs,
         batch: Option<usize>,
         tiers: &mut Tiers,
-    ) -> MapPlan {
+    ) -> Self {
         let (budget, mut ids) = (needs.bytes, 0);
         let first_old = catalog.values().rfind(|(member, _)| {
             ids += member.ids;

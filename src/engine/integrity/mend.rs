@@ -71,7 +71,7 @@ impl Excerpt {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MendProgress {
+pub(crate) enum MendStep {
     More,
     /// The repair needs this range from another copy, because the excerpt lacks it or is corrupt there too.
     Needs {
@@ -166,7 +166,7 @@ impl<F: Fs> Mend<F> {
     }
 
     /// Verifies and repairs the next frames, durably. The file must not be removed or recycled during the call.
-    pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<MendProgress> {
+    pub(crate) fn step(&mut self, copy: &Excerpt) -> io::Result<MendStep> {
         let path = self.layout.path(FileKind::Segment, self.segment);
         // A missing file or an unreadable header is repaired below.
         if Content::open(&self.fs, &path, OpenMode::Read).is_ok_and(|content| content.is_compressed()) {
@@ -179,15 +179,15 @@ impl<F: Fs> Mend<F> {
         if window.file().bytes()? != window.file_bytes() {
             return Err(invalid(&path, "the file could not be decompressed for its repair"));
         }
-        let (until, mut step) = (self.position + STEP_BYTES, MendProgress::More);
-        while step == MendProgress::More && self.position < until {
+        let (until, mut step) = (self.position + STEP_BYTES, MendStep::More);
+        while step == MendStep::More && self.position < until {
             step = self.mend_frame(&mut window, copy)?;
         }
         window.file().sync_data()?;
         Ok(step)
     }
 
-    fn mend_header(&mut self, copy: &Excerpt) -> io::Result<MendProgress> {
+    fn mend_header(&mut self, copy: &Excerpt) -> io::Result<MendStep> {
         let path = self.layout.path(FileKind::Segment, self.segment);
         let file = match self.fs.open(&path, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -198,14 +198,14 @@ impl<F: Fs> Mend<F> {
         };
         let own = file.as_ref().and_then(|file| decode(&read_exact(file, 0, BLOCK)?));
         let Some(header) = own.or_else(|| decode(copy.get(0, BLOCK)?)) else {
-            return Ok(MendProgress::Needs { position: 0, bytes: BLOCK });
+            return Ok(MendStep::Needs { position: 0, bytes: BLOCK });
         };
         if let Some(file) = file {
             let length = file.bytes()?;
             // The file may be compressed, with a header that was temporarily unreadable. Decompress it instead of
             // overwriting it.
             if own.is_none() && length != header.file_bytes && expand(&self.fs, &self.layout, &path, true)? {
-                return Ok(MendProgress::More);
+                return Ok(MendStep::More);
             }
             if length > header.file_bytes {
                 return Err(invalid(&path, "the file is longer than its header states"));
@@ -224,10 +224,10 @@ impl<F: Fs> Mend<F> {
         }
         self.has_written |= own.is_none();
         (self.position, self.chain) = (BLOCK, chain_after(&header.encode()));
-        Ok(MendProgress::More)
+        Ok(MendStep::More)
     }
 
-    fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<MendProgress> {
+    fn mend_frame(&mut self, window: &mut Window<F::File>, copy: &Excerpt) -> io::Result<MendStep> {
         let position = self.position;
         // If the buffered read fails, read only this frame, because the unreadable sector may be elsewhere.
         let mut read = |bytes| {
@@ -254,10 +254,10 @@ impl<F: Fs> Mend<F> {
             }
         }
         match self.end {
-            SegmentEnd::Byte(end) if position >= end => return Ok(MendProgress::Done),
+            SegmentEnd::Byte(end) if position >= end => return Ok(MendStep::Done),
             SegmentEnd::Runs(runs) if self.runs >= runs => {
                 self.has_written |= scrub(window.file(), position, window.file_bytes())? > 0;
-                return Ok(MendProgress::Done);
+                return Ok(MendStep::Done);
             }
             SegmentEnd::Byte(_) | SegmentEnd::Runs(_) => {}
         }
@@ -271,7 +271,7 @@ impl<F: Fs> Mend<F> {
             Some((header, frame)) if header.kind != FrameKind::Seal && self.is_valid(&header, frame) => {
                 self.pass(window.file(), header, Some(frame))
             }
-            _ => Ok(MendProgress::Needs { position, bytes }),
+            _ => Ok(MendStep::Needs { position, bytes }),
         }
     }
 
@@ -299,12 +299,7 @@ impl<F: Fs> Mend<F> {
 
     /// Advances past a frame. If `blocks` is given, it first writes them, with `header` rechained to the previous
     /// frame.
-    fn pass(
-        &mut self,
-        file: &F::File,
-        header: FrameHeader,
-        blocks: Option<&[u8]>,
-    ) -> io::Result<MendProgress> {
+    fn pass(&mut self, file: &F::File, header: FrameHeader, blocks: Option<&[u8]>) -> io::Result<MendStep> {
         let mut encoded = [0; FRAME_HEADER_BYTES];
         FrameHeader { chain: self.chain, ..header }.encode(&mut encoded);
         if let Some(rest) = blocks.and_then(|blocks| blocks.get(FRAME_HEADER_BYTES..)) {
@@ -316,7 +311,7 @@ impl<F: Fs> Mend<F> {
         (self.chain, self.watermark) = (chain_after(&encoded), header.watermark);
         self.position += header.frame_bytes();
         self.runs += u64::from(header.records);
-        Ok(if header.kind == FrameKind::Seal { MendProgress::Done } else { MendProgress::More })
+        Ok(if header.kind == FrameKind::Seal { MendStep::Done } else { MendStep::More })
     }
 }
 

@@ -4,7 +4,7 @@ mod mend;
 mod survey;
 mod suspects;
 
-pub(crate) use self::mend::{Excerpt, Flaw, Mend, MendProgress};
+pub(crate) use self::mend::{Excerpt, Flaw, Mend, MendStep};
 pub(crate) use self::survey::{
     FrameId, ValidPrefix, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };

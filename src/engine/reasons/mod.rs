@@ -98,7 +98,7 @@ impl LongReasons {
 
 /// The locations of the long reasons in one cursor frame or checkpoint.
 #[derive(Debug)]
-struct WrittenReasons {
+struct ReasonEnds {
     /// The commit that must be durable before the reasons can be read.
     seq: Seq,
     file: RecordFile,
@@ -111,7 +111,7 @@ struct WrittenReasons {
 pub(super) struct Reasons {
     files: Option<Arc<dyn ReasonFiles>>,
     /// Locations that the state has not learned yet, oldest first.
-    written: VecDeque<WrittenReasons>,
+    written: VecDeque<ReasonEnds>,
     totals: ReasonTotals,
     /// `removed_bytes` at the start of the older and the newer kept checkpoint.
     removed_before: [u64; 2],
@@ -128,7 +128,7 @@ impl Reasons {
         }
         let body_end = frame.position + FRAME_HEADER_BYTES as u64 + u64::from(frame.body_bytes);
         ends.iter_mut().for_each(|(_, end)| *end += body_end - records.len() as u64);
-        self.written.push_back(WrittenReasons { seq, file: RecordFile::Cursor(file), ends });
+        self.written.push_back(ReasonEnds { seq, file: RecordFile::Cursor(file), ends });
     }
 
     /// Notes the reasons of a checkpoint that is now durable.
@@ -136,11 +136,7 @@ impl Reasons {
         self.removed_before = [self.removed_before[1], copied.removed_before];
         self.other_bytes = file_bytes.saturating_sub(copied.bytes);
         if self.files.is_some() && !copied.ends.is_empty() {
-            self.written.push_back(WrittenReasons {
-                seq,
-                file: RecordFile::Checkpoint(seq),
-                ends: copied.ends,
-            });
+            self.written.push_back(ReasonEnds { seq, file: RecordFile::Checkpoint(seq), ends: copied.ends });
         }
     }
 

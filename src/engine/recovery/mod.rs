@@ -559,17 +559,13 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     }
 
     fn next_segment(&mut self) -> io::Result<()> {
-        if let Some(open) = self.segments.get_mut(self.segment_at) {
-            open.close()?;
-        }
+        self.segments.get_mut(self.segment_at).map_or(Ok(()), ListedFile::close)?;
         self.segment_at += 1;
         Ok(())
     }
 
     fn next_cursor(&mut self) -> io::Result<()> {
-        if let Some(open) = self.cursors.get_mut(self.cursor_at) {
-            open.close()?;
-        }
+        self.cursors.get_mut(self.cursor_at).map_or(Ok(()), ListedFile::close)?;
         self.cursor_at += 1;
         Ok(())
     }

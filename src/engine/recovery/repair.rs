@@ -14,7 +14,7 @@ use crate::engine::commit::Parts;
 use crate::engine::lane::{Lane, Prepared};
 use crate::engine::machine::{Impossible, Machine};
 use crate::engine::readers::Readers;
-use crate::engine::superblock;
+use crate::engine::superblock::WrittenVersion;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::FrameKind;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
@@ -29,6 +29,10 @@ const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the w
     corrupted the last confirmed write looks the same, so check the disk if it has reported errors";
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
+    fn files(&self, kind: FileKind) -> &[ListedFile<F::File>] {
+        if kind == FileKind::Segment { &self.segments } else { &self.cursors }
+    }
+
     /// Fails if replay stopped at a frame with a newer format. Otherwise returns the `append_position` of the segments
     /// and of the cursor files.
     pub(super) fn reject_newer_frames(&mut self) -> Result<[(usize, u64); 2], RecoveryError> {
@@ -131,8 +135,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 );
                 self.withdraw_unread_checkpoint(version)?;
                 for (kind, index, from, to) in std::mem::take(&mut dirty) {
-                    let files = if kind == FileKind::Segment { &self.segments } else { &self.cursors };
-                    let Some(listed) = files.get(index) else { continue };
+                    let Some(listed) = self.files(kind).get(index) else { continue };
                     self.make_writable(listed)?;
                     scrub(&self.fs.open(&listed.path, OpenMode::Write)?, from, to)?;
                 }
@@ -189,14 +192,9 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// because a repair can remove frames or reopen a segment that the checkpoint relies on.
     fn withdraw_unread_checkpoint(&mut self, version: u16) -> Result<(), RecoveryError> {
         if std::mem::take(&mut self.is_newest_unread) {
-            superblock::WrittenVersion::new(version).write(
-                self.fs,
-                self.layout,
-                &mut self.superblock,
-                |block| {
-                    block.checkpoint = std::mem::take(&mut block.previous_checkpoint);
-                },
-            )?;
+            WrittenVersion::new(version).write(self.fs, self.layout, &mut self.superblock, |block| {
+                block.checkpoint = std::mem::take(&mut block.previous_checkpoint);
+            })?;
         }
         Ok(())
     }
@@ -335,11 +333,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// Durably copies the bytes `from..to` of a file to the quarantine directory, and then zeroes them. If the disk is
     /// full, the copy is skipped, because a start must not need free space.
     fn cut(&mut self, kind: FileKind, index: usize, from: u64, to: u64) -> Result<(), RecoveryError> {
-        let files = match kind {
-            FileKind::Segment => &self.segments,
-            FileKind::Cursor | FileKind::Checkpoint => &self.cursors,
-        };
-        let Some(open) = files.get(index) else { return Ok(()) };
+        let Some(open) = self.files(kind).get(index) else { return Ok(()) };
         let name = open.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         // An interrupted start had the same epoch, and so used the same file name. If its copy is complete, keep it,
         // because the range may be partly zeroed by now.
@@ -350,16 +344,13 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             .join(format!("{name}.{from}.seq{}.epoch{epoch}", self.last_seq.next()));
         self.make_writable(open)?;
         let file = self.fs.open(&open.path, OpenMode::Write)?;
-        let copied = match copy_of(self.fs, &copy, to - from)? {
-            true => {
-                hit(Mark::QuarantinedBefore);
-                Ok(())
-            }
-            false => {
-                hit(Mark::Quarantined);
-                remove_if_there(self.fs, &copy)?;
-                copy_out(self.fs, &file, from, to, &copy)
-            }
+        let copied = if copy_of(self.fs, &copy, to - from)? {
+            hit(Mark::QuarantinedBefore);
+            Ok(())
+        } else {
+            hit(Mark::Quarantined);
+            remove_if_there(self.fs, &copy)?;
+            copy_out(self.fs, &file, from, to, &copy)
         };
         match copied {
             Ok(()) => self.report.quarantined_bytes += to - from,
@@ -382,11 +373,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     pub(super) fn finish(mut self, version: u16) -> Result<Recovered<M, F::File>, RecoveryError> {
         let log = self.superblock.0.log;
         for kind in [FileKind::Segment, FileKind::Cursor] {
-            let empty = match kind {
-                FileKind::Segment => self.segments.is_empty(),
-                FileKind::Cursor | FileKind::Checkpoint => self.cursors.is_empty(),
-            };
-            if empty {
+            if self.files(kind).is_empty() {
                 hit(Mark::FirstFiles);
                 let header = self.settings.header(kind, log, FileNumber(1), Epoch(0), Seq(0));
                 prepare(self.fs, self.layout, &header)?;
@@ -402,15 +389,10 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             self.fs.sync_dir(&self.layout.dir(kind))?;
         }
         let epoch = Epoch(self.epoch.0 + 1);
-        superblock::WrittenVersion::new(version).write(
-            self.fs,
-            self.layout,
-            &mut self.superblock,
-            |block| {
-                block.epoch = epoch;
-                block.clean_seq = Seq(0);
-            },
-        )?;
+        WrittenVersion::new(version).write(self.fs, self.layout, &mut self.superblock, |block| {
+            block.epoch = epoch;
+            block.clean_seq = Seq(0);
+        })?;
         let segments = self.open_lane(FileKind::Segment)?;
         let cursors = self.open_lane(FileKind::Cursor)?;
         let mut readers = Readers::new(self.fs, self.layout);
@@ -519,10 +501,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             self.settings.header(kind, self.superblock.0.log, FileNumber(1), Epoch(0), Seq(0));
         let headers: Vec<FileHeader> =
             if files.is_empty() { vec![fresh] } else { files.iter().map(|open| open.header).collect() };
-        for (index, header) in headers.iter().enumerate() {
-            if index < at {
-                continue; // read on demand
-            }
+        // Earlier files are opened on demand, when they are read.
+        for (index, header) in headers.iter().enumerate().skip(at) {
             files.get(index).map_or(Ok(()), |listed| self.make_writable(listed))?;
             let resume = end.filter(|_| index == at).map(|(_, resume)| resume);
             let file = Prepared::open(self.fs, self.layout, header, resume)?;
@@ -532,7 +512,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 prepared.push(file);
             }
         }
-        let active = active.unwrap_or_else(|| unreachable!("a lane has a file at least"));
+        let active = active.unwrap_or_else(|| unreachable!("the log has at least one file of each kind"));
         Ok(Lane::new(kind, active, prepared, Vec::new()))
     }
 }

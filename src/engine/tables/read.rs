@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::Directory;
 use crate::engine::export::invalid;
-use crate::format::index::Filter;
-use crate::format::index::{FILTER_BLOCK_BYTES, place_of};
+use crate::engine::reasons::read::is_lost;
+use crate::format::index::{FILTER_BLOCK_BYTES, Filter, place_of};
 use crate::format::table::manifest::TableFile;
 use crate::format::table::{
     BlockIndex, Entries, FILTER_PART_BYTES, FOOTER_BYTES, Section, index_range, open_block,
@@ -98,9 +98,7 @@ impl Table {
                 Ok(contents)
             }
             Err(second) => {
-                use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-                let lasts = |error: &io::Error| matches!(error.kind(), InvalidData | NotFound | UnexpectedEof);
-                self.is_lost.fetch_or(lasts(&first) && lasts(&second), Relaxed);
+                self.is_lost.fetch_or(is_lost(&first) && is_lost(&second), Relaxed);
                 Err(self.invalid(format!(
                     "both copies of this partition table are unreadable ({first}; {second}); check the disk and run \
                      `combctl verify`"

@@ -66,7 +66,7 @@ impl fmt::Debug for TableWriter {
 }
 
 impl TableWriter {
-    fn new(directory: &Directory, file: TableFile, source: RowSource) -> TableWriter {
+    fn new(directory: &Directory, file: TableFile, source: RowSource) -> Self {
         let (directory, builder) = (directory.clone(), Builder::new(file.number));
         TableWriter {
             directory,
@@ -80,17 +80,13 @@ impl TableWriter {
         }
     }
 
-    pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> TableWriter {
+    pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> Self {
         let rows = source.entries.len() as u64;
         let file = TableFile { number, rows, bytes: source.bytes.len() as u64 + rows * NAME_BYTES };
         TableWriter::new(directory, file, RowSource::Rows(source))
     }
 
-    pub(crate) fn of_tables(
-        directory: &Directory,
-        number: u64,
-        tables: Vec<(Arc<Table>, IdSet)>,
-    ) -> TableWriter {
+    pub(crate) fn of_tables(directory: &Directory, number: u64, tables: Vec<(Arc<Table>, IdSet)>) -> Self {
         let rows = tables.iter().map(|(_, live)| live.len()).sum();
         let bytes =
             tables.iter().map(|(table, live)| table.file.bytes / table.file.rows.max(1) * live.len()).sum();

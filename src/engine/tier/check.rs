@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::copies::{Objects, Receipt, download, is_damage, read_chunks};
-use super::offload::TieredNode;
+use super::offload::TierNode;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::io::{Fs, ReadAt as _};
 use crate::sorted::{SortedMap, SortedSet};
@@ -67,7 +67,7 @@ impl ArchiveCheck {
     /// repairs the configured archive.
     pub(crate) fn run(
         &mut self,
-        node: &TieredNode<impl Fs>,
+        node: &TierNode<impl Fs>,
         objects: &dyn Objects,
         samples: bool,
         is_owner: bool,
@@ -149,7 +149,7 @@ impl ArchiveCheck {
 
 /// Uploads the lost objects that this node has, and removes them from `lost`. Returns whether it uploaded anything.
 fn repair(
-    node: &TieredNode<impl Fs>,
+    node: &TierNode<impl Fs>,
     objects: &dyn Objects,
     copy: &RemoteCopy,
     lost: &mut Vec<String>,
@@ -186,7 +186,7 @@ fn repair(
 
 /// The verified bytes of an object, from a file that no stub has replaced yet or from the cache.
 fn local_bytes(
-    node: &TieredNode<impl Fs>,
+    node: &TierNode<impl Fs>,
     copy: &RemoteCopy,
     half: Half,
     chunks: &Range<usize>,

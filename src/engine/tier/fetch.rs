@@ -271,9 +271,9 @@ impl FetchState {
         if !was_failing {
             tracing::error!("cannot read segment {} from the archive: {error}", keys.start.1);
         }
-        match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::InvalidData => _ = self.damaged.insert(keys.start.1),
-            _ => self.is_down = true,
+        match is_damage(error) {
+            true => _ = self.damaged.insert(keys.start.1),
+            false => self.is_down = true,
         }
         let ((half, segment, first), capacity) = (keys.start, REQUESTS_MAX - self.suspects.len());
         self.suspects.extend((first..keys.end.2).take(capacity).map(|chunk| (segment.0, half, chunk)));

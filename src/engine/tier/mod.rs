@@ -31,7 +31,6 @@ use self::reader::{OpenFiles, RemoteReader};
 use super::Layout;
 use super::commit::Engine;
 use crate::format::file_header::FileKind;
-use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::index::runs::Run;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable};
@@ -100,7 +99,7 @@ impl fmt::Debug for Tier {
 }
 
 fn extent(run: &Run) -> Range<u64> {
-    run.place.position..run.place.position + RUN_HEADER_BYTES as u64 + u64::from(run.bytes)
+    run.place.position..run.place.position + run.stored_bytes()
 }
 
 impl Tier {

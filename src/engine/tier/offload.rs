@@ -113,7 +113,7 @@ pub(crate) fn write_stub(
 
 /// The data directory of a running node.
 #[derive(Clone)]
-pub(crate) struct TieredNode<F> {
+pub(crate) struct TierNode<F> {
     pub(crate) fs: F,
     pub(crate) layout: Layout,
     pub(crate) log: LogId,
@@ -126,7 +126,7 @@ pub(crate) struct TieredNode<F> {
 pub(crate) type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
 
 pub(crate) struct Offloader<F> {
-    node: TieredNode<F>,
+    node: TierNode<F>,
     policy: OffloadPolicy,
     known: SortedMap<FileNumber, OffloadState>,
     /// The seq of the older retained checkpoint, and the segment in which its replay starts.
@@ -136,7 +136,7 @@ pub(crate) struct Offloader<F> {
 }
 
 impl<F: Fs> Offloader<F> {
-    pub(crate) fn new(node: TieredNode<F>, policy: OffloadPolicy) -> Offloader<F> {
+    pub(crate) fn new(node: TierNode<F>, policy: OffloadPolicy) -> Offloader<F> {
         Offloader { node, policy, known: SortedMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
     }
 
@@ -206,14 +206,14 @@ impl<F: Fs> Offloader<F> {
         for segment in self.due(&survey, trust)? {
             self.attempt(segment, |node, known| {
                 if node.is_pinned(segment, Seq(0)) {
-                    return Ok(OffloadProgress::Idle);
+                    return Ok(OffloadStep::Idle);
                 }
                 let Some(receipt) = node.secure(objects, own, segment, uploader)? else {
-                    return Ok(OffloadProgress::Awaited);
+                    return Ok(OffloadStep::Awaited);
                 };
                 tier.exchange.lock().verified.push(receipt.copy().clone());
                 known.receipt = Some(Box::new(receipt));
-                Ok(OffloadProgress::Taken)
+                Ok(OffloadStep::Taken)
             });
         }
         for copy in tier.fetcher.copies().iter().filter(|copy| copy.archive != own && trust == Trust::Full) {
@@ -225,7 +225,7 @@ impl<F: Fs> Offloader<F> {
     fn attempt(
         &mut self,
         segment: FileNumber,
-        work: impl FnOnce(&TieredNode<F>, &mut OffloadState) -> io::Result<OffloadProgress>,
+        work: impl FnOnce(&TierNode<F>, &mut OffloadState) -> io::Result<OffloadStep>,
     ) {
         let (node, known) = (&self.node, self.known.entry(segment).or_default());
         if self.budget == 0 || node.clock.boot_us() < known.retry_us {
@@ -233,9 +233,9 @@ impl<F: Fs> Offloader<F> {
         }
         let (is_repeated, result) = (known.pause_us > 0, work(node, known));
         known.pause_us = match result {
-            Ok(OffloadProgress::Idle) => return,
-            Ok(OffloadProgress::Taken) => 0,
-            Ok(OffloadProgress::Awaited) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1 / 10),
+            Ok(OffloadStep::Idle) => return,
+            Ok(OffloadStep::Taken) => 0,
+            Ok(OffloadStep::Awaited) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1 / 10),
             Err(_) => (known.pause_us * 2).clamp(PAUSES_US.0, PAUSES_US.1),
         };
         known.retry_us = node.clock.boot_us() + known.pause_us;
@@ -249,7 +249,7 @@ impl<F: Fs> Offloader<F> {
 
     /// Returns the local segments that should be offloaded and that recovery would not replay, oldest first.
     fn due(&mut self, survey: &SegmentSurvey, trust: Trust) -> io::Result<Vec<FileNumber>> {
-        let (TieredNode { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
+        let (TierNode { fs, layout, tier, clock, .. }, policy) = (&self.node, self.policy);
         if !policy.is_enabled() {
             return Ok(Vec::new());
         }
@@ -313,14 +313,14 @@ impl<F: Fs> Offloader<F> {
     }
 }
 
-enum OffloadProgress {
+enum OffloadStep {
     Idle,
     Taken,
     /// The step waits for another node to upload the segment.
     Awaited,
 }
 
-impl<F: Fs> TieredNode<F> {
+impl<F: Fs> TierNode<F> {
     pub(super) fn open(&self, segment: FileNumber, half: Half) -> io::Result<F::File> {
         self.fs.open(&path_of(&self.layout, segment, half), OpenMode::Cached)
     }
@@ -374,7 +374,7 @@ impl<F: Fs> TieredNode<F> {
         (survey, seen): (&SegmentSurvey, &SurveyedSegment),
         copy: &RemoteCopy,
         known: &mut OffloadState,
-    ) -> io::Result<OffloadProgress> {
+    ) -> io::Result<OffloadStep> {
         let (segment, needs_ids) = (seen.number, seen.age_seconds <= survey.dedup_seconds);
         let is_pinned = || self.is_pinned(segment, copy.last_seq);
         let read_receipt =
@@ -394,7 +394,7 @@ impl<F: Fs> TieredNode<F> {
         };
         if let Some(receipt) = &known.receipt {
             if seen.is_read || is_pinned() {
-                return Ok(OffloadProgress::Idle);
+                return Ok(OffloadStep::Idle);
             }
             assert!(
                 receipt.copy() == copy && objects.own() == Some(&copy.archive),
@@ -405,7 +405,7 @@ impl<F: Fs> TieredNode<F> {
                 objects.read(&copy.archive, &copy.object_name(Half::Messages, chunks.start), Some(0..1))?;
             }
             if !self.install(receipt.stub(Half::Messages))? {
-                return Ok(OffloadProgress::Idle);
+                return Ok(OffloadStep::Idle);
             }
             tracing::info!(%segment, bytes = copy.messages.bytes, "offloaded a segment");
             known.receipt = None;
@@ -414,7 +414,7 @@ impl<F: Fs> TieredNode<F> {
             known.has_index = None;
             known.is_corrupt = !(self.install(receipt.stub(Half::Messages))? && stub_index(&receipt)?);
         } else if has_index == (needs_ids || known.has_ledger) || is_pinned() {
-            return Ok(OffloadProgress::Idle);
+            return Ok(OffloadStep::Idle);
         } else if has_index {
             let note = &mut |span: crate::format::index::SpanRow| {
                 known.has_ledger |= survey.ledger.contains(&span.partition)
@@ -433,7 +433,7 @@ impl<F: Fs> TieredNode<F> {
                 self.change(copy, || index_file::store(&self.fs, &self.layout, segment, builder))?;
             known.has_index = Some(restored);
         }
-        Ok(OffloadProgress::Taken)
+        Ok(OffloadStep::Taken)
     }
 
     /// Copies a segment from another archive into this node's own, and then points the stubs at it.
@@ -443,9 +443,9 @@ impl<F: Fs> TieredNode<F> {
         own: &str,
         copy: &RemoteCopy,
         may_upload: bool,
-    ) -> io::Result<OffloadProgress> {
+    ) -> io::Result<OffloadStep> {
         if self.is_pinned(copy.segment, copy.last_seq) {
-            return Ok(OffloadProgress::Idle);
+            return Ok(OffloadStep::Idle);
         }
         let upload = || {
             let source = match Receipt::read(objects, &copy.archive, &copy.name()) {
@@ -458,7 +458,7 @@ impl<F: Fs> TieredNode<F> {
             source.clone().moved_to(own).upload(objects, read)
         };
         let Some(receipt) = Receipt::secure(objects, own, &copy.name(), may_upload.then_some(upload))? else {
-            return Ok(OffloadProgress::Awaited);
+            return Ok(OffloadStep::Awaited);
         };
         objects.check_in_place(own)?;
         // Replace the segment's stub last, because it tells the next start that the move is complete.
@@ -468,7 +468,7 @@ impl<F: Fs> TieredNode<F> {
         {
             self.tier.exchange.lock().verified.push(receipt.copy().clone());
         }
-        Ok(OffloadProgress::Taken)
+        Ok(OffloadStep::Taken)
     }
 
     fn install(&self, stub: &Stub) -> io::Result<bool> {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::engine::integrity::{Excerpt, Mend, MendProgress};
+use crate::engine::integrity::{Excerpt, Mend, MendStep};
 use crate::io::Fs;
 use crate::replication::api::Channel;
 use crate::replication::messages::{Context, Donors, OpenData};
@@ -80,12 +80,12 @@ impl<F: Fs> Repair<F> {
             }
             None => step()?,
         };
-        let MendProgress::Needs { position, bytes } = step else {
-            if step == MendProgress::Done && self.mend.has_written {
+        let MendStep::Needs { position, bytes } = step else {
+            if step == MendStep::Done && self.mend.has_written {
                 tracing::warn!(segment = self.mend.segment.0, "repaired a corrupt segment; check the disk");
                 self.cx.counters.repaired_files.add_shared(1);
             }
-            return Ok(if step == MendProgress::Done { Progress::Done } else { Progress::Working });
+            return Ok(if step == MendStep::Done { Progress::Done } else { Progress::Working });
         };
         let (members, (from, length)) = (self.donors.members.len(), self.asked);
         let mut ahead = 0;
