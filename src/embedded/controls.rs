@@ -2,7 +2,7 @@
 
 use super::Comb;
 use crate::service::Error;
-use crate::service::controls::{Change, limits};
+use crate::service::controls::{ControlChange, limits};
 
 impl Comb {
     /// Makes a group's pops of a queue empty until [`Comb::resume`], also after a restart. Running leases can finish.
@@ -10,7 +10,7 @@ impl Comb {
     /// # Errors
     /// The queue does not exist.
     pub fn pause(&self, queue: &str, group: &str) -> Result<(), Error> {
-        self.control(queue, group, Change::Pause { until: None, reason: String::new() })
+        self.control(queue, group, ControlChange::Pause { until: None, reason: String::new() })
     }
 
     /// Ends the pause of a group, if it has one.
@@ -18,7 +18,7 @@ impl Comb {
     /// # Errors
     /// The queue does not exist.
     pub fn resume(&self, queue: &str, group: &str) -> Result<(), Error> {
-        self.control(queue, group, Change::Resume)
+        self.control(queue, group, ControlChange::Resume)
     }
 
     /// Limits the messages that a group gets per second, and the partitions that it leases at once. `None` is unlimited.
@@ -35,7 +35,7 @@ impl Comb {
         self.control(queue, group, limits(rate, concurrency.map(u64::from))?)
     }
 
-    fn control(&self, queue: &str, group: &str, change: Change) -> Result<(), Error> {
+    fn control(&self, queue: &str, group: &str, change: ControlChange) -> Result<(), Error> {
         self.executor.run(self.service.control_group(queue, group, Some(change))).map(drop)
     }
 }

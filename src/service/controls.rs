@@ -10,10 +10,10 @@ use super::json::schema::Timestamp;
 use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::delivery::controls::change::ChangeControls;
-pub(crate) use crate::broker::delivery::controls::change::{Change, TEXT_BYTES};
+pub(crate) use crate::broker::delivery::controls::change::{ControlChange, TEXT_BYTES};
 use crate::broker::delivery::controls::diagnosis::{Diagnose, Reason};
-pub(crate) use crate::broker::delivery::controls::partition::{Action, ControlPartition};
-use crate::broker::delivery::controls::partition::{Outcome, Rejection};
+use crate::broker::delivery::controls::partition::{ActionOutcome, ActionRejection};
+pub(crate) use crate::broker::delivery::controls::partition::{ControlPartition, PartitionAction};
 use crate::broker::delivery::controls::status::{self, GroupName, ListControlled, ReadStatuses};
 use crate::broker::query::survey::{GroupRow, PairRow};
 use crate::format::attribute::controls::Limits;
@@ -25,7 +25,7 @@ pub(crate) const LIMIT_MAX: u32 = 1_000_000;
 pub(crate) const RATE_MIN: f64 = 0.01;
 
 /// Validates new limits.
-pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<Change, Error> {
+pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<ControlChange, Error> {
     let scaled = |name: &str, value: f64, least: f64, scale: f64| {
         let is_valid = (least..=LIMIT_MAX.into()).contains(&value);
         NonZeroU32::new((value * scale).round() as u32).filter(|_| is_valid).ok_or_else(|| {
@@ -35,7 +35,7 @@ pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<Chan
             ))
         })
     };
-    Ok(Change::Limits(Limits {
+    Ok(ControlChange::Limits(Limits {
         millirate: rate.map(|rate| scaled("ratePerSecond", rate, RATE_MIN, 1000.0)).transpose()?,
         concurrency: concurrency.map(|count| scaled("concurrency", count as f64, 1.0, 1.0)).transpose()?,
     }))
@@ -188,26 +188,26 @@ fn no_queue() -> Error {
     Error::not_found("there is no such queue; see `combctl queues list`")
 }
 
-impl From<Rejection> for Error {
-    fn from(rejection: Rejection) -> Error {
+impl From<ActionRejection> for Error {
+    fn from(rejection: ActionRejection) -> Error {
         match rejection {
-            Rejection::NoQueue => no_queue(),
-            Rejection::NoGroup => Error::not_found("the queue has no such consumer group; see `combctl groups list`"),
-            Rejection::NoPartition => {
+            ActionRejection::NoQueue => no_queue(),
+            ActionRejection::NoGroup => Error::not_found("the queue has no such consumer group; see `combctl groups list`"),
+            ActionRejection::NoPartition => {
                 Error::not_found("the queue has no partition of this name; see `combctl groups lag GROUP`")
             }
-            Rejection::Empty => {
+            ActionRejection::Empty => {
                 Error::conflict("partition_empty", "the group has consumed every message of this partition")
             }
-            Rejection::Changed => Error::conflict(
+            ActionRejection::Changed => Error::conflict(
                 "partition_changed",
                 "the partition has another first message or lease by now, so nothing was changed; check it again",
             ),
-            Rejection::Leased => Error::conflict(
+            ActionRejection::Leased => Error::conflict(
                 "partition_leased",
                 "a worker holds the lease of this partition; wait for it, release the lease, or dead-letter with force",
             ),
-            Rejection::Contract(Some(operation)) => Error::conflict(
+            ActionRejection::Contract(Some(operation)) => Error::conflict(
                 "contract_applies",
                 format!(
                     "the group has a contract, so only a decision about its operation moves this message; see \
@@ -215,12 +215,12 @@ impl From<Rejection> for Error {
                 ),
             )
             .with("operationId", operation.text()),
-            Rejection::Contract(None) => Error::conflict(
+            ActionRejection::Contract(None) => Error::conflict(
                 "contract_applies",
                 "the group has a contract and no operation is waiting in this partition; terminate the operation \
                  after its delivery, or pass the message with `combctl groups seek --skip`",
             ),
-            Rejection::Unstorable(cause) => Error::conflict(
+            ActionRejection::Unstorable(cause) => Error::conflict(
                 "dead_letter_failed",
                 format!("the message cannot be dead-lettered: {cause}; `combctl groups seek` skips it without a copy"),
             ),
@@ -234,7 +234,7 @@ impl Service {
         &self,
         queue: &str,
         group: &str,
-        change: Option<Change>,
+        change: Option<ControlChange>,
     ) -> Result<GroupStatus, Error> {
         check_names(queue, "", group, self.config.limits.name_bytes)?;
         let status = match change {
@@ -246,7 +246,7 @@ impl Service {
         status.map(GroupStatus::from).ok_or_else(no_queue)
     }
 
-    pub(crate) async fn control_partition(&self, control: ControlPartition) -> Result<Outcome, Error> {
+    pub(crate) async fn control_partition(&self, control: ControlPartition) -> Result<ActionOutcome, Error> {
         Ok(self.run(control).await??)
     }
 

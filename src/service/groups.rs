@@ -7,7 +7,7 @@ use crate::broker::delivery::former_names::{FreeName, ListFormerNames};
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::rename::RenameGroup;
 pub(crate) use crate::broker::delivery::rename::{RenameRejection, Renamed};
-use crate::broker::delivery::subscriptions::Usage;
+use crate::broker::delivery::subscriptions::TableUsage;
 pub(crate) use crate::broker::delivery::subscriptions::admin::Selection;
 use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions};
 pub(crate) use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX};
@@ -57,7 +57,7 @@ impl Service {
     pub(crate) async fn count_subscriptions(
         &self,
         selection: Selection,
-    ) -> Result<SortedMap<Arc<str>, (Usage, WallTime)>, Error> {
+    ) -> Result<SortedMap<Arc<str>, (TableUsage, WallTime)>, Error> {
         self.run(CountSubscriptions::new(selection)).await
     }
 

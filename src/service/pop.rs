@@ -18,7 +18,7 @@ pub(crate) use super::original_id::Replayed;
 use super::original_id::add_aliases;
 use super::{Error, Service, read};
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
-use crate::broker::delivery::deliveries::Holder;
+use crate::broker::delivery::deliveries::LeaseHolder;
 use crate::broker::delivery::tasks::IsRegistered;
 use crate::broker::protocol::BrokerError;
 pub(crate) use crate::broker::protocol::pop::{Autopilot, Hints, Piece, PopReply, PopTarget, StartRequest};
@@ -312,7 +312,8 @@ impl Service {
         })?;
         if let Some(lease) = reply.lease {
             add_aliases(self.handle()?.log(), &replays, &mut delivered);
-            let holder = Holder { identity: self.caller.clone(), address: request.peer, poll: request.poll };
+            let holder =
+                LeaseHolder { identity: self.caller.clone(), address: request.peer, poll: request.poll };
             self.handle()?.deliveries().remember_for(holder, lease, &delivered);
         }
         Ok(Some(rendered))

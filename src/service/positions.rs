@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 use super::json::{Count, Text, envelope, given};
 use super::names::check_names;
 use super::{Error, Service};
-use crate::broker::delivery::positions::Position;
+use crate::broker::delivery::positions::CursorPosition;
 use crate::service::json::from_text;
 use crate::types::{DEFAULT_PARTITION, Offset, QUEUE_MODE_GROUP};
 
@@ -35,7 +35,7 @@ envelope!(
     }
 );
 
-fn position(raw: &RawValue) -> Result<Position, String> {
+fn position(raw: &RawValue) -> Result<CursorPosition, String> {
     let sent: PositionOperation<'_> = from_text(raw.get(), usize::MAX).map_err(|error| error.to_string())?;
     let required = |text: Option<Text<'_>>, name| {
         text.map(|text| text.0.into_owned())
@@ -55,11 +55,11 @@ fn position(raw: &RawValue) -> Result<Position, String> {
         Some(_) => return Err("subscriptionMode must be all or new".to_owned()),
     };
     let partition = given(&sent.partition).unwrap_or(DEFAULT_PARTITION).to_owned();
-    Ok(Position { queue, group, partition, next, metadata: metadata.map(str::to_owned), only_new })
+    Ok(CursorPosition { queue, group, partition, next, metadata: metadata.map(str::to_owned), only_new })
 }
 
 impl Service {
-    pub(crate) fn positions(&self, list: &[&RawValue]) -> Result<Vec<Position>, Error> {
+    pub(crate) fn positions(&self, list: &[&RawValue]) -> Result<Vec<CursorPosition>, Error> {
         if list.len() > POSITIONS_MAX {
             return Err(Error::bad_request(format!(
                 "positions has too many entries, the maximum is {POSITIONS_MAX}"
@@ -70,7 +70,7 @@ impl Service {
             list.iter().enumerate().map(|(index, raw)| position(raw).map_err(|why| invalid(index, &why)));
         let positions = parsed.collect::<Result<Vec<_>, _>>()?;
         let mut seen = HashSet::with_capacity(positions.len());
-        for (index, Position { queue, group, partition, .. }) in positions.iter().enumerate() {
+        for (index, CursorPosition { queue, group, partition, .. }) in positions.iter().enumerate() {
             self.check_queue(queue)?;
             check_names(queue, partition, group, self.config.limits.name_bytes)?;
             if !seen.insert((queue, group, partition)) {

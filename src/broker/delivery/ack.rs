@@ -15,7 +15,6 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::removed::ack_removed;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -36,6 +35,7 @@ use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::policies::cursor_owner;
 use crate::format::alike::Batch;
+use crate::format::attribute::partitions::Tombstone;
 use crate::format::attribute::policy::{Isolation, RetryScope};
 use crate::format::delta::{CursorDelta, CursorState, Delta};
 use crate::format::ledger::Settlement;
@@ -49,7 +49,7 @@ const REJECTED_RETRY_MS: u32 = 1000;
 
 /// Items of one call that are decided together.
 #[derive(Debug)]
-pub(in crate::broker) struct AckGroup {
+pub(in crate::broker) struct AckSet {
     /// The partition.
     pub(in crate::broker) partition: PartitionId,
     /// The lease that its items name.
@@ -64,13 +64,9 @@ pub(in crate::broker) struct AckGroup {
     counts_per_message: bool,
 }
 
-impl AckGroup {
-    pub(in crate::broker) fn new(
-        partition: PartitionId,
-        lease: Reference<LeaseId>,
-        first: usize,
-    ) -> AckGroup {
-        AckGroup {
+impl AckSet {
+    pub(in crate::broker) fn new(partition: PartitionId, lease: Reference<LeaseId>, first: usize) -> AckSet {
+        AckSet {
             partition,
             lease,
             items: vec![first],
@@ -82,17 +78,26 @@ impl AckGroup {
 
     /// Tells the groups of a call about the failures among all of its items.
     pub(in crate::broker) fn share_failures<'a>(
-        groups: &mut [AckGroup],
+        sets: &mut [AckSet],
         items: impl Iterator<Item = &'a AckItem>,
     ) {
         if items.filter(|item| item.status == AckStatus::Failed).nth(1).is_some() {
-            groups.iter_mut().for_each(|group| group.fails_several = true);
+            sets.iter_mut().for_each(|set| set.fails_several = true);
         }
     }
 
-    pub(in crate::broker) fn share_delays(groups: &mut [AckGroup], retry_after_ms: &[Option<u32>]) {
+    pub(in crate::broker) fn share_delays(sets: &mut [AckSet], retry_after_ms: &[Option<u32>]) {
         let shared = retry_after_ms.iter().any(Option::is_some).then(|| Arc::from(retry_after_ms));
-        groups.iter_mut().for_each(|group| group.retry_after_ms.clone_from(&shared));
+        sets.iter_mut().for_each(|set| set.retry_after_ms.clone_from(&shared));
+    }
+
+    /// Copies the verdicts of this set to the positions of its items among the verdicts of the whole request.
+    fn store_verdicts(&self, own: impl Iterator<Item = AckVerdict>, all: &mut [AckVerdict]) {
+        for (index, verdict) in self.items.iter().zip(own) {
+            if let Some(slot) = all.get_mut(*index) {
+                *slot = verdict;
+            }
+        }
     }
 
     /// The `retryAfterMs` of the group's n-th item.
@@ -118,7 +123,7 @@ pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash)
 #[derive(Debug)]
 pub struct AckWork {
     pub(in crate::broker) call: AckCall,
-    pub(in crate::broker) groups: Vec<AckGroup>,
+    pub(in crate::broker) sets: Vec<AckSet>,
     /// Groups that are done.
     done: usize,
     verdicts: Vec<AckVerdict>,
@@ -129,49 +134,49 @@ impl AckWork {
     #[must_use]
     pub fn new(call: AckCall) -> AckWork {
         let mut verdicts = vec![AckVerdict::default(); call.items.len()];
-        let mut groups: Vec<AckGroup> = Vec::with_capacity(1);
+        let mut sets: Vec<AckSet> = Vec::with_capacity(1);
         let mut known: HashMap<(PartitionId, Reference<LeaseId>), usize> = HashMap::new();
         for (index, (item, verdict)) in call.items.iter().zip(&mut verdicts).enumerate() {
             match address(item) {
                 Err(refusal) => verdict.refusal = Some(refusal),
                 Ok((partition, _)) => {
-                    let at = match groups.last() {
+                    let at = match sets.last() {
                         Some(last) if (last.partition, last.lease) == (partition, item.lease) => {
-                            groups.len() - 1
+                            sets.len() - 1
                         }
                         _ if call.items.len() == 1 => 0,
-                        _ => *known.entry((partition, item.lease)).or_insert(groups.len()),
+                        _ => *known.entry((partition, item.lease)).or_insert(sets.len()),
                     };
-                    match groups.get_mut(at) {
-                        Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup::new(partition, item.lease, index)),
+                    match sets.get_mut(at) {
+                        Some(set) => set.items.push(index),
+                        None => sets.push(AckSet::new(partition, item.lease, index)),
                     }
                 }
             }
         }
-        AckGroup::share_failures(&mut groups, call.items.iter());
-        AckWork { call, groups, done: 0, verdicts }
+        AckSet::share_failures(&mut sets, call.items.iter());
+        AckWork { call, sets, done: 0, verdicts }
     }
 
     pub(in crate::broker) fn counting_per_message(mut self, is_wanted: bool) -> Self {
-        self.groups.iter_mut().for_each(|group| group.counts_per_message = is_wanted);
+        self.sets.iter_mut().for_each(|set| set.counts_per_message = is_wanted);
         self
     }
 
     /// Adds the `retryAfterMs` of each ack.
     pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
-        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        AckSet::share_delays(&mut self.sets, retry_after_ms);
         self
     }
 }
 
 /// What acknowledgements are planned on: cursors and operations as earlier groups of the same unit leave them.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Unit {
+pub(in crate::broker) struct AckOverlay {
     pub(in crate::broker) cursors: HashMap<CursorKey, CursorState>,
     pub(in crate::broker) operations: Ahead,
     /// It has one group, which is staged as soon as it is planned.
-    pub(in crate::broker) is_alone: bool,
+    pub(in crate::broker) is_single_set: bool,
 }
 
 /// A group of acknowledgements, decided, with everything at hand to carry it out.
@@ -181,7 +186,7 @@ pub(in crate::broker) struct AckPlan<'a> {
     queue: QueueId,
     before: CursorState,
     span: Span,
-    is_remembered: bool,
+    trusts_hints: bool,
     decision: Decision<'a>,
     copy: Option<Copy>,
     nack: Option<Nack>,
@@ -225,7 +230,7 @@ impl AckPlan<'_> {
     }
 
     /// Whether the cursor stays as it is.
-    fn idle(&self) -> bool {
+    fn is_noop(&self) -> bool {
         self.decision.state == self.before
     }
 
@@ -242,13 +247,13 @@ impl AckPlan<'_> {
                 // The copies' partition and the dead letter as well.
                 (copy.run_bytes(), operations + 4 * DELTA_BYTES + reason.len() as u64)
             }
-            _ if self.idle() && self.operations.is_empty() && self.nack.is_none() => (0, 0),
+            _ if self.is_noop() && self.operations.is_empty() && self.nack.is_none() => (0, 0),
             _ => (0, operations + 2 * DELTA_BYTES),
         }
     }
 
     /// Takes everything back but the evidence, because the head could not be filed.
-    fn unfile(&mut self, items: &[Item<'_>], why: AckRefusal) {
+    fn undo_dead_letter(&mut self, items: &[Item<'_>], why: AckRefusal) {
         self.decision.unfiled(&self.before, items, why);
         self.operations.retain(|_, operation| operation.settlement != Settlement::Terminal);
         (self.copy, self.parked, self.nack, self.failure) = (None, None, None, None);
@@ -272,30 +277,25 @@ impl Dispatcher {
         keeper: &EvidenceKeeper,
         work: &mut AckWork,
     ) -> Result<Vec<AckVerdict>, Interrupt> {
-        let AckWork { call, groups, done, verdicts } = work;
-        cx.check_owner(|parts| groups.iter().for_each(|group| parts.partition_id(group.partition)))?;
-        cx.state.need(groups.iter().map(|group| group.partition))?;
+        let AckWork { call, sets, done, verdicts } = work;
+        cx.check_owner(|parts| sets.iter().for_each(|set| parts.partition_id(set.partition)))?;
+        cx.state.need(sets.iter().map(|set| set.partition))?;
         if *done == 0 {
-            join_unnamed(cx, groups, |_| &call.group);
+            merge_leaseless(cx, sets, |_| &call.group);
         }
-        while let Some(group) = groups.get(*done) {
-            let items: Vec<&AckItem> =
-                group.items.iter().filter_map(|index| call.items.get(*index)).collect();
-            let unit = Unit { is_alone: true, ..Unit::default() };
-            match plan_ack(cx, keeper, &call.group, group, &items, &unit, true) {
+        while let Some(set) = sets.get(*done) {
+            let items: Vec<&AckItem> = set.items.iter().filter_map(|index| call.items.get(*index)).collect();
+            let overlay = AckOverlay { is_single_set: true, ..AckOverlay::default() };
+            match plan_ack(cx, keeper, &call.group, set, &items, &overlay, true) {
                 AckOutcome::Load(block) => return Err(block.into()),
                 AckOutcome::Refused(refusal) => {
                     let late = match refusal {
-                        AckRefusal::NoPartition(_) => ack_removed(cx, &call.group, group, &items)?,
+                        AckRefusal::NoPartition(_) => ack_removed(cx, &call.group, set, &items)?,
                         _ => None,
                     };
                     let refused = AckVerdict { refusal: Some(refusal), ..AckVerdict::default() };
                     let results = late.into_iter().flatten().chain(std::iter::repeat(refused));
-                    for (index, verdict) in group.items.iter().zip(results) {
-                        if let Some(slot) = verdicts.get_mut(*index) {
-                            *slot = verdict;
-                        }
-                    }
+                    set.store_verdicts(results, verdicts);
                 }
                 AckOutcome::Plan(mut plan) => {
                     let (run_bytes, delta_bytes) = plan.cost();
@@ -313,7 +313,7 @@ impl Dispatcher {
                                     "no disk space or memory for a dead letter; the message stays leased \
                                      until space is freed or memory.limit is raised"
                                 );
-                                take_back(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
+                                cancel_dead_letter(cx, &mut plan, &items, AckRefusal::CopyWithoutSpace);
                             }
                             Fit::Later => return Err(Wait::Room.into()),
                             Fit::TooLarge { .. } if stage_evidence(cx, plan.operations()) => {
@@ -325,20 +325,16 @@ impl Dispatcher {
                                     %partition, group = %consumer, run_bytes, limit,
                                     "a dead letter does not fit a group commit; raise limits.atomic_group_bytes"
                                 );
-                                take_back(cx, &mut plan, &items, AckRefusal::CopyTooLarge);
+                                cancel_dead_letter(cx, &mut plan, &items, AckRefusal::CopyTooLarge);
                             }
                         }
                     }
-                    for (index, verdict) in group.items.iter().zip(plan.verdicts()) {
-                        if let Some(slot) = verdicts.get_mut(*index) {
-                            *slot = *verdict;
-                        }
-                    }
+                    set.store_verdicts(plan.verdicts().iter().copied(), verdicts);
                 }
             }
             *done += 1;
         }
-        count_acks(cx, &call.group, groups, verdicts, |item| call.items.get(item).map(|item| item.status));
+        count_acks(cx, &call.group, sets, verdicts, |item| call.items.get(item).map(|item| item.status));
         Ok(std::mem::take(verdicts))
     }
 
@@ -365,7 +361,7 @@ impl Dispatcher {
             ),
             _ => {}
         }
-        if !plan.idle() {
+        if !plan.is_noop() {
             let delta =
                 CursorDelta { partition, group, cause: plan.decision.cause, state: plan.decision.state };
             cx.stage(&Delta::Cursor(delta));
@@ -378,7 +374,7 @@ impl Dispatcher {
             // What expired meanwhile was counted as that.
             let kept = cx.state.loaded(partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);
-            self.drains.note(group, passed, cx.now);
+            self.rates.note(group, passed, cx.now);
             let conflated = plan.verdicts().iter().find_map(|verdict| verdict.conflated).unwrap_or_default();
             let events = [(Event::Processed, passed), (Event::Conflated, conflated)];
             cx.meters.count(cx.state, plan.queue, &events);
@@ -394,32 +390,31 @@ impl Dispatcher {
 
 /// Who names no lease speaks about the batch of those in the same call that name the live one, if there are any: decided
 /// apart, what the one completes would pass what the other says has failed. Contracts take nothing without its lease.
-pub(in crate::broker) fn join_unnamed<'a>(
+pub(in crate::broker) fn merge_leaseless<'a>(
     cx: &Staging<'_>,
-    groups: &mut Vec<AckGroup>,
-    consumer: impl Fn(&AckGroup) -> &'a str,
+    sets: &mut Vec<AckSet>,
+    consumer: impl Fn(&AckSet) -> &'a str,
 ) {
-    let is_unnamed = |group: &AckGroup| group.lease == Reference::Absent;
-    if !groups.iter().any(is_unnamed) || groups.iter().all(is_unnamed) {
+    let is_leaseless = |set: &AckSet| set.lease == Reference::Absent;
+    if !sets.iter().any(is_leaseless) || sets.iter().all(is_leaseless) {
         return;
     }
-    let unnamed = groups.iter().enumerate().filter(|(_, group)| is_unnamed(group));
-    let unnamed: HashMap<(PartitionId, &str), usize> =
-        unnamed.map(|(at, group)| ((group.partition, consumer(group)), at)).collect();
-    for at in 0..groups.len() {
-        let other = groups.get(at).filter(|group| !is_unnamed(group)).and_then(|group| {
-            let other = unnamed.get(&(group.partition, consumer(group)))?;
-            let live = plain_lease(cx, group.partition, consumer(group))?;
-            (group.lease == Reference::Id(live)).then_some(*other)
+    let leaseless = sets.iter().enumerate().filter(|(_, set)| is_leaseless(set));
+    let leaseless: HashMap<(PartitionId, &str), usize> =
+        leaseless.map(|(at, set)| ((set.partition, consumer(set)), at)).collect();
+    for at in 0..sets.len() {
+        let other = sets.get(at).filter(|set| !is_leaseless(set)).and_then(|set| {
+            let other = leaseless.get(&(set.partition, consumer(set)))?;
+            let live = plain_lease(cx, set.partition, consumer(set))?;
+            (set.lease == Reference::Id(live)).then_some(*other)
         });
-        let items =
-            other.and_then(|other| groups.get_mut(other)).map(|other| std::mem::take(&mut other.items));
-        if let Some((items, group)) = items.zip(groups.get_mut(at)) {
-            group.items.extend(items);
-            group.items.sort_unstable();
+        let items = other.and_then(|other| sets.get_mut(other)).map(|other| std::mem::take(&mut other.items));
+        if let Some((items, set)) = items.zip(sets.get_mut(at)) {
+            set.items.extend(items);
+            set.items.sort_unstable();
         }
     }
-    groups.retain(|group| !group.items.is_empty());
+    sets.retain(|set| !set.items.is_empty());
 }
 
 /// The live lease over a partition, unless its group is under a contract, or gets newest messages only: under its lease every
@@ -443,15 +438,15 @@ pub(in crate::broker) fn plan_ack<'a>(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     consumer: &str,
-    group: &AckGroup,
+    set: &AckSet,
     items: &[&'a AckItem],
-    unit: &Unit,
+    overlay: &AckOverlay,
     repeats: bool,
 ) -> AckOutcome<'a> {
-    let no_partition = AckOutcome::Refused(AckRefusal::NoPartition(group.partition));
+    let no_partition = AckOutcome::Refused(AckRefusal::NoPartition(set.partition));
     // Copies of dead letters are no messages that anyone popped.
     let Some(partition) =
-        cx.state.loaded(group.partition).filter(|partition| partition.dead_letters_of().is_none())
+        cx.state.loaded(set.partition).filter(|partition| partition.dead_letters_of().is_none())
     else {
         return no_partition;
     };
@@ -462,18 +457,18 @@ pub(in crate::broker) fn plan_ack<'a>(
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let key = (partition.id, *consumer);
-    let Some(before) = unit.cursors.get(&key).copied().or_else(|| cx.state.cursor(key)) else {
+    let Some(before) = overlay.cursors.get(&key).copied().or_else(|| cx.state.cursor(key)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let mut policy = cx.state.retry_policy(queue);
-    if group.counts_per_message {
+    if set.counts_per_message {
         policy.retry_scope = RetryScope::Message;
     }
     let isolating = cx.state.groups.get(consumer).filter(|group| cx.state.isolating_policy(group).is_some());
     let is_last_delivery =
         isolating.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());
     // Only a failure that is certain to be a message's own may dead-letter it.
-    let is_ambiguous = group.fails_several
+    let is_ambiguous = set.fails_several
         && isolating.is_some()
         && cx.state.attributes.get::<Isolation>(cursor_owner(key)).is_none();
     let rules = Rules {
@@ -487,16 +482,16 @@ pub(in crate::broker) fn plan_ack<'a>(
         repeats,
     };
     let span = match rules.conflating {
-        true => Span::of_newest(&before, group.lease, cx.now),
+        true => Span::of_newest(&before, set.lease, cx.now),
         false => Span::of(&before, cx.now),
     };
-    let mut asked = Vec::new();
+    let mut lookups = Vec::new();
     let calls = items;
-    let holds = live_lease(&before, cx.now).is_some_and(|lease| group.lease == Reference::Id(lease.id));
-    let is_remembered = holds && !rules.conflating;
-    let mut items = resolve(cx, partition, &span, calls, is_remembered, &mut asked);
-    if !asked.is_empty() {
-        return AckOutcome::Load(Wait::Index(asked));
+    let holds = live_lease(&before, cx.now).is_some_and(|lease| set.lease == Reference::Id(lease.id));
+    let trusts_hints = holds && !rules.conflating;
+    let mut items = resolve_offsets(cx, partition, &span, calls, trusts_hints, &mut lookups);
+    if !lookups.is_empty() {
+        return AckOutcome::Load(Wait::Index(lookups));
     }
     // A worker that fails after Comb rejected its transaction passes that rejection on.
     let was_rejected = isolating.is_some()
@@ -508,14 +503,15 @@ pub(in crate::broker) fn plan_ack<'a>(
     let judged = match contract_over(cx.view(), key, &before) {
         None if policy.retry_scope == RetryScope::Message => {
             let cursor = CursorState { retries_used: earlier_failures(cx.state, key, &items), ..before };
-            let decision = decide::decide(&cursor, group.lease, &items, rules, cx.now);
+            let decision = decide::decide(&cursor, set.lease, &items, rules, cx.now);
             let state = if decision.state == cursor { before } else { decision.state };
             Ok(Judged::plain(Decision { state, ..decision }))
         }
-        None => Ok(Judged::plain(decide::decide(&before, group.lease, &items, rules, cx.now))),
+        None => Ok(Judged::plain(decide::decide(&before, set.lease, &items, rules, cx.now))),
         Some(contract) => {
-            let addressed = Addressed { key, cursor: before, lease: group.lease, is_alone: unit.is_alone };
-            keeper.judge_acks(cx, &addressed, contract, &items, calls, &unit.operations)
+            let addressed =
+                Addressed { key, cursor: before, lease: set.lease, is_alone: overlay.is_single_set };
+            keeper.judge_acks(cx, &addressed, contract, &items, calls, &overlay.operations)
         }
     };
     let Judged { decision, operations, batch, parked, held_up } = match judged {
@@ -524,8 +520,8 @@ pub(in crate::broker) fn plan_ack<'a>(
     };
     let fate = decision.fate;
     let delay_of = |item| {
-        let asked = group.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
-        retry_delay(cx.state, (key, &operations), items.get(item)?, (asked, policy.backoff.is_some()))
+        let delay = set.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
+        retry_delay(cx.state, (key, &operations), items.get(item)?, (delay, policy.backoff.is_some()))
     };
     let mut nack = Nack::find(&policy, &before, &items, &decision, delay_of);
     if let Some(nack) = nack.as_mut().filter(|_| is_ambiguous) {
@@ -547,7 +543,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         queue: queue.id,
         before,
         span,
-        is_remembered,
+        trusts_hints,
         decision,
         copy: None,
         nack,
@@ -571,22 +567,22 @@ pub(in crate::broker) fn plan_ack<'a>(
                     queue = %queue.name, partition = %partition.id, %offset, cause,
                     "a message could not be read, so it was not dead-lettered; check the disk and run `combctl verify`"
                 );
-                plan.unfile(&items, AckRefusal::PayloadUnreadable);
+                plan.undo_dead_letter(&items, AckRefusal::PayloadUnreadable);
             }
         }
     }
     AckOutcome::Plan(plan)
 }
 
-/// Where the items' messages are. Appends to `asked` what has to be looked up before that can be said. `is_remembered`: the
+/// Where the items' messages are. Appends to `lookups` what has to be looked up before that can be said. `trusts_hints`: the
 /// span is that of the lease under which they were delivered, so nothing has to be looked up that the handle remembers.
-fn resolve<'a>(
+fn resolve_offsets<'a>(
     cx: &Staging<'_>,
     partition: &Partition,
     span: &Span,
     items: &[&'a AckItem],
-    is_remembered: bool,
-    asked: &mut Vec<Lookup>,
+    trusts_hints: bool,
+    lookups: &mut Vec<Lookup>,
 ) -> Vec<Item<'a>> {
     let (from, to) = span.ends();
     let in_span = |offset: Offset| offset >= from && to.is_some_and(|to| offset <= to);
@@ -595,7 +591,7 @@ fn resolve<'a>(
     // Ids are pushed more than once where deduplication is off or its window is over. Each is looked for once.
     let mut known: HashMap<IdHash, Meant> = HashMap::new();
     let mut find = |item: &AckItem| {
-        let delivered = item.delivered.as_ref().filter(|_| is_remembered);
+        let delivered = item.delivered.as_ref().filter(|_| trusts_hints);
         if let Some(DeliveredAt::One(offset)) = delivered
             && in_span(*offset)
         {
@@ -606,7 +602,7 @@ fn resolve<'a>(
             Some(DeliveredAt::Several(offsets)) if offsets.iter().any(|offset| in_span(*offset)) => {
                 span.locate(offsets.iter().copied())
             }
-            _ => look_for(cx, partition, span, (hash, items.len()), is_resident, asked),
+            _ => find_id(cx, partition, span, (hash, items.len()), is_resident, lookups),
         });
         meant.next()
     };
@@ -616,13 +612,13 @@ fn resolve<'a>(
 }
 
 /// What an id means if up to `mentions` items name it. `is_resident`: all of the span is in memory.
-fn look_for(
+fn find_id(
     cx: &Staging<'_>,
     partition: &Partition,
     span: &Span,
     (hash, mentions): (IdHash, usize),
     is_resident: bool,
-    asked: &mut Vec<Lookup>,
+    lookups: &mut Vec<Lookup>,
 ) -> Meant {
     let (next, end) = span.ends();
     let newest = IdQuery {
@@ -631,30 +627,30 @@ fn look_for(
     };
     let locate = |hits: &Ids| span.locate(hits.iter().map(|hit| hit.offset));
     let is_certain = |hits: &Ids| locate(hits).is_certain(is_resident);
-    let asked_before = asked.len();
+    let asked_before = lookups.len();
     if span.is_conflated() {
-        let meant = locate(&cx.query_ids(&newest, is_certain, asked));
-        if meant.is_certain(false) || asked.len() > asked_before {
+        let meant = locate(&cx.query_ids(&newest, is_certain, lookups));
+        if meant.is_certain(false) || lookups.len() > asked_before {
             return meant;
         }
     }
     // Without a lease, all mentions mean the oldest message.
     let oldest = IdQuery { newest_first: false, limit: end.map_or(1, |_| mentions), ..newest };
-    let mut hits = cx.query_ids(&oldest, is_certain, asked);
-    if hits.is_empty() && asked.len() == asked_before {
+    let mut hits = cx.query_ids(&oldest, is_certain, lookups);
+    if hits.is_empty() && lookups.len() == asked_before {
         // If the newest message below the cursor is forgotten, all are.
         let below = IdQuery { offsets: Offset(0)..next, ..IdQuery::newest(partition.id, hash) };
-        hits = cx.query_ids(&below, |_| false, asked);
+        hits = cx.query_ids(&below, |_| false, lookups);
         hits.retain(|hit| cx.state.knows_id(partition, hit.offset, hit.logged, cx.now));
     }
     locate(&hits)
 }
 
-fn take_back(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
+fn cancel_dead_letter(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
     if let Some(partition) = cx.state.loaded(plan.key.0) {
         // As when the plan was made: whatever had to be looked up was then.
-        let items = resolve(cx, partition, &plan.span, items, plan.is_remembered, &mut Vec::new());
-        plan.unfile(&items, why);
+        let items = resolve_offsets(cx, partition, &plan.span, items, plan.trusts_hints, &mut Vec::new());
+        plan.undo_dead_letter(&items, why);
     }
 }
 
@@ -662,4 +658,32 @@ fn take_back(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: 
 pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_>, plan: &AckPlan<'_>) {
     plan.held_up.iter().for_each(|key| close_hole(cx, *key));
     hand_unknown_back(cx, plan.key);
+}
+
+/// One verdict per item, or `None` if the group has no tombstone for the partition. Nothing changes.
+fn ack_removed(
+    cx: &Staging<'_>,
+    consumer: &str,
+    set: &AckSet,
+    items: &[&AckItem],
+) -> Result<Option<Vec<AckVerdict>>, Wait> {
+    let mut lookups = Vec::new();
+    let verdicts = cx.removed_cursor(set.partition, consumer, &mut lookups).and_then(|(queue, digest)| {
+        let queue = cx.state.queues.get(&queue).filter(|queue| cx.sees(&queue.name))?;
+        let since = cx.now.minus_seconds(queue.options.id_horizon_seconds());
+        let items = items.iter().map(|item| {
+            let partition = [set.partition].into_iter();
+            let hit = item.hash.and_then(|hash| cx.find_in_any(partition, hash, since, &mut lookups));
+            Item { status: item.status, found: hit.map_or(Found::Nowhere, |_| Found::Below), error: None }
+        });
+        let items: Vec<Item<'_>> = items.collect();
+        let settled = match set.lease {
+            Reference::Id(lease) if Tombstone::lease_digest(Some(lease)) == digest => Some(lease),
+            _ => None,
+        };
+        let cursor = CursorState { settled, ..CursorState::default() };
+        let rules = Rules { retry_limit: 0, dead_letters: false, conflating: false, repeats: true };
+        Some(decide::decide(&cursor, set.lease, &items, rules, cx.now).verdicts)
+    });
+    if lookups.is_empty() { Ok(verdicts) } else { Err(Wait::Index(lookups)) }
 }

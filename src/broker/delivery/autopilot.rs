@@ -12,7 +12,7 @@
 use hashbrown::HashMap;
 
 use super::Dispatcher;
-use super::pop::Groups;
+use super::pop::PopGroups;
 use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopTarget};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -24,34 +24,34 @@ const PARTITIONS_MAX: u32 = 64;
 /// Messages of a batch that is chosen: what the group gets done in so many milliseconds, within these bounds.
 const BATCH_MS: u64 = 200;
 
-const BATCH_LEAST: u32 = 100;
+const BATCH_MIN: u32 = 100;
 
-const BATCH_MOST: u32 = 1000;
+const BATCH_MAX: u32 = 1000;
 
 /// Pause between polls that find nothing: about the time between two messages, within these bounds. Clients that are
 /// told nothing wait for the longer one, so that a told one never finds out later.
-const WAIT_MS_LEAST: u64 = 10;
+const WAIT_MS_MIN: u64 = 10;
 
-const WAIT_MS_MOST: u64 = 100;
+const WAIT_MS_MAX: u64 = 100;
 
 /// Over so long a rate is counted, in microseconds.
 const WINDOW_US: u64 = 1_000_000;
 
 /// Messages that a group finished in this second and in the one before, which fades out as this one goes by.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Drain {
+pub(super) struct RateCounter {
     began: LogTime,
     before: u64,
     current: u64,
 }
 
-impl Drain {
+impl RateCounter {
     /// The same at a later moment.
-    fn at(self, now: LogTime) -> Drain {
+    fn at(self, now: LogTime) -> RateCounter {
         match now.0.saturating_sub(self.began.0) / WINDOW_US {
             0 => self,
-            1 => Drain { began: self.began.plus_us(WINDOW_US), before: self.current, current: 0 },
-            _ => Drain { began: now, ..Drain::default() },
+            1 => RateCounter { began: self.began.plus_us(WINDOW_US), before: self.current, current: 0 },
+            _ => RateCounter { began: now, ..RateCounter::default() },
         }
     }
 
@@ -69,9 +69,9 @@ impl Drain {
 
 /// How fast groups are.
 #[derive(Debug, Default)]
-pub(super) struct Drains(HashMap<GroupId, Drain>);
+pub(super) struct GroupRates(HashMap<GroupId, RateCounter>);
 
-impl Drains {
+impl GroupRates {
     /// A group finished messages.
     pub(in crate::broker) fn note(&mut self, group: GroupId, messages: u64, now: LogTime) {
         if messages > 0 {
@@ -97,7 +97,7 @@ impl Drains {
 
 /// Totals over the groups that a pop addresses.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Load {
+pub(super) struct GroupLoad {
     /// Claimable partitions.
     pub(super) claimable: usize,
     /// Leases, an estimate of the busy consumers.
@@ -108,16 +108,16 @@ pub(super) struct Load {
 
 /// How much a pop may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct PopSize {
     pub(super) batch: u32,
     pub(super) partitions: u32,
     /// What the answer says about it.
-    pub(super) said: Option<Autopilot>,
+    pub(super) autopilot: Option<Autopilot>,
 }
 
 impl Dispatcher {
     /// How much a pop may take. `conflating`: one message of each partition.
-    pub(super) fn size(&self, cx: &Staging<'_>, pop: &Pop, groups: &Groups, conflating: bool) -> Size {
+    pub(super) fn size(&self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups, conflating: bool) -> PopSize {
         let is_pinned = matches!(pop.target, PopTarget::Partition { .. });
         let open = Open { partitions: pop.open.partitions && !is_pinned, ..pop.open };
         let (mut batch, mut partitions) = (pop.batch.max(1), pop.partitions.max(1));
@@ -126,40 +126,40 @@ impl Dispatcher {
             if open.partitions {
                 partitions = batch.min(widest);
             }
-            return Size { batch, partitions, said: None };
+            return PopSize { batch, partitions, autopilot: None };
         }
         if !(open.autopilot && (open.batch || open.partitions)) {
-            return Size { batch, partitions, said: None };
+            return PopSize { batch, partitions, autopilot: None };
         }
         let load = self.ready.views.load(pop, cx.now).unwrap_or_else(|| self.load(cx, groups));
         let rate = load.rate;
         if open.batch {
-            let wish = u32::try_from(rate.saturating_mul(BATCH_MS) / 1000).unwrap_or(u32::MAX);
-            batch = wish.clamp(BATCH_LEAST, BATCH_MOST).min(cx.settings.pop_batch);
+            let target = u32::try_from(rate.saturating_mul(BATCH_MS) / 1000).unwrap_or(u32::MAX);
+            batch = target.clamp(BATCH_MIN, BATCH_MAX).min(cx.settings.pop_batch);
         }
         if open.partitions {
             partitions = self.share(cx.state, groups, load).clamp(1, widest);
         }
-        let wait_ms = 1000_u64.checked_div(rate).unwrap_or(WAIT_MS_MOST).clamp(WAIT_MS_LEAST, WAIT_MS_MOST);
+        let wait_ms = 1000_u64.checked_div(rate).unwrap_or(WAIT_MS_MAX).clamp(WAIT_MS_MIN, WAIT_MS_MAX);
         let wait_ms = u32::try_from(wait_ms).unwrap_or(u32::MAX);
-        Size { batch, partitions, said: Some(Autopilot { partitions, batch, wait_ms }) }
+        PopSize { batch, partitions, autopilot: Some(Autopilot { partitions, batch, wait_ms }) }
     }
 
     /// The partitions that are ready, shared among those who wait for them and those who are busy with others.
-    fn share(&self, state: &State, groups: &Groups, load: Load) -> u32 {
+    fn share(&self, state: &State, groups: &PopGroups, load: GroupLoad) -> u32 {
         let waiting = groups.iter().filter_map(|(queue, group)| {
-            Some(self.parked.others(state.queues.get(queue)?, &state.groups.get(group)?.name))
+            Some(self.parked.unpinned(state.queues.get(queue)?, &state.groups.get(group)?.name))
         });
         let consumers = load.holders + waiting.fold(1, usize::max);
         u32::try_from(load.claimable.div_ceil(consumers)).unwrap_or(u32::MAX)
     }
 
-    fn load(&self, cx: &Staging<'_>, groups: &Groups) -> Load {
-        let mut load = Load::default();
+    fn load(&self, cx: &Staging<'_>, groups: &PopGroups) -> GroupLoad {
+        let mut load = GroupLoad::default();
         for group in groups.iter().filter_map(|(_, group)| cx.state.groups.get(group)) {
             load.claimable += self.ready.claimable(group.id);
             load.holders += group.holders as usize;
-            load.rate += self.drains.per_second(group.id, cx.now);
+            load.rate += self.rates.per_second(group.id, cx.now);
         }
         load
     }
@@ -168,7 +168,7 @@ impl Dispatcher {
 /// An upper bound on the number of partitions that a pop claims.
 pub(super) fn partitions_wanted(cx: &Staging<'_>, pop: &Pop) -> usize {
     let chosen = if pop.open.partitions { PARTITIONS_MAX.min(cx.settings.pop_partitions) } else { 1 };
-    let batch = if pop.open.batch && pop.open.autopilot { BATCH_MOST } else { 1 };
+    let batch = if pop.open.batch && pop.open.autopilot { BATCH_MAX } else { 1 };
     pop.partitions.max(chosen).min(pop.batch.max(batch)) as usize
 }
 
@@ -178,17 +178,17 @@ mod tests {
 
     #[test]
     fn a_rate_is_counted_over_a_second_and_fades_out_in_the_next() {
-        let mut drains = Drains::default();
+        let mut groups = GroupRates::default();
         let (group, at) = (GroupId(1), |ms: u64| LogTime(5_000_000 + ms * 1000));
-        assert_eq!(drains.per_second(group, at(0)), 0);
+        assert_eq!(groups.per_second(group, at(0)), 0);
         for ms in [0, 100, 999] {
-            drains.note(group, 1000, at(ms));
+            groups.note(group, 1000, at(ms));
         }
-        let rates = [999, 1000, 1500, 1999, 2000, 9000].map(|ms| drains.per_second(group, at(ms)));
+        let rates = [999, 1000, 1500, 1999, 2000, 9000].map(|ms| groups.per_second(group, at(ms)));
         assert_eq!(rates, [3000, 3000, 1500, 3, 0, 0]);
-        drains.note(group, 10, at(1500));
-        assert_eq!(drains.per_second(group, at(1500)), 1510);
-        drains.note(group, 10, at(9000));
-        assert_eq!(drains.per_second(group, at(9000)), 10, "what was long ago does not count");
+        groups.note(group, 10, at(1500));
+        assert_eq!(groups.per_second(group, at(1500)), 1510);
+        groups.note(group, 10, at(9000));
+        assert_eq!(groups.per_second(group, at(9000)), 10, "what was long ago does not count");
     }
 }

@@ -19,11 +19,11 @@ use smallvec::SmallVec;
 use super::Dispatcher;
 use super::audience::skip_foreign;
 use super::poison::{is_suspect, note_single_delivery};
-use super::pop::Groups;
-use super::read_ahead::Pass;
+use super::pop::PopGroups;
+use super::read_ahead::ReadAheadPass;
 use super::ready::deferred::SLICE;
 use super::ready::{Visibility, evaluate};
-use super::remote::{self, Missing, Passed};
+use super::remote::{self, MissingRuns, PassedOver};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::follow::{most_under_contract, pass_aside};
 use crate::broker::protocol::evidence::Contracted;
@@ -46,7 +46,7 @@ use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, Wall
 const LEASE_SECONDS: u32 = 60;
 
 /// A pop's claims so far, and what it may still take.
-struct Taking<'a> {
+struct ClaimBuilder<'a> {
     pop: &'a Pop,
     lease: Option<LeaseId>,
     claims: Vec<Claim>,
@@ -57,27 +57,27 @@ struct Taking<'a> {
     /// Partitions that may still be taken.
     partitions: u32,
     /// What has to be looked up before more can be taken.
-    asked: Vec<Lookup>,
+    lookups: Vec<Lookup>,
     /// The first partition that was passed over because an encryption key is missing.
-    locked: Option<(PartitionId, KeyId)>,
+    missing_key: Option<(PartitionId, KeyId)>,
     /// The partitions that were passed over because their messages are only in the archive.
-    passed: Passed,
+    passed: PassedOver,
 }
 
 /// Why nothing is claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum PopStop {
     /// The open group has no room for a record.
     NoRoom,
     /// The pop has done one slice of work, or needs partitions from disk, and continues in a later step.
     Later(Wait),
     /// The pop asks for what its group must not have.
-    Refused(RequestError),
+    Rejected(RequestError),
 }
 
-impl From<NoRoom> for Stop {
-    fn from(_: NoRoom) -> Stop {
-        Stop::NoRoom
+impl From<NoRoom> for PopStop {
+    fn from(_: NoRoom) -> PopStop {
+        PopStop::NoRoom
     }
 }
 
@@ -89,25 +89,25 @@ const UNKNOWN_MAX: usize = 256;
 
 /// How often a pop waits for rows before it takes what is at hand: others may push out of memory what it waits for. The largest
 /// batch of messages that were pushed one by one needs so many.
-pub(super) const LOOKS_MAX: u32 = 64;
+pub(super) const ROW_WAITS_MAX: u32 = 64;
 
 /// Whether a partition was claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Taken {
+enum TakeOutcome {
     Claimed,
     /// The answer is as large as it may be.
-    Enough,
+    Done,
     /// Stale list entries or expired messages were skipped, and there may be more to claim.
     Yield,
     /// Its next message lacks its key or is not cached. It was moved to the end of the list.
-    Locked,
+    Requeued,
     /// The group is paused or at a limit, and its list was closed.
     Denied,
     NoRoom,
 }
 
 impl Dispatcher {
-    /// Claims for a pop, of `most` partitions at most. Nothing to be had is an empty answer. Also gives what has to be
+    /// Claims for a pop, of `limit` partitions at most. Nothing to be had is an empty answer. Also gives what has to be
     /// looked up before more could be claimed. `groups` is the result of `groups_of`, if the caller has it.
     pub(super) fn claim(
         &mut self,
@@ -115,90 +115,90 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
         pop: &Pop,
-        groups: Option<Groups>,
-        most: u32,
-    ) -> Result<(PopReply, Vec<Lookup>), Stop> {
+        groups: Option<PopGroups>,
+        limit: u32,
+    ) -> Result<(PopReply, Vec<Lookup>), PopStop> {
         let groups = groups.map_or_else(|| self.groups_of(cx, keeper, pop), Ok)?;
         self.controls.note_pop(cx, pop, &groups);
         groups.iter().for_each(|(_, group)| keeper.note_pop(cx.state, *group));
         let conflation = conflation_of(cx.state, pop, &groups);
         if pop.auto_ack
-            && let Some(refusal) = refuse_commit(cx.state, &groups)
+            && let Some(refusal) = reject_auto_ack(cx.state, &groups)
         {
-            return Err(Stop::Refused(refusal.into()));
+            return Err(PopStop::Rejected(refusal.into()));
         }
         let mut size = self.size(cx, pop, &groups, conflation.applied);
         let bytes;
         (size.batch, bytes) = pop.presence.clamp(size.batch, cx.settings.pop_bytes);
-        let mut reply = PopReply { conflation, autopilot: size.said, ..PopReply::default() };
-        let partitions = size.partitions.min(most).max(1);
+        let mut reply = PopReply { conflation, autopilot: size.autopilot, ..PopReply::default() };
+        let partitions = size.partitions.min(limit).max(1);
         if let (Some(hints), Some(&(_, group))) = (&pop.presence.hints, groups.first())
             && self.ready.claimable(group) > 0
             && let percent @ 1.. = hints.probe.swap(0, Relaxed)
         {
             self.ready.promote_probe(cx.state, group, percent);
         }
-        let mut asked = self.rows_missing(cx, pop, &groups, partitions, size.batch);
-        asked.retain(|it| !is_failing(cx, *it));
+        let mut lookups = self.missing_lookups(cx, pop, &groups, partitions, size.batch);
+        lookups.retain(|it| !is_failing(cx, *it));
         if !matches!(pop.target, PopTarget::Partition { .. }) {
-            self.prefetch_runs(cx, &groups, (partitions, size.batch), !asked.is_empty());
+            self.prefetch_runs(cx, &groups, (partitions, size.batch), !lookups.is_empty());
         }
-        if !asked.is_empty() && pop.looks < LOOKS_MAX {
-            return Ok((reply, asked));
+        if !lookups.is_empty() && pop.looks < ROW_WAITS_MAX {
+            return Ok((reply, lookups));
         }
-        let mut taking = Taking {
+        let mut builder = ClaimBuilder {
             pop,
             lease: None,
             claims: Vec::new(),
             batch: size.batch,
             bytes,
             partitions,
-            asked,
-            locked: None,
-            passed: Passed::default(),
+            lookups,
+            missing_key: None,
+            passed: PassedOver::default(),
         };
         let taken = match (&pop.target, groups.first()) {
-            (_, None) => Taken::Enough,
+            (_, None) => TakeOutcome::Done,
             (PopTarget::Partition { partition, .. }, Some((queue, group))) => {
-                self.take_named(cx, keeper, retention, &mut taking, (*queue, partition), *group)
+                self.take_named(cx, keeper, retention, &mut builder, (*queue, partition), *group)
             }
-            _ => self.take_ready(cx, keeper, retention, &mut taking, &groups),
+            _ => self.take_ready(cx, keeper, retention, &mut builder, &groups),
         };
-        let awaited = taking.passed.fetch(cx.tier);
-        taking.asked.extend(awaited);
-        if taken == Taken::NoRoom && taking.claims.is_empty() {
-            return Err(Stop::NoRoom);
+        let awaited = builder.passed.fetch(cx.tier);
+        builder.lookups.extend(awaited);
+        if taken == TakeOutcome::NoRoom && builder.claims.is_empty() {
+            return Err(PopStop::NoRoom);
         }
-        if let Some((_, key)) = taking.locked.filter(|_| taking.claims.is_empty()) {
-            return Err(Stop::Refused(EncryptionError::MissingKey(key).into()));
+        if let Some((_, key)) = builder.missing_key.filter(|_| builder.claims.is_empty()) {
+            return Err(PopStop::Rejected(EncryptionError::MissingKey(key).into()));
         }
-        self.ready.views.count_delivered(pop, size.batch - taking.batch, cx.now);
-        if taken == Taken::Yield && taking.claims.is_empty() && awaited.is_none() {
-            return Err(Stop::Later(Wait::Yield));
+        self.ready.views.count_delivered(pop, size.batch - builder.batch, cx.now);
+        if taken == TakeOutcome::Yield && builder.claims.is_empty() && awaited.is_none() {
+            return Err(PopStop::Later(Wait::Yield));
         }
-        if taking.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
+        if builder.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
             // An empty answer must be true: nothing is there, not nothing is known.
             let unknown = groups.iter().flat_map(|(_, group)| self.ready.unknown(*group));
-            taking.asked.extend(unknown.take(UNKNOWN_MAX));
+            builder.lookups.extend(unknown.take(UNKNOWN_MAX));
         }
-        note_single_delivery(cx, taking.lease, &taking.claims);
-        (reply.lease, reply.claims) = (taking.lease, taking.claims);
-        Ok((reply, taking.asked))
+        note_single_delivery(cx, builder.lease, &builder.claims);
+        (reply.lease, reply.claims) = (builder.lease, builder.claims);
+        Ok((reply, builder.lookups))
     }
 
     /// What has to be looked up before a pop can be served in turn: rows of the messages that it would get, and no others, because
     /// what is looked up pushes older rows out of memory.
-    fn rows_missing(
+    fn missing_lookups(
         &self,
         cx: &Staging<'_>,
         pop: &Pop,
-        groups: &Groups,
+        groups: &PopGroups,
         partitions: u32,
         mut batch: u32,
     ) -> Vec<Lookup> {
-        let mut asked = Vec::new();
+        let mut lookups = Vec::new();
         let mut look = |partition: PartitionId, group: GroupId| {
-            batch -= missing_of(cx, (partition, group), batch, &mut asked);
+            batch -= add_lookups(cx, (partition, group), batch, &mut lookups);
             batch > 0
         };
         if let (PopTarget::Partition { partition, .. }, Some((queue, group))) = (&pop.target, groups.first())
@@ -210,28 +210,29 @@ impl Dispatcher {
                 look(partition, *group);
             }
         } else {
-            let turns = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
+            let turns = self.ready.in_order(groups.iter().map(|(_, group)| *group));
             for (partition, group) in turns.take(partitions as usize) {
                 if !look(partition, group) {
                     break;
                 }
             }
         }
-        asked
+        lookups
     }
 
     /// Requests the runs that the next pops of this size will need, when a pass is due.
     fn prefetch_runs(
         &mut self,
         cx: &mut Staging<'_>,
-        groups: &Groups,
+        groups: &PopGroups,
         size @ (_, batch): (u32, u32),
         missed: bool,
     ) {
         let Some(&(_, first)) = groups.first() else { return };
         if self.read_ahead.is_due(first, missed, cx.wanted.len()) {
-            let ready = self.ready.in_turn(groups.iter().map(|(_, group)| *group));
-            let mut pass = Pass::over(ready, size, |pair, asked| missing_of(cx, pair, batch, asked));
+            let ready = self.ready.in_order(groups.iter().map(|(_, group)| *group));
+            let mut pass =
+                ReadAheadPass::over(ready, size, |pair, lookups| add_lookups(cx, pair, batch, lookups));
             self.read_ahead.finish(first, &pass);
             cx.wanted.append(&mut pass.lookups);
         }
@@ -242,26 +243,26 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
-        taking: &mut Taking<'_>,
+        builder: &mut ClaimBuilder<'_>,
         (queue, name): (QueueId, &str),
         group: GroupId,
-    ) -> Taken {
+    ) -> TakeOutcome {
         for partition in partitions_named(cx.state, queue, name, group) {
             // The list says so too, unless something changed in this very step.
             if pass_undeliverable(cx, (partition, group)).is_err() {
-                return Taken::NoRoom;
+                return TakeOutcome::NoRoom;
             }
             match evaluate(cx.state, cx.now, partition, group) {
-                Visibility::Now => return self.take(cx, keeper, retention, taking, partition, group),
+                Visibility::Now => return self.take(cx, keeper, retention, builder, partition, group),
                 other => {
                     if let Visibility::Unknown(lookup) = other {
-                        taking.asked.push(lookup);
+                        builder.lookups.push(lookup);
                     }
                     self.ready.set(partition, group, other);
                 }
             }
         }
-        Taken::Enough
+        TakeOutcome::Done
     }
 
     /// Takes from the lists of the groups whatever has been ready for longest, until nothing is left or allowed.
@@ -270,9 +271,9 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
-        taking: &mut Taking<'_>,
-        groups: &Groups,
-    ) -> Taken {
+        builder: &mut ClaimBuilder<'_>,
+        groups: &PopGroups,
+    ) -> TakeOutcome {
         let fronts =
             groups.iter().filter_map(|(_, group)| Some(Reverse((self.ready.front(*group)?.0, *group))));
         let mut fronts: BinaryHeap<Reverse<(u64, GroupId)>> = fronts.collect();
@@ -281,21 +282,21 @@ impl Dispatcher {
             if skipped >= SLICE {
                 break;
             }
-            if taking.partitions == 0 || taking.batch == 0 {
-                return Taken::Enough;
+            if builder.partitions == 0 || builder.batch == 0 {
+                return TakeOutcome::Done;
             }
             let Some((_, partition)) = self.ready.front(group) else { continue };
-            if taking.locked.is_some_and(|(first, _)| first == partition) {
-                return Taken::Enough; // every listed partition had its turn
+            if builder.missing_key.is_some_and(|(first, _)| first == partition) {
+                return TakeOutcome::Done; // every listed partition had its turn
             }
             if pass_undeliverable(cx, (partition, group)).is_err() {
-                return Taken::NoRoom;
+                return TakeOutcome::NoRoom;
             }
             match evaluate(cx.state, cx.now, partition, group) {
-                Visibility::Now => match self.take(cx, keeper, retention, taking, partition, group) {
-                    Taken::Claimed => {}
-                    Taken::Locked | Taken::Denied => skipped += 1,
-                    Taken::Yield => skipped += EXPIRY_UNITS + groups_in_queue(cx.state, group),
+                Visibility::Now => match self.take(cx, keeper, retention, builder, partition, group) {
+                    TakeOutcome::Claimed => {}
+                    TakeOutcome::Requeued | TakeOutcome::Denied => skipped += 1,
+                    TakeOutcome::Yield => skipped += EXPIRY_UNITS + groups_in_queue(cx.state, group),
                     end => return end,
                 },
                 other => {
@@ -309,24 +310,28 @@ impl Dispatcher {
         }
         // A view supplies only some of its groups, so others may still have claimable partitions.
         let view_has_more =
-            || self.ready.views.load(taking.pop, cx.now).is_some_and(|load| load.claimable > 0);
-        if skipped >= SLICE || (skipped > 0 && view_has_more()) { Taken::Yield } else { Taken::Enough }
+            || self.ready.views.load(builder.pop, cx.now).is_some_and(|load| load.claimable > 0);
+        if skipped >= SLICE || (skipped > 0 && view_has_more()) {
+            TakeOutcome::Yield
+        } else {
+            TakeOutcome::Done
+        }
     }
 
     /// Prefers other partitions to one whose messages have to be fetched first.
     fn pass_over(
         &mut self,
         cx: &Staging<'_>,
-        taking: &mut Taking<'_>,
+        builder: &mut ClaimBuilder<'_>,
         (partition, group): (PartitionId, GroupId),
-        missing: Missing,
-    ) -> Taken {
-        if !taking.passed.add(cx.tier, missing, &taking.claims) {
-            return Taken::Enough;
+        missing: MissingRuns,
+    ) -> TakeOutcome {
+        if !builder.passed.add(cx.tier, missing, &builder.claims) {
+            return TakeOutcome::Done;
         }
         self.ready.set(partition, group, Visibility::Never);
         self.ready.set(partition, group, Visibility::Now);
-        Taken::Locked
+        TakeOutcome::Requeued
     }
 
     /// Claims a partition that is visible to the group.
@@ -335,22 +340,22 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         retention: &mut Retention,
-        taking: &mut Taking<'_>,
+        builder: &mut ClaimBuilder<'_>,
         partition: PartitionId,
         group: GroupId,
-    ) -> Taken {
-        let Some(allowed) = self.allowance(cx, group) else { return Taken::Denied };
+    ) -> TakeOutcome {
+        let Some(allowed) = self.allowance(cx, group) else { return TakeOutcome::Denied };
         match retention.expire_before_claim(cx, keeper, partition, group) {
             Ok(false) => {}
-            Ok(true) => return Taken::Yield,
+            Ok(true) => return TakeOutcome::Yield,
             Err(Wait::Index(lookups)) => {
-                taking.asked.extend(lookups);
-                return Taken::Enough;
+                builder.lookups.extend(lookups);
+                return TakeOutcome::Done;
             }
-            Err(_) => return Taken::NoRoom,
+            Err(_) => return TakeOutcome::NoRoom,
         }
         if cx.room(DELTA_BYTES).is_err() {
-            return Taken::NoRoom;
+            return TakeOutcome::NoRoom;
         }
         let (Some(known), Some(consumer)) = (cx.state.loaded(partition), cx.state.groups.get(&group)) else {
             unreachable!("partition {partition} is visible to group {group}, so both exist");
@@ -363,46 +368,48 @@ impl Dispatcher {
         };
         if (cursor.lease.is_some() || allowed < u32::MAX) && cx.room(2 * DELTA_BYTES + HISTORY_BYTES).is_err()
         {
-            return Taken::NoRoom;
+            return TakeOutcome::NoRoom;
         }
-        let visible = |run: &Run| is_over(cx, known, run.logged, run.created);
-        let must = taking.claims.is_empty();
-        let wanted = wanted_range(cx, known, consumer, cursor.next, taking.batch.min(allowed));
+        let visible = |run: &Run| is_past_delay(cx, known, run.logged, run.created);
+        let is_first = builder.claims.is_empty();
+        let wanted = wanted_range(cx, known, consumer, cursor.next, builder.batch.min(allowed));
         let contract = cx.state.ledger.contract(group).and_then(|bound| bound.current());
         let contract = contract.map(|def| Contracted {
             queue: queue.id,
             contract: Arc::clone(&def.contract),
             changed: def.changed,
         });
-        let most =
+        let limit =
             contract.as_ref().map_or(u32::MAX, |_| most_under_contract(cx.state, known, group, cursor.next));
-        let head = wanted.ok().filter(|_| !taking.pop.auto_ack);
+        let head = wanted.ok().filter(|_| !builder.pop.auto_ack);
         let isolation = head.and_then(|(head, _)| cx.state.isolation(partition, consumer, &cursor, head));
-        let hints = taking.pop.presence.hints.as_deref();
+        let hints = builder.pop.presence.hints.as_deref();
         let runs_alone = hints.is_some() && is_suspect(cx.state, known, consumer, &cursor, isolation);
         let is_only_claim = runs_alone || isolation.is_some();
-        if is_only_claim && !taking.claims.is_empty() {
-            return Taken::Enough; // it stays at the front of the list for the next pop
+        if is_only_claim && !builder.claims.is_empty() {
+            return TakeOutcome::Done; // it stays at the front of the list for the next pop
         }
-        let most = if isolation.is_some() { 1 } else { most };
-        let most =
-            match wanted.map_or(Ok(most), |(from, batch)| cx.decryptable(partition, from, batch.min(most))) {
-                Ok(most) => most,
-                Err(key) => {
-                    taking.locked.get_or_insert((partition, key));
-                    self.ready.set(partition, group, Visibility::Never);
-                    self.ready.set(partition, group, Visibility::Now);
-                    return Taken::Locked;
-                }
-            };
+        let limit = if isolation.is_some() { 1 } else { limit };
+        let limit = match wanted
+            .map_or(Ok(limit), |(from, batch)| cx.decryptable(partition, from, batch.min(limit)))
+        {
+            Ok(limit) => limit,
+            Err(key) => {
+                builder.missing_key.get_or_insert((partition, key));
+                self.ready.set(partition, group, Visibility::Never);
+                self.ready.set(partition, group, Visibility::Now);
+                return TakeOutcome::Requeued;
+            }
+        };
         let span = wanted.and_then(|(from, batch)| {
-            let batch = batch.min(most);
-            let span = Span::gather(cx.state.runs(known, from), from, visible, (batch, taking.bytes), must)?;
-            // `rows_missing` covers only the first partitions in the list, and the pop may have passed over those.
+            let batch = batch.min(limit);
+            let span =
+                Span::gather(cx.state.runs(known, from), from, visible, (batch, builder.bytes), is_first)?;
+            // `missing_lookups` covers only the first partitions in the list, and the pop may have passed over those.
             let rest = span.last().map_or(from, Offset::next);
             if rest < known.next
                 && span.messages < batch
-                && taking.pop.looks < LOOKS_MAX
+                && builder.pop.looks < ROW_WAITS_MAX
                 && remote::would_wait_again(cx, known, rest)
                 && let Some(Err(lookup)) = cx.state.runs(known, rest).next()
                 && !is_failing(cx, lookup)
@@ -414,45 +421,45 @@ impl Dispatcher {
         let mut span = match span {
             Ok(span) => span,
             Err(lookup) if cx.tier.is_remote(lookup.segment()) => {
-                return self.pass_over(cx, taking, (partition, group), lookup.into());
+                return self.pass_over(cx, builder, (partition, group), lookup.into());
             }
             Err(lookup) => {
                 // What was at hand a moment ago was pushed out of memory: the next try asks again.
-                taking.asked.push(lookup);
-                return Taken::Enough;
+                builder.lookups.push(lookup);
+                return TakeOutcome::Done;
             }
         };
-        let held = match remote::hold(cx.tier, partition, &mut span, taking.pop.looks) {
+        let held = match remote::hold(cx.tier, partition, &mut span, builder.pop.looks) {
             Ok(held) => held,
-            Err(missing) => return self.pass_over(cx, taking, (partition, group), missing),
+            Err(missing) => return self.pass_over(cx, builder, (partition, group), missing),
         };
-        let Some(last) = span.last() else { return Taken::Enough };
+        let Some(last) = span.last() else { return TakeOutcome::Done };
         let first = cursor.next;
         let mut pieces = cx.pieces(partition, &span);
         if !held.is_empty() {
-            taking.passed.has_alternative = true;
+            builder.passed.has_alternative = true;
             let has_more = last.next() < known.next && remote::within_window(cx, known, last, 2) == 2;
-            self.ready.keep_place((partition, group), has_more);
+            self.ready.keep_position((partition, group), has_more);
         }
         remote::attach(held, &mut pieces);
         let partition_name = known.name.clone();
-        let own = taking.pop.lease_seconds.unwrap_or(queue.options.lease_seconds);
+        let own = builder.pop.lease_seconds.unwrap_or(queue.options.lease_seconds);
         let seconds = u64::from(if own == 0 { LEASE_SECONDS } else { own });
         let queue = queue.id;
 
-        let (attempt, cause, state) = if taking.pop.auto_ack {
-            self.drains.note(group, u64::from(span.messages), cx.now);
+        let (attempt, cause, state) = if builder.pop.auto_ack {
+            self.rates.note(group, u64::from(span.messages), cx.now);
             let state =
                 CursorState { next: last.next(), retries_used: 0, attempts: 0, lease: None, ..cursor };
             (1, Cause::AutoAck, state)
         } else {
             let again = cursor.attempts > 0 && cursor.attempt_first == first;
             let attempt = if again { cursor.attempts.saturating_add(1) } else { 1 };
-            let id = match taking.lease {
+            let id = match builder.lease {
                 Some(id) => id,
                 None => cx.mint_lease(),
             };
-            taking.lease = Some(id);
+            builder.lease = Some(id);
             let lease = Some(Lease { id, end: last, expires: cx.now.plus_seconds(seconds) });
             let state = CursorState { next: first, attempt_first: first, attempts: attempt, lease, ..cursor };
             (attempt, Cause::Claim, state)
@@ -466,24 +473,24 @@ impl Dispatcher {
         self.note_delivery(cx, (partition, group), &state, isolation);
         let (now, steady) = (cx.wall_of(cx.now), &cx.stamps.steady);
         let age_us = |created| now.0.saturating_sub(steady.corrected(created).0);
-        cx.meters.count_claim(cx.state, queue, &pieces, age_us, taking.pop.auto_ack);
+        cx.meters.count_claim(cx.state, queue, &pieces, age_us, builder.pop.auto_ack);
         if let Some(expired) = cursor.lease {
             cx.count_redeliveries(group, first, expired.end);
         }
-        taking.batch -= span.messages;
-        taking.bytes = taking.bytes.saturating_sub(span.bytes);
+        builder.batch -= span.messages;
+        builder.bytes = builder.bytes.saturating_sub(span.bytes);
         if let Some(hints) = hints {
             hints.alone.store(runs_alone, Relaxed);
             hints.limited.store(allowed < u32::MAX, Relaxed);
         }
-        taking.partitions = if is_only_claim { 0 } else { taking.partitions - 1 };
-        taking.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
-        Taken::Claimed
+        builder.partitions = if is_only_claim { 0 } else { builder.partitions - 1 };
+        builder.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
+        TakeOutcome::Claimed
     }
 }
 
 /// What the stored policies of these groups make of a pop. Where there is none, the pop would have its way.
-fn conflation_of(state: &State, pop: &Pop, groups: &Groups) -> Conflation {
+fn conflation_of(state: &State, pop: &Pop, groups: &PopGroups) -> Conflation {
     let mut stored = groups.iter().filter_map(|(_, group)| Some(state.groups.get(group)?.conflating));
     let Some(first) = stored.next() else {
         return Conflation { applied: pop.conflation, conflict: false };
@@ -492,7 +499,7 @@ fn conflation_of(state: &State, pop: &Pop, groups: &Groups) -> Conflation {
     Conflation { applied: first && all_alike, conflict: !all_alike || first != pop.conflation }
 }
 
-fn refuse_commit(state: &State, groups: &Groups) -> Option<BrokerError> {
+fn reject_auto_ack(state: &State, groups: &PopGroups) -> Option<BrokerError> {
     groups.iter().find_map(|(queue, id)| {
         let group = state.groups.get(id)?;
         let names = || Some((state.queues.get(queue)?.name.to_string(), group.name.to_string()));
@@ -505,11 +512,11 @@ fn refuse_commit(state: &State, groups: &Groups) -> Option<BrokerError> {
 }
 
 /// Appends the lookups for up to `batch` messages of a partition. Returns the number of these messages.
-fn missing_of(
+fn add_lookups(
     cx: &Staging<'_>,
     (partition, group): (PartitionId, GroupId),
     batch: u32,
-    asked: &mut Vec<Lookup>,
+    lookups: &mut Vec<Lookup>,
 ) -> u32 {
     let known = cx.state.loaded(partition).zip(cx.state.groups.get(&group));
     let Some((partition, group)) = known else { return 0 };
@@ -518,11 +525,11 @@ fn missing_of(
         Ok((from, messages)) => {
             let there = u32::try_from(partition.next.0.saturating_sub(from.0)).unwrap_or(u32::MAX);
             let messages = messages.min(there).min(batch);
-            cx.state.index.missing(partition.id, &partition.spans, from, u64::from(messages), asked);
+            cx.state.index.missing(partition.id, &partition.spans, from, u64::from(messages), lookups);
             messages
         }
         Err(lookup) => {
-            asked.push(lookup);
+            lookups.push(lookup);
             0
         }
     }
@@ -534,7 +541,7 @@ fn is_failing(cx: &Staging<'_>, lookup: Lookup) -> bool {
 }
 
 /// Whether messages of a partition that were stored then are old enough to be delivered.
-fn is_over(cx: &Staging<'_>, partition: &Partition, logged: LogTime, created: WallTime) -> bool {
+fn is_past_delay(cx: &Staging<'_>, partition: &Partition, logged: LogTime, created: WallTime) -> bool {
     let queue = cx.state.queues.get(&partition.queue);
     let delay = queue.map_or(0, |queue| u64::from(queue.options.delayed_processing_seconds));
     delay == 0 || cx.state.age.deadline(logged, created, delay * 1_000_000) <= cx.now
@@ -562,13 +569,13 @@ fn wanted_range(
 fn newest_visible(cx: &Staging<'_>, partition: &Partition, from: Offset) -> Result<Option<Offset>, Lookup> {
     // What is below `low` is old enough, what is at `high` or behind it is not.
     let (mut low, mut high) = (from, partition.next);
-    if is_over(cx, partition, partition.last_logged, partition.last_created) {
+    if is_past_delay(cx, partition, partition.last_logged, partition.last_created) {
         low = high;
     }
     while low < high {
         let middle = Offset(low.0.midpoint(high.0));
         match cx.state.runs(partition, middle).next().transpose()? {
-            Some(run) if is_over(cx, partition, run.logged, run.created) => low = run.end(),
+            Some(run) if is_past_delay(cx, partition, run.logged, run.created) => low = run.end(),
             run => high = run.map_or(middle, |run| run.base.min(middle)),
         }
     }

@@ -35,7 +35,7 @@ const COUNTED_PARTITIONS_MAX: usize = 16_384;
 
 /// Where a group starts if its contract registers it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum ContractStart {
     /// At the oldest retained message.
     #[default]
     All,
@@ -95,7 +95,7 @@ impl Dispatcher {
         (queue, group): (&str, &str),
         contract: &Contract,
         Additions { schema_pointer, options: more }: &Additions,
-        start: Start,
+        start: ContractStart,
     ) -> Result<Result<Result<Box<ContractView>, ContractRefusal>, RequestError>, Wait> {
         let (bytes, limit) = (name_bytes(queue, "", group), cx.settings.name_bytes);
         if bytes > limit {
@@ -176,7 +176,7 @@ impl Dispatcher {
             (Some(_), Some(_)) => Ok(()),
         };
         let after_loss = waiting::start_after_loss(cx.view(), keeper)
-            .filter(|_| known.is_some() && id.is_none() && start == Start::New);
+            .filter(|_| known.is_some() && id.is_none() && start == ContractStart::New);
         let held_until = after_loss.map(|_| cx.state.last_stamp);
         let is_first_group = known.is_some_and(|known| known.groups.is_empty());
         if let Err(error) = admitted.and_then(|()| cx.admit_contract(stored + names, is_first_group)) {
@@ -186,7 +186,7 @@ impl Dispatcher {
         let is_new = id.is_none();
         let id = match id {
             Some(id) => id,
-            None if start == Start::All => self.register_at_first(cx, keeper, queue, group)?,
+            None if start == ContractStart::All => self.register_at_first(cx, keeper, queue, group)?,
             None => {
                 // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
                 let since =
@@ -221,7 +221,7 @@ impl Dispatcher {
         // Deletions read this gauge, so it has to be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
         if before.is_some() {
-            self.look_at_group(cx, keeper, queue, id); // what holds a partition up may go to the lane from now on
+            self.scan_group(cx, keeper, queue, id); // what holds a partition up may go to the lane from now on
         }
         Ok(Ok(Ok(Box::new(contract_view(cx.state, id, &def)))))
     }
@@ -233,7 +233,7 @@ pub(crate) struct PutContract {
     pub(crate) group: String,
     pub(crate) contract: Contract,
     pub(crate) additions: Additions,
-    pub(crate) start: Start,
+    pub(crate) start: ContractStart,
 }
 
 /// What the caller has to be warned of.

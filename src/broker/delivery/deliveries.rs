@@ -29,12 +29,12 @@ pub struct Deliveries {
     /// Most messages.
     limit: usize,
     /// A panic elsewhere leaves the tables valid: they only hint.
-    leases: Mutex<Leases>,
+    leases: Mutex<LeaseTable>,
 }
 
 /// The worker that took a lease.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseHolder {
     pub(crate) identity: Option<Arc<Identity>>,
     pub(crate) address: Option<SocketAddr>,
     /// The `pollId` of its request.
@@ -43,22 +43,22 @@ pub(crate) struct Holder {
 
 /// What was delivered under one lease.
 #[derive(Debug)]
-struct Delivery {
+struct LeaseOffsets {
     /// The first message of each partition and id.
     first: HashTable<Delivered>,
     /// All offsets of those that are there several times, ascending.
     repeated: HashMap<(PartitionId, IdHash), Arc<[Offset]>>,
     messages: usize,
-    holder: Holder,
+    holder: LeaseHolder,
 }
 
-impl Delivery {
-    fn new(delivered: &[Delivered], holder: Holder) -> Delivery {
+impl LeaseOffsets {
+    fn new(delivered: &[Delivered], holder: LeaseHolder) -> LeaseOffsets {
         let mut first: HashTable<Delivered> = HashTable::with_capacity(delivered.len());
         let mut repeated: HashMap<(PartitionId, IdHash), Vec<Offset>> = HashMap::new();
         for message @ &(partition, hash, offset) in delivered {
             let is_same = |other: &Delivered| (other.0, other.1) == (partition, hash);
-            match first.entry(place(message), is_same, place) {
+            match first.entry(table_hash(message), is_same, table_hash) {
                 Entry::Vacant(vacant) => _ = vacant.insert(*message),
                 Entry::Occupied(first) => {
                     let all = repeated.entry((partition, hash)).or_insert_with(|| vec![first.get().2]);
@@ -67,12 +67,12 @@ impl Delivery {
             }
         }
         let repeated = repeated.into_iter().map(|(id, offsets)| (id, offsets.into())).collect();
-        Delivery { first, repeated, messages: delivered.len(), holder }
+        LeaseOffsets { first, repeated, messages: delivered.len(), holder }
     }
 
     fn at(&self, partition: PartitionId, hash: IdHash) -> Option<DeliveredAt> {
         let is_it = |other: &Delivered| (other.0, other.1) == (partition, hash);
-        let (.., offset) = self.first.find(place(&(partition, hash, Offset(0))), is_it)?;
+        let (.., offset) = self.first.find(table_hash(&(partition, hash, Offset(0))), is_it)?;
         Some(match self.repeated.get(&(partition, hash)) {
             Some(offsets) => DeliveredAt::Several(Arc::clone(offsets)),
             None => DeliveredAt::One(*offset),
@@ -81,19 +81,19 @@ impl Delivery {
 }
 
 #[derive(Debug, Default)]
-struct Leases {
-    known: HashMap<LeaseId, Delivery>,
+struct LeaseTable {
+    known: HashMap<LeaseId, LeaseOffsets>,
     /// Leases in the order in which they came; some may be gone.
     order: VecDeque<LeaseId>,
     messages: usize,
 }
 
 /// Hashes are well mixed; a partition only tells equal ids apart.
-fn place((partition, hash, _): &Delivered) -> u64 {
+fn table_hash((partition, hash, _): &Delivered) -> u64 {
     (hash.0 as u64) ^ partition.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-impl Leases {
+impl LeaseTable {
     fn forget(&mut self, lease: LeaseId) {
         self.messages -= self.known.remove(&lease).map_or(0, |delivery| delivery.messages);
     }
@@ -108,10 +108,10 @@ impl Deliveries {
 
     /// Remembers what was delivered under a lease, before its answer leaves.
     pub fn remember(&self, lease: LeaseId, delivered: &[Delivered]) {
-        self.remember_for(Holder::default(), lease, delivered);
+        self.remember_for(LeaseHolder::default(), lease, delivered);
     }
 
-    pub(crate) fn holder(&self, lease: LeaseId) -> Holder {
+    pub(crate) fn holder(&self, lease: LeaseId) -> LeaseHolder {
         self.leases.lock().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
     }
 
@@ -123,11 +123,11 @@ impl Deliveries {
     }
 
     /// Like `remember`, with the worker.
-    pub(crate) fn remember_for(&self, holder: Holder, lease: LeaseId, delivered: &[Delivered]) {
+    pub(crate) fn remember_for(&self, holder: LeaseHolder, lease: LeaseId, delivered: &[Delivered]) {
         if delivered.is_empty() || delivered.len() > self.limit {
             return;
         }
-        let delivery = Delivery::new(delivered, holder);
+        let delivery = LeaseOffsets::new(delivered, holder);
         let mut leases = self.leases.lock();
         leases.forget(lease);
         leases.messages += delivery.messages;
@@ -141,7 +141,7 @@ impl Deliveries {
         }
         // One lease that is held for long must not keep the names of all that came after it.
         if leases.order.len() > 2 * leases.known.len() + 1024 {
-            let Leases { known, order, .. } = &mut *leases;
+            let LeaseTable { known, order, .. } = &mut *leases;
             order.retain(|lease| known.contains_key(lease));
         }
     }

@@ -13,7 +13,7 @@
 //! Must not: touch dead letters or messages.
 
 use super::Dispatcher;
-use super::subscriptions::{subscribe_anew, unsubscribe};
+use super::subscriptions::{resubscribe, unsubscribe};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::catalog::room_to_hand_on;
 use crate::broker::evidence::contracts::{end_operations, hand_contract_on};
@@ -37,7 +37,7 @@ use crate::types::{GroupId, Offset, QueueId, WallTime};
 const CURSORS_PER_STEP: usize = 1024;
 
 /// A queue with more partitions has a step of its own for that.
-const FEW: u64 = 16;
+const INLINE_PARTITIONS: u64 = 16;
 
 /// Records staged before others have their turn.
 const TARGETS_PER_STEP: usize = 128;
@@ -50,13 +50,13 @@ const GATHERED_PER_STEP: usize = 4096;
 pub struct GroupWork {
     pub(in crate::broker) change: GroupChange,
     /// What is left to do; made at the first step.
-    left: Option<Vec<Target>>,
+    left: Option<Vec<ChangeTarget>>,
     /// Targets found so far, until they are complete and become `left`.
-    gathered: Vec<Target>,
+    gathered: Vec<ChangeTarget>,
     /// Positions in the group table below this remain to be searched.
     unsearched: usize,
     /// How much of it was looked at.
-    looked_at: usize,
+    checked: usize,
     /// Nothing speaks against it.
     is_decided: bool,
     reply: GroupReply,
@@ -70,7 +70,7 @@ pub struct GroupWork {
 
 /// Something that is to be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Target {
+enum ChangeTarget {
     Group(GroupId),
     /// Its cursors in the `sought` partitions.
     Cursors(GroupId),
@@ -85,7 +85,7 @@ impl GroupWork {
             left: None,
             gathered: Vec::new(),
             unsearched: usize::MAX,
-            looked_at: 0,
+            checked: 0,
             is_decided: false,
             reply: GroupReply::default(),
             walked: Offset(0),
@@ -113,30 +113,28 @@ impl Dispatcher {
             work.left = Some(self.group_targets(cx, keeper, work)?);
         }
         for _ in 0..TARGETS_PER_STEP {
-            match self.go_on_with_groups(cx, keeper, work) {
-                Ok(true) => {}
-                Ok(false) => return Ok(work.reply),
-                Err(stop) => return Err(stop),
+            if !self.advance_change(cx, keeper, work)? {
+                return Ok(work.reply);
             }
         }
         Err(Wait::Yield.into())
     }
 
     /// Looks at one target, or changes one if all were looked at; whether there was any.
-    fn go_on_with_groups(
+    fn advance_change(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
     ) -> Result<bool, Interrupt> {
         let left = work.left.as_deref().unwrap_or_default();
-        if let Some(target) = left.get(work.looked_at).copied() {
-            work.looked_at += usize::from(look_at_target(cx.state, work, target)?);
+        if let Some(target) = left.get(work.checked).copied() {
+            work.checked += usize::from(check_target(cx.state, work, target)?);
             return Ok(true);
         }
         if !work.is_decided {
-            refuse_unproven(cx, &work.change, left)?;
-            if let (GroupChange::Seek { to: SeekTo::Time(_), .. }, Some(Target::Cursors(group))) =
+            reject_unproven(cx, &work.change, left)?;
+            if let (GroupChange::Seek { to: SeekTo::Time(_), .. }, Some(ChangeTarget::Cursors(group))) =
                 (&work.change, left.first())
             {
                 let partitions = work.sought.len();
@@ -170,7 +168,7 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
-    ) -> Result<Vec<Target>, Wait> {
+    ) -> Result<Vec<ChangeTarget>, Wait> {
         let reply = &mut work.reply;
         let (name, queue) = match &work.change {
             GroupChange::Subscribe { group, .. } => (group, None),
@@ -186,8 +184,10 @@ impl Dispatcher {
                 };
                 return Ok(match (queue.id, queue.groups.get(group.as_str()).copied()) {
                     _ if work.sought.is_empty() => Vec::new(),
-                    (_, Some(group)) => vec![Target::Cursors(group)],
-                    (queue, None) => vec![Target::Cursors(self.register_at_first(cx, keeper, queue, group)?)],
+                    (_, Some(group)) => vec![ChangeTarget::Cursors(group)],
+                    (queue, None) => {
+                        vec![ChangeTarget::Cursors(self.register_at_first(cx, keeper, queue, group)?)]
+                    }
                 });
             }
         };
@@ -195,7 +195,7 @@ impl Dispatcher {
             let known = cx.state.queue_named(queue);
             reply.queue_known = known.is_some();
             let group = known.and_then(|queue| queue.groups.get(name.as_str()).copied());
-            return Ok(group.map(Target::Group).into_iter().collect());
+            return Ok(group.map(ChangeTarget::Group).into_iter().collect());
         }
         // A downward walk meets every group at least once while the table changes (`state::Table`).
         let end = work.unsearched.min(cx.state.groups.len());
@@ -204,7 +204,7 @@ impl Dispatcher {
         work.gathered.extend(
             slice
                 .filter(|(_, known)| *known.name == **name && cx.sees_queue(known.queue))
-                .map(|(id, _)| Target::Group(*id)),
+                .map(|(id, _)| ChangeTarget::Group(*id)),
         );
         if work.unsearched > 0 {
             return Err(Wait::Yield);
@@ -238,7 +238,7 @@ impl Dispatcher {
         let created = cx.stamp();
         let group = cx.state.next_group;
         cx.stage(&Delta::Group(GroupDef::new(group, queue, name, start, created)));
-        self.look_at_group(cx, keeper, queue, group);
+        self.scan_group(cx, keeper, queue, group);
         Ok(group)
     }
 
@@ -248,21 +248,21 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         work: &mut GroupWork,
-        target: Target,
+        target: ChangeTarget,
     ) -> Result<bool, Interrupt> {
         let (change, reply) = (&work.change, &mut work.reply);
         match (change, target) {
-            (GroupChange::Subscribe { start, .. }, Target::Group(id)) => {
+            (GroupChange::Subscribe { start, .. }, ChangeTarget::Group(id)) => {
                 subscribe(cx, id, *start, reply)?;
                 Ok(true)
             }
-            (GroupChange::Delete { forget, .. }, Target::Group(id)) => {
+            (GroupChange::Delete { forget, .. }, ChangeTarget::Group(id)) => {
                 cx.recheck_contract_owner(id)?;
                 end_operations(cx, &[id], true)?; // those that were opened since it was decided
                 self.delete_group(cx, keeper, id, *forget)?;
                 Ok(true)
             }
-            (GroupChange::Seek { to, skip, .. }, Target::Cursors(group)) => {
+            (GroupChange::Seek { to, skip, .. }, ChangeTarget::Cursors(group)) => {
                 if *skip {
                     cx.recheck_contract_owner(group)?;
                 }
@@ -305,14 +305,14 @@ impl Dispatcher {
         }
         if forget {
             cx.remove_attribute::<GroupControls>(GroupControls::key(group.queue, &group.name));
-            subscribe_anew(cx, &group.name, group.queue);
+            resubscribe(cx, &group.name, group.queue);
         } else {
             let (fresh, created) = (cx.state.next_group, cx.stamp());
             cx.stage(&Delta::Group(def(&group, fresh, group.start, false, created)));
             if let Some(contract) = contract {
                 hand_contract_on(cx, &contract, fresh);
             }
-            self.look_at_group(cx, keeper, group.queue, fresh);
+            self.scan_group(cx, keeper, group.queue, fresh);
         }
         Ok(())
     }
@@ -323,9 +323,9 @@ fn group_room(cx: &Staging<'_>, records: u64, name: &str) -> Result<(), Wait> {
 }
 
 /// Finds out about a target what takes long. Returns whether that is complete.
-fn look_at_target(state: &mut State, work: &mut GroupWork, target: Target) -> Result<bool, Interrupt> {
+fn check_target(state: &mut State, work: &mut GroupWork, target: ChangeTarget) -> Result<bool, Interrupt> {
     match (&work.change, target) {
-        (GroupChange::Seek { to, skip: false, .. }, Target::Cursors(group))
+        (GroupChange::Seek { to, skip: false, .. }, ChangeTarget::Cursors(group))
             if state.ledger.contract(group).is_some() =>
         {
             let walk = work.partitions.get_or_insert_with(|| PartitionWalk::descending(work.sought.clone()));
@@ -340,7 +340,7 @@ fn look_at_target(state: &mut State, work: &mut GroupWork, target: Target) -> Re
                 return Ok(false);
             }
         }
-        (GroupChange::Delete { .. }, Target::Group(id)) => count_cursors(state, id, work)?,
+        (GroupChange::Delete { .. }, ChangeTarget::Group(id)) => count_cursors(state, id, work)?,
         _ => {}
     }
     work.partitions = None;
@@ -348,10 +348,14 @@ fn look_at_target(state: &mut State, work: &mut GroupWork, target: Target) -> Re
 }
 
 /// Refuses what a contract does not allow for one of these groups. Cursors were looked at one by one.
-fn refuse_unproven(cx: &mut Staging<'_>, change: &GroupChange, left: &[Target]) -> Result<(), Interrupt> {
+fn reject_unproven(
+    cx: &mut Staging<'_>,
+    change: &GroupChange,
+    left: &[ChangeTarget],
+) -> Result<(), Interrupt> {
     let groups = left.iter().filter_map(|target| match target {
-        Target::Group(id) => Some(*id),
-        Target::Cursors(_) => None,
+        ChangeTarget::Group(id) => Some(*id),
+        ChangeTarget::Cursors(_) => None,
     });
     match change {
         GroupChange::Subscribe { start, .. } => {
@@ -397,7 +401,7 @@ fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result
         work.reply.changed = work.reply.changed.saturating_add(stored.try_into().unwrap_or(u32::MAX));
         PartitionWalk::descending(state.uncounted(queue))
     });
-    for _ in 0..if is_first && walk.len() > FEW { 0 } else { CURSORS_PER_STEP } {
+    for _ in 0..if is_first && walk.len() > INLINE_PARTITIONS { 0 } else { CURSORS_PER_STEP } {
         let Some(partition) = walk.try_load(state)? else { return Ok(()) };
         work.reply.changed =
             work.reply.changed.saturating_add(state.cursor((partition, id)).is_some().into());
@@ -458,13 +462,6 @@ pub(super) fn def(
     retired: bool,
     created: WallTime,
 ) -> GroupDef<'_> {
-    GroupDef {
-        group: id,
-        queue: group.queue,
-        name: &group.name,
-        start,
-        conflating: group.conflating,
-        retired,
-        created,
-    }
+    let def = GroupDef::new(id, group.queue, &group.name, start, created);
+    GroupDef { conflating: group.conflating, retired, ..def }
 }

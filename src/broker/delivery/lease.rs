@@ -23,10 +23,10 @@ use crate::format::ledger::LedgerDelta;
 use crate::types::{GroupId, LeaseId, PartitionId};
 
 /// A cursor that holds a live lease.
-pub(super) type Held = ((PartitionId, GroupId), CursorState, Lease);
+pub(super) type LeasedCursor = ((PartitionId, GroupId), CursorState, Lease);
 
 /// The cursors that hold this lease, while it is live.
-pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[Held; 4]> {
+pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCursor; 4]> {
     // A lease is one unit, so the caller must see all of its remaining queues.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);

@@ -63,20 +63,20 @@ impl Labels {
 
 /// Queues by namespace and by task.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Matching {
+pub(in crate::broker) struct QueuesByLabel {
     namespaces: HashMap<String, SortedSet<QueueId>>,
     tasks: HashMap<String, SortedSet<QueueId>>,
     /// Namespace and task under which a queue is filed.
     filed: HashMap<QueueId, (String, String)>,
 }
 
-impl Slack for Matching {
+impl Slack for QueuesByLabel {
     fn give_back(&mut self) -> bool {
         self.namespaces.give_back() || self.tasks.give_back() || self.filed.give_back()
     }
 }
 
-impl Matching {
+impl QueuesByLabel {
     /// Files a queue anew, or forgets it. Returns its former labels if they no longer apply.
     pub(in crate::broker) fn note(&mut self, id: QueueId, queue: Option<&Queue>) -> Option<Labels> {
         if let (Some((namespace, task)), Some(queue)) = (self.filed.get(&id), queue)

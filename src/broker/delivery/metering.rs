@@ -1,52 +1,53 @@
 //! Counts pops and acks.
 
-use super::ack::AckGroup;
+use super::ack::AckSet;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget};
 use crate::broker::protocol::{AckStatus, AckVerdict};
 use crate::broker::staging::Staging;
 use crate::meters::Event;
+use crate::types::QueueId;
 
 /// An ack call was carried out. `status`: what the client said about an item.
 pub(super) fn count_acks(
     cx: &mut Staging<'_>,
     consumer: &str,
-    groups: &[AckGroup],
+    sets: &[AckSet],
     verdicts: &[AckVerdict],
     status: impl Fn(usize) -> Option<AckStatus>,
 ) {
     cx.meters.begin(Event::AckRequests);
     let rejected_before = cx.meters.all.flow.get(Event::AckRefused);
-    count_acked(cx, groups, verdicts, status, Event::AckRequests);
+    count_acked(cx, sets, verdicts, status, Event::AckRequests);
     if cx.meters.all.flow.get(Event::AckRefused) > rejected_before {
-        for group in groups {
-            let rejected = group
+        for set in sets {
+            let rejected = set
                 .items
                 .iter()
                 .filter(|item| !verdicts.get(**item).is_some_and(AckVerdict::success))
                 .count();
             if rejected > 0 {
-                cx.count_rejected_acks(group.partition, consumer, rejected as u64);
+                cx.count_rejected_acks(set.partition, consumer, rejected as u64);
             }
         }
     }
     // What names no partition belongs to no queue.
-    let addressed: usize = groups.iter().map(|group| group.items.len()).sum();
+    let addressed: usize = sets.iter().map(|set| set.items.len()).sum();
     cx.meters.all.flow.add(Event::AckRefused, (verdicts.len() - addressed) as u64);
 }
 
 pub(in crate::broker) fn count_acked(
     cx: &mut Staging<'_>,
-    groups: &[AckGroup],
+    sets: &[AckSet],
     verdicts: &[AckVerdict],
     status: impl Fn(usize) -> Option<AckStatus>,
     command: Event,
 ) {
-    for group in groups {
+    for set in sets {
         let (mut completed, mut failed, mut refused) = (0, 0, 0);
-        for item in &group.items {
-            let heard = verdicts.get(*item).is_some_and(AckVerdict::success);
+        for item in &set.items {
+            let accepted = verdicts.get(*item).is_some_and(AckVerdict::success);
             match status(*item) {
-                _ if !heard => refused += 1,
+                _ if !accepted => refused += 1,
                 Some(AckStatus::Completed) => completed += 1,
                 _ => failed += 1,
             }
@@ -55,7 +56,7 @@ pub(in crate::broker) fn count_acked(
             [(Event::AckCompleted, completed), (Event::AckFailed, failed), (Event::AckRefused, refused)];
         let queue = cx
             .state
-            .loaded(group.partition)
+            .loaded(set.partition)
             .map(|partition| partition.queue)
             .filter(|queue| cx.sees_queue(*queue));
         cx.meters.count_part(cx.state, queue, Some(command), &events);
@@ -70,11 +71,15 @@ pub(super) fn count_pop(cx: &mut Staging<'_>, pop: &Pop, reply: &PopReply) {
         cx.meters.count_part(cx.state, queue, Some(Event::PopRequests), &[]);
     }
     if reply.claims.is_empty() {
-        let queue = match &pop.target {
-            PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => cx.state.queue_named(queue),
-            PopTarget::Discovery { .. } => None,
-        };
-        let (queue, events) = (queue.map(|queue| queue.id), [(Event::PopEmpty, 1)]);
-        cx.meters.count_part(cx.state, queue, Some(Event::PopRequests), &events);
+        let queue = named_queue(cx, pop);
+        cx.meters.count_part(cx.state, queue, Some(Event::PopRequests), &[(Event::PopEmpty, 1)]);
     }
+}
+
+/// The queue that a pop names, if it exists. A discovery pop names none.
+pub(super) fn named_queue(cx: &Staging<'_>, pop: &Pop) -> Option<QueueId> {
+    let (PopTarget::Queue(name) | PopTarget::Partition { queue: name, .. }) = &pop.target else {
+        return None;
+    };
+    cx.state.queue_named(name).map(|queue| queue.id)
 }

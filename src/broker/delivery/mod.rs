@@ -21,7 +21,6 @@ mod read_ahead;
 pub(super) mod ready;
 pub(crate) mod registration;
 mod remote;
-mod removed;
 pub(crate) mod rename;
 mod repeats;
 pub(crate) mod subscriptions;
@@ -30,12 +29,12 @@ pub(crate) mod unreadable;
 
 use hashbrown::HashSet;
 
-use self::autopilot::Drains;
+use self::autopilot::GroupRates;
 use self::controls::Controls;
-use self::parked::Parked;
-use self::poison::Watch;
+use self::parked::ParkedPolls;
+use self::poison::PoisonWatch;
 use self::read_ahead::ReadAhead;
-use self::ready::Ready;
+use self::ready::ReadyLists;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::PopReply;
 use crate::broker::staging::View;
@@ -49,11 +48,11 @@ pub(super) type PollResult = Result<PopReply, RequestError>;
 /// The in-memory state of delivery. It is rebuilt from the durable state at startup.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
-    ready: Ready,
+    ready: ReadyLists,
     read_ahead: ReadAhead,
-    parked: Parked,
-    drains: Drains,
-    poison: Watch,
+    parked: ParkedPolls,
+    rates: GroupRates,
+    poison: PoisonWatch,
     controls: Controls,
     deleted: repeats::DeletedGroups,
     /// Cursors with a pending `SkipForeign` task.
@@ -83,7 +82,7 @@ impl Dispatcher {
     }
 
     #[cfg(test)]
-    pub(super) fn ready(&self) -> &Ready {
+    pub(super) fn ready(&self) -> &ReadyLists {
         &self.ready
     }
 }

@@ -17,41 +17,45 @@ use std::sync::Arc;
 
 use hashbrown::{Equivalent, HashMap};
 
-use super::metering::count_pop;
+use super::claim::PopStop;
+use super::metering::{count_pop, named_queue};
+use super::ready::deferred::SLICE;
 use super::{Dispatcher, PollResult};
 use crate::auth::QueueScope;
+use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
-use crate::broker::protocol::step::Caller;
+use crate::broker::protocol::step::{Caller, Wait};
 use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, Queue};
 use crate::meters::QueueMeter;
 use crate::sorted::{SortedMap, SortedSet};
-use crate::types::LogTime;
+use crate::types::{GroupId, LogTime, PartitionId, QueueId};
 
 /// Order of arrival of a parked poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Arrival(u64);
 
 /// Longest time before its deadline at which a poll is closed, in microseconds.
-const MARGIN_MOST_US: u64 = 250_000;
+const MARGIN_MAX_US: u64 = 250_000;
 
 /// Shortest such time, for polls that wait at least four times as long.
-const MARGIN_LEAST_US: u64 = 50_000;
+const MARGIN_MIN_US: u64 = 50_000;
 
 /// How long before its deadline a poll that waits for `wait_us` gets nothing any more.
 fn margin_us(wait_us: u64) -> u64 {
-    (wait_us / 100).clamp(MARGIN_LEAST_US, MARGIN_MOST_US).min(wait_us / 4)
+    (wait_us / 100).clamp(MARGIN_MIN_US, MARGIN_MAX_US).min(wait_us / 4)
 }
 
 /// A poll that waits.
 #[derive(Debug)]
-pub(super) struct Poll {
+struct ParkedPoll {
     /// Who gets its answer.
-    pub(super) caller: Caller,
+    caller: Caller,
     /// What it asks for.
-    pub(super) pop: Arc<Pop>,
+    pop: Arc<Pop>,
     /// From here on nothing is claimed for it.
     closes: LogTime,
     /// Then it is answered.
@@ -63,7 +67,7 @@ pub(super) struct Poll {
     meter: Option<Arc<QueueMeter>>,
 }
 
-impl Poll {
+impl ParkedPoll {
     fn due(&self) -> LogTime {
         if self.open { self.closes } else { self.ends }
     }
@@ -71,27 +75,27 @@ impl Poll {
 
 /// What a discovery poll asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Filter {
+struct PollFilter {
     namespace: Option<String>,
     task: Option<String>,
 }
 
-/// `Filter`, borrowed: hashes alike.
+/// `PollFilter`, borrowed: hashes alike.
 #[derive(Clone, Copy, Hash)]
 struct FilterRef<'a> {
     namespace: Option<&'a str>,
     task: Option<&'a str>,
 }
 
-impl Equivalent<Filter> for FilterRef<'_> {
-    fn equivalent(&self, key: &Filter) -> bool {
+impl Equivalent<PollFilter> for FilterRef<'_> {
+    fn equivalent(&self, key: &PollFilter) -> bool {
         self.namespace == key.namespace.as_deref() && self.task == key.task.as_deref()
     }
 }
 
-impl From<&FilterRef<'_>> for Filter {
-    fn from(filter: &FilterRef<'_>) -> Filter {
-        Filter { namespace: filter.namespace.map(str::to_owned), task: filter.task.map(str::to_owned) }
+impl From<&FilterRef<'_>> for PollFilter {
+    fn from(filter: &FilterRef<'_>) -> PollFilter {
+        PollFilter { namespace: filter.namespace.map(str::to_owned), task: filter.task.map(str::to_owned) }
     }
 }
 
@@ -101,19 +105,19 @@ fn filters_of(queue: &Queue) -> [FilterRef<'_>; 3] {
     [FilterRef { namespace, task: None }, FilterRef { namespace: None, task }, FilterRef { namespace, task }]
 }
 
-type Turn = SortedSet<Arrival>;
+type PollOrder = SortedSet<Arrival>;
 
 /// Discovery polls by the scope of their token, then by consumer group.
-type ByScope = SortedMap<Option<QueueScope>, HashMap<Arc<str>, Turn>>;
+type ByScope = SortedMap<Option<QueueScope>, HashMap<Arc<str>, PollOrder>>;
 
 /// Waiters of one queue name and group name.
 #[derive(Debug, Default)]
-struct Waiters {
-    any: Turn,
-    pinned: HashMap<Arc<str>, Turn>,
+struct QueuePolls {
+    any: PollOrder,
+    pinned: HashMap<Arc<str>, PollOrder>,
 }
 
-impl Waiters {
+impl QueuePolls {
     fn first(&self) -> Option<Arrival> {
         self.any.first().into_iter().chain(self.pinned.values().filter_map(SortedSet::first)).min().copied()
     }
@@ -121,16 +125,16 @@ impl Waiters {
 
 /// Polls by what they wait for.
 #[derive(Debug, Default)]
-struct Interests {
+struct PollIndex {
     /// By queue name, then group name.
-    queues: HashMap<Arc<str>, HashMap<Arc<str>, Waiters>>,
+    queues: HashMap<Arc<str>, HashMap<Arc<str>, QueuePolls>>,
     /// Discovery, by filter, then group name.
-    discovery: HashMap<Filter, ByScope>,
+    discovery: HashMap<PollFilter, ByScope>,
     /// Pinned polls among them.
     pinned: usize,
 }
 
-impl Interests {
+impl PollIndex {
     fn insert(&mut self, pop: &Pop, arrival: Arrival) {
         let group = pop.group.as_str();
         match &pop.target {
@@ -203,7 +207,7 @@ impl Interests {
     }
 
     /// Discovery polls that this queue matches, by group name.
-    fn discovering<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a HashMap<Arc<str>, Turn>> {
+    fn discovering<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a HashMap<Arc<str>, PollOrder>> {
         let scopes = filters_of(queue).into_iter().filter_map(|filter| self.discovery.get(&filter)).flatten();
         scopes
             .filter(|(scope, _)| scope.as_ref().is_none_or(|scope| scope.contains(&queue.name)))
@@ -228,20 +232,20 @@ impl Interests {
 
 /// The parked polls.
 #[derive(Debug, Default)]
-pub(super) struct Parked {
-    polls: HashMap<Arrival, Poll>,
+pub(super) struct ParkedPolls {
+    polls: HashMap<Arrival, ParkedPoll>,
     tickets: HashMap<PopTicket, Arrival>,
     deadlines: SortedSet<(LogTime, Arrival)>,
     /// Those that something can be claimed for.
-    open: Interests,
+    open: PollIndex,
     /// Those about to end. They still register their groups.
-    closing: Interests,
+    closing: PollIndex,
     last_arrival: u64,
     /// Queues that appeared or changed since parked polls last registered their groups.
-    pub(super) unregistered: VecDeque<crate::types::QueueId>,
+    pub(super) unregistered: VecDeque<QueueId>,
 }
 
-impl Parked {
+impl ParkedPolls {
     /// Whether nobody waits.
     pub(in crate::broker) fn is_empty(&self) -> bool {
         self.polls.is_empty()
@@ -279,16 +283,16 @@ impl Parked {
         self.deadlines.insert((closes, arrival));
         self.tickets.insert(pop.ticket, arrival);
         let pop = Arc::new(pop);
-        self.polls.insert(arrival, Poll { caller, pop, closes, ends, open: true, conflation, meter });
+        self.polls.insert(arrival, ParkedPoll { caller, pop, closes, ends, open: true, conflation, meter });
     }
 
     /// Takes a poll out.
-    fn remove(&mut self, arrival: Arrival) -> Option<Poll> {
+    fn remove(&mut self, arrival: Arrival) -> Option<ParkedPoll> {
         let poll = self.polls.remove(&arrival)?;
         self.deadlines.remove(&(poll.due(), arrival));
         self.tickets.remove(&poll.pop.ticket);
-        let interests = if poll.open { &mut self.open } else { &mut self.closing };
-        interests.remove(&poll.pop, arrival);
+        let index = if poll.open { &mut self.open } else { &mut self.closing };
+        index.remove(&poll.pop, arrival);
         Some(poll)
     }
 
@@ -311,20 +315,20 @@ impl Parked {
     }
 
     /// The open poll that waits for any partition of this queue, or of queues like it, and came first.
-    pub(super) fn first_other(&self, queue: &Queue, group: &str) -> Option<Arrival> {
+    pub(super) fn first_unpinned(&self, queue: &Queue, group: &str) -> Option<Arrival> {
         let any = self.open.queues.get(&*queue.name).and_then(|groups| groups.get(group)?.any.first());
         let discovery = self.open.discovering(queue).filter_map(|groups| groups.get(group)?.first());
         any.into_iter().chain(discovery).min().copied()
     }
 
     /// Open polls that wait for one partition, by its name.
-    pub(super) fn pinned(&self, queue: &Queue, group: &str) -> impl Iterator<Item = (&Arc<str>, &Turn)> {
+    pub(super) fn pinned(&self, queue: &Queue, group: &str) -> impl Iterator<Item = (&Arc<str>, &PollOrder)> {
         let waiters = self.open.queues.get(&*queue.name).and_then(|groups| groups.get(group));
         waiters.into_iter().flat_map(|waiters| &waiters.pinned)
     }
 
     /// Open polls that wait for any partition of this queue.
-    pub(super) fn others(&self, queue: &Queue, group: &str) -> usize {
+    pub(super) fn unpinned(&self, queue: &Queue, group: &str) -> usize {
         let any = self.open.queues.get(&*queue.name).and_then(|groups| Some(groups.get(group)?.any.len()));
         any.unwrap_or(0)
             + self.open.discovering(queue).filter_map(|groups| Some(groups.get(group)?.len())).sum::<usize>()
@@ -341,7 +345,7 @@ impl Parked {
     }
 
     /// The request of an open poll, or `None` if it is too late for it: then it is closed.
-    pub(super) fn open_pop(&mut self, arrival: Arrival, now: LogTime) -> Option<Arc<Pop>> {
+    fn open_pop(&mut self, arrival: Arrival, now: LogTime) -> Option<Arc<Pop>> {
         let poll = self.polls.get(&arrival)?;
         if poll.closes <= now {
             self.close(arrival);
@@ -353,14 +357,14 @@ impl Parked {
     /// Entries of every index, polls not counted: for tests of what is kept.
     #[cfg(test)]
     pub(in crate::broker) fn index_entries(&self) -> usize {
-        let interests = [&self.open, &self.closing];
+        let indexes = [&self.open, &self.closing];
         let filed: usize =
-            interests.iter().map(|kept| kept.queues.len() + kept.discovery.len() + kept.pinned).sum();
+            indexes.iter().map(|kept| kept.queues.len() + kept.discovery.len() + kept.pinned).sum();
         filed + self.tickets.len() + self.deadlines.len() + self.unregistered.len()
     }
 }
 
-impl Slack for Parked {
+impl Slack for ParkedPolls {
     fn give_back(&mut self) -> bool {
         self.polls.give_back()
             || self.tickets.give_back()
@@ -372,14 +376,22 @@ impl Slack for Parked {
     }
 }
 
+/// What came of looking for a waiter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServeOutcome {
+    /// Look again: a waiter was served or turned out to be none.
+    Again,
+    /// Nobody waits for this pair.
+    NoPoll,
+    /// The next poll of the group needs index rows; their arrival wakes it.
+    AwaitsRows,
+    NoRoom,
+}
+
 impl Dispatcher {
     /// Parks a poll. `conflation`: what its answer says if it stays empty.
     pub(super) fn park(&mut self, cx: &mut Staging<'_>, caller: Caller, pop: Pop, conflation: Conflation) {
-        let queue = match &pop.target {
-            PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => cx.state.queue_named(queue),
-            PopTarget::Discovery { .. } => None,
-        };
-        let meter = queue.and_then(|queue| cx.meters.queue(cx.state, queue.id));
+        let meter = named_queue(cx, &pop).and_then(|queue| cx.meters.queue(cx.state, queue));
         if let Some(meter) = &meter {
             meter.parked.add(1);
         }
@@ -387,8 +399,118 @@ impl Dispatcher {
         cx.meters.all.parked.set(self.parked.len() as u64);
     }
 
+    /// Gives what became claimable to those who wait for it.
+    pub(super) fn serve(
+        &mut self,
+        cx: &mut Staging<'_>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+    ) {
+        if self.parked.is_empty() {
+            self.ready.to_serve.clear();
+        }
+        let mut index = 0;
+        while self.parked.any_pinned()
+            && let Some((partition, group)) = self.ready.to_serve.get(index).copied()
+        {
+            match self.serve_one(cx, keeper, retention, partition, group, true) {
+                ServeOutcome::Again => {}
+                ServeOutcome::NoPoll | ServeOutcome::AwaitsRows => index += 1,
+                ServeOutcome::NoRoom => return,
+            }
+        }
+        // Another attempt for one of these groups would request the same rows again.
+        let mut awaiting_rows = SortedSet::new();
+        while let Some((partition, group)) = self.ready.to_serve.front().copied() {
+            let is_awaiting = awaiting_rows.contains(&group);
+            match if is_awaiting {
+                ServeOutcome::NoPoll
+            } else {
+                self.serve_one(cx, keeper, retention, partition, group, false)
+            } {
+                ServeOutcome::AwaitsRows => _ = awaiting_rows.insert(group),
+                ServeOutcome::Again => {}
+                ServeOutcome::NoPoll => {
+                    self.ready.to_serve.pop_front();
+                }
+                ServeOutcome::NoRoom => return,
+            }
+        }
+    }
+
+    pub(super) fn serve_one(
+        &mut self,
+        cx: &mut Staging<'_>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+        partition: PartitionId,
+        group: GroupId,
+        pinned: bool,
+    ) -> ServeOutcome {
+        let pair = (partition, group);
+        if !self.ready.is_listed(partition, group) {
+            return ServeOutcome::NoPoll;
+        }
+        let (Some(partition), Some(known)) = (cx.state.loaded(partition), cx.state.groups.get(&group)) else {
+            return ServeOutcome::NoPoll;
+        };
+        let Some(queue) = cx.state.queues.get(&partition.queue) else { return ServeOutcome::NoPoll };
+        let arrival = if pinned {
+            self.parked.first_pinned(queue, partition, &known.name)
+        } else {
+            self.parked.first_unpinned(queue, &known.name)
+        };
+        let Some(arrival) = arrival else { return ServeOutcome::NoPoll };
+        // Several waiters share what is there, so that as many as possible are served.
+        let limit = match self.parked.unpinned(queue, &known.name) {
+            0 | 1 => u32::MAX,
+            others => {
+                let claimable = self.ready.claimable(group).min(self.controls.free_leases(cx, group));
+                u32::try_from(claimable.div_ceil(others)).unwrap_or(u32::MAX)
+            }
+        };
+        let Some(pop) = self.parked.open_pop(arrival, cx.now) else { return ServeOutcome::Again };
+        if pop.presence.left() {
+            self.respond_empty(cx, arrival);
+            return ServeOutcome::Again;
+        }
+        // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
+        let claimed = match self.ready.postponed.last() {
+            Some((_, postponed)) if *postponed == group => Err(PopStop::Later(Wait::Yield)),
+            _ => self
+                .prepare_view(cx, keeper, &pop, &mut { SLICE })
+                .and_then(|_| self.claim(cx, keeper, retention, &pop, None, limit)),
+        };
+        match claimed {
+            Err(PopStop::Later(_)) => {
+                self.ready.postponed.push(pair);
+                ServeOutcome::NoPoll
+            }
+            Err(PopStop::NoRoom) => ServeOutcome::NoRoom,
+            Err(PopStop::Rejected(error)) => {
+                if let Some(poll) = self.unpark(cx, arrival) {
+                    cx.wake(poll.caller, PollResult::Err(error));
+                }
+                ServeOutcome::Again
+            }
+            Ok((reply, lookups)) if reply.claims.is_empty() => {
+                let served = if lookups.is_empty() { ServeOutcome::NoPoll } else { ServeOutcome::AwaitsRows };
+                cx.wanted.extend(lookups);
+                served
+            }
+            Ok((reply, lookups)) => {
+                cx.wanted.extend(lookups);
+                if let Some(poll) = self.unpark(cx, arrival) {
+                    count_pop(cx, &poll.pop, &reply);
+                    cx.wake(poll.caller, PollResult::Ok(PopReply { waited: true, ..reply }));
+                }
+                ServeOutcome::Again
+            }
+        }
+    }
+
     /// Takes a poll out.
-    pub(super) fn unpark(&mut self, cx: &mut Staging<'_>, arrival: Arrival) -> Option<Poll> {
+    fn unpark(&mut self, cx: &mut Staging<'_>, arrival: Arrival) -> Option<ParkedPoll> {
         let poll = self.parked.remove(arrival)?;
         if let Some(meter) = &poll.meter {
             meter.parked.set(meter.parked.get().saturating_sub(1));
@@ -398,7 +520,7 @@ impl Dispatcher {
     }
 
     /// Takes a poll out and answers it with nothing.
-    pub(super) fn answer_empty(&mut self, cx: &mut Staging<'_>, arrival: Arrival) {
+    fn respond_empty(&mut self, cx: &mut Staging<'_>, arrival: Arrival) {
         if let Some(poll) = self.unpark(cx, arrival) {
             let reply = PopReply { waited: true, conflation: poll.conflation, ..PopReply::default() };
             if !poll.pop.presence.left() {
@@ -410,9 +532,14 @@ impl Dispatcher {
 
     /// The client of a poll left. Whoever keeps the other end of its answer learns from an empty one that it can
     /// let go of it; nobody reads it.
-    pub(in crate::broker) fn gone(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting, ticket: PopTicket) {
+    pub(in crate::broker) fn cancel_poll(
+        &mut self,
+        cx: &mut Staging<'_>,
+        fetches: &mut Waiting,
+        ticket: PopTicket,
+    ) {
         if let Some(arrival) = self.parked.tickets.get(&ticket) {
-            self.answer_empty(cx, *arrival);
+            self.respond_empty(cx, *arrival);
         } else {
             fetches.forget_fetch(cx, ticket);
         }
@@ -426,7 +553,7 @@ impl Dispatcher {
             }
             let ended = self.parked.polls.get(&arrival).is_none_or(|poll| poll.ends <= cx.now);
             if ended {
-                self.answer_empty(cx, arrival);
+                self.respond_empty(cx, arrival);
             } else {
                 self.parked.close(arrival);
             }
@@ -439,7 +566,7 @@ impl Dispatcher {
         let mut arrivals: Vec<Arrival> = self.parked.polls.keys().copied().collect();
         arrivals.sort_unstable();
         for arrival in arrivals {
-            self.answer_empty(cx, arrival);
+            self.respond_empty(cx, arrival);
         }
     }
 

@@ -32,14 +32,14 @@ use crate::types::{DeadLetterId, LeaseId, LogTime, Offset};
 const REPORTED_DELIVERIES: u32 = 5;
 
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct PoisonWatch {
     /// When each running `RetirePoison` task started.
     retiring: HashMap<CursorKey, LogTime>,
     /// Limits warnings to one per second.
     next_warning: LogTime,
 }
 
-impl Watch {
+impl PoisonWatch {
     fn warn(&mut self, cx: &Staging<'_>, key @ (partition, group): CursorKey, text: &str) {
         if cx.now < self.next_warning {
             return;

@@ -14,12 +14,12 @@
 
 use smallvec::{SmallVec, smallvec};
 
+use super::Dispatcher;
 use super::autopilot::partitions_wanted;
-use super::claim::{LOOKS_MAX, Stop, partitions_named};
+use super::claim::{PopStop, ROW_WAITS_MAX, partitions_named};
 use super::metering::count_pop;
 use super::ready::deferred::{Freshness, SLICE};
 use super::subscriptions::{start_in, subscribe_to_wanted};
-use super::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
@@ -32,8 +32,7 @@ use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
-use crate::sorted::SortedSet;
-use crate::types::{GroupId, LogTime, PartitionId, QUEUE_MODE_GROUP, QueueId, name_bytes};
+use crate::types::{GroupId, LogTime, QUEUE_MODE_GROUP, QueueId, name_bytes};
 
 /// Units of deferred work that a pop does on arrival. Many pops can arrive in one step, so this is less than a slice.
 const ARRIVAL_UNITS: usize = SLICE / 2;
@@ -45,19 +44,7 @@ const ARRIVAL_TIMERS: usize = 16;
 const EXTRA_UNITS_MAX: u64 = 4096;
 
 /// The groups that a pop claims for, one per queue.
-pub(super) type Groups = SmallVec<[(QueueId, GroupId); 1]>;
-
-/// What came of looking for a waiter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Served {
-    /// Look again: a waiter was served or turned out to be none.
-    Again,
-    /// Nobody waits for this pair.
-    Nobody,
-    /// The next poll of the group needs index rows; their arrival wakes it.
-    AwaitsRows,
-    NoRoom,
-}
+pub(super) type PopGroups = SmallVec<[(QueueId, GroupId); 1]>;
 
 /// Name limit of a pop: bytes that it takes.
 fn pop_name_bytes(pop: &Pop) -> u64 {
@@ -109,18 +96,18 @@ impl Dispatcher {
         let units =
             last_turn.map_or(ARRIVAL_UNITS, |seen| SLICE + (changes - seen).min(EXTRA_UNITS_MAX) as usize);
         match self.refresh_and_claim(cx, keeper, retention, fetches, pop, units) {
-            Err(Stop::Later(wait)) => {
+            Err(PopStop::Later(wait)) => {
                 self.ready.yielded.insert(caller, changes);
                 Err(wait.into())
             }
-            Err(Stop::NoRoom) => Err(Wait::Room.into()),
-            Err(Stop::Refused(error)) => Err(error.into()),
-            Ok((reply, asked)) if reply.claims.is_empty() && !asked.is_empty() => {
+            Err(PopStop::NoRoom) => Err(Wait::Room.into()),
+            Err(PopStop::Rejected(error)) => Err(error.into()),
+            Ok((reply, lookups)) if reply.claims.is_empty() && !lookups.is_empty() => {
                 pop.looks += 1;
-                Err(Wait::Index(asked).into())
+                Err(Wait::Index(lookups).into())
             }
-            Ok((reply, asked)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
-                cx.wanted.extend(asked);
+            Ok((reply, lookups)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
+                cx.wanted.extend(lookups);
                 count_pop(cx, pop, &reply);
                 Ok(reply)
             }
@@ -130,7 +117,7 @@ impl Dispatcher {
                     return Err(BrokerError::TooManyPolls { limit }.into());
                 }
                 // Rows wake it one partition at a time, so it takes what is at hand.
-                self.park(cx, caller, Pop { looks: LOOKS_MAX, ..pop.clone() }, reply.conflation);
+                self.park(cx, caller, Pop { looks: ROW_WAITS_MAX, ..pop.clone() }, reply.conflation);
                 Err(Interrupt::Parked)
             }
         }
@@ -145,7 +132,7 @@ impl Dispatcher {
         fetches: &mut Waiting,
         pop: &Pop,
         mut units: usize,
-    ) -> Result<(PopReply, Vec<Lookup>), Stop> {
+    ) -> Result<(PopReply, Vec<Lookup>), PopStop> {
         let has_waited = units > ARRIVAL_UNITS;
         let (mut freshness, mut claimable, mut groups) = (Freshness::Current, 0, None);
         if self.prepare_view(cx, keeper, pop, &mut units)? {
@@ -159,7 +146,7 @@ impl Dispatcher {
                     && let PopTarget::Partition { partition, .. } = &pop.target
                 {
                     for partition in partitions_named(cx.state, queue, partition, group) {
-                        self.look_at(cx, keeper, partition, group);
+                        self.reevaluate(cx, keeper, partition, group);
                     }
                     freshness = Freshness::Current;
                 }
@@ -170,34 +157,34 @@ impl Dispatcher {
             self.refill_for(cx, keeper, pop, has_waited)?;
         }
         if pop.presence.left() || (freshness >= Freshness::Behind && claimable < partitions_wanted(cx, pop)) {
-            return Err(Stop::Later(freshness.wait(cx.state)));
+            return Err(PopStop::Later(freshness.wait(cx.state)));
         }
         if self.wants_room(keeper) {
             self.settle(cx, keeper, retention, fetches); // long polls that arrived earlier come first
         }
-        let (reply, asked) = self.claim(cx, keeper, retention, pop, groups, u32::MAX)?;
+        let (reply, lookups) = self.claim(cx, keeper, retention, pop, groups, u32::MAX)?;
         // If the listed partitions turned out not to be claimable, those on disk still may be.
         let is_current = freshness == Freshness::Current && self.ready.unfilled_groups() <= unfilled;
-        if reply.claims.is_empty() && asked.is_empty() && !is_current {
-            return Err(Stop::Later(freshness.wait(cx.state)));
+        if reply.claims.is_empty() && lookups.is_empty() && !is_current {
+            return Err(PopStop::Later(freshness.wait(cx.state)));
         }
-        Ok((reply, asked))
+        Ok((reply, lookups))
     }
 
     /// Completes the view of a pop over many queues; returns whether the pop uses one.
-    fn prepare_view(
+    pub(super) fn prepare_view(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
         units: &mut usize,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, PopStop> {
         let Some(filter) = self.view_filter(pop) else { return Ok(false) };
         subscribe_to_wanted(cx, pop)?;
         if self.build_view(cx, keeper, &filter, pop, units)? {
             Ok(true)
         } else {
-            Err(Stop::Later(Wait::Yield))
+            Err(PopStop::Later(Wait::Yield))
         }
     }
 
@@ -239,7 +226,7 @@ impl Dispatcher {
             let mut postponed = std::mem::take(&mut self.ready.postponed);
             postponed.sort_unstable();
             postponed.dedup();
-            self.ready.fresh.extend(postponed);
+            self.ready.to_serve.extend(postponed);
         }
         self.advance_deferred(cx, keeper);
         self.handle_deadlines(cx, keeper, retention, fetches, SLICE);
@@ -292,7 +279,7 @@ impl Dispatcher {
 
     /// Whether waiters were left unserved for want of room in the open group; `settle` goes on with them.
     pub(in crate::broker) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
-        !self.ready.fresh.is_empty()
+        !self.ready.to_serve.is_empty()
             || !self.parked.unregistered.is_empty()
             || keeper.wants_room()
             || self.controls.has_reopened()
@@ -319,7 +306,7 @@ impl Dispatcher {
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
-    ) -> Result<Groups, Stop> {
+    ) -> Result<PopGroups, PopStop> {
         let queues = match &pop.target {
             PopTarget::Queue(name) => match cx.state.queue_named(name) {
                 Some(queue) => smallvec![queue.id],
@@ -331,7 +318,7 @@ impl Dispatcher {
                 None => {
                     // Both records at once, so that no queue is created for a pop that then waits.
                     cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
-                    cx.admit_queue_for(name, &pop.group).map_err(Stop::Refused)?;
+                    cx.admit_queue_for(name, &pop.group).map_err(PopStop::Rejected)?;
                     smallvec![queue_on_use(cx, name)]
                 }
             },
@@ -351,7 +338,7 @@ impl Dispatcher {
                 SmallVec::from_vec(matching.queues(namespace.as_deref(), task.as_deref()))
             }
         };
-        let mut groups = Groups::new();
+        let mut groups = PopGroups::new();
         for queue in queues {
             if let Some(group) = self.register(cx, keeper, queue, pop)? {
                 groups.push((queue, group));
@@ -361,7 +348,7 @@ impl Dispatcher {
     }
 
     /// A discovery pop skips the queues in which its group was renamed. If that leaves none, it is rejected.
-    fn unless_renamed(&self, cx: &Staging<'_>, pop: &Pop, groups: Groups) -> Result<Groups, Stop> {
+    fn unless_renamed(&self, cx: &Staging<'_>, pop: &Pop, groups: PopGroups) -> Result<PopGroups, PopStop> {
         if groups.is_empty()
             && let PopTarget::Discovery { namespace, task } = &pop.target
             && cx.state.attributes.range::<FormerName>(FormerName::keys(&pop.group)).next().is_some()
@@ -371,7 +358,7 @@ impl Dispatcher {
                 .filter_map(|id| cx.state.queues.get(id))
                 .filter(|queue| pop.presence.scope.as_ref().is_none_or(|scope| scope.contains(&queue.name)))
                 .try_for_each(|queue| cx.state.check_group_name(&queue.name, &pop.group))
-                .map_err(Stop::Refused)?;
+                .map_err(PopStop::Rejected)?;
         }
         Ok(groups)
     }
@@ -384,7 +371,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         queue: QueueId,
         pop: &Pop,
-    ) -> Result<Option<GroupId>, Stop> {
+    ) -> Result<Option<GroupId>, PopStop> {
         let Some(known) = cx.state.queues.get(&queue) else { return Ok(None) };
         if pop.presence.scope.as_ref().is_some_and(|scope| !scope.contains(&known.name)) {
             return Ok(None);
@@ -400,11 +387,11 @@ impl Dispatcher {
         cx.room(DELTA_BYTES + pop.group.len() as u64)?;
         let start = start_in(cx, queue, pop);
         let only_new = matches!((pop.start, start), (StartRequest::Arrived(arrived), StartPolicy::From(from)) if from >= arrived);
-        cx.admit_group(queue, &pop.group, !only_new).map_err(Stop::Refused)?;
+        cx.admit_group(queue, &pop.group, !only_new).map_err(PopStop::Rejected)?;
         let (group, created) = (cx.state.next_group, cx.stamp());
         let def = GroupDef::new(group, queue, &pop.group, start, created);
         cx.stage(&Delta::Group(GroupDef { conflating: pop.conflation, ..def }));
-        self.look_at_group(cx, keeper, queue, group);
+        self.scan_group(cx, keeper, queue, group);
         if self.report_repeats(cx, group)
             && let Some(hints) = &pop.presence.hints
         {
@@ -419,117 +406,12 @@ impl Dispatcher {
             let pops = cx.state.queues.get(&queue).map(|queue| self.parked.first_by_group(queue));
             for pop in pops.into_iter().flatten() {
                 // Without memory the poll stays subscribed, and its next pop gets the rejection.
-                if self.register(cx, keeper, queue, &pop) == Err(Stop::NoRoom) {
+                if self.register(cx, keeper, queue, &pop) == Err(PopStop::NoRoom) {
                     return Err(NoRoom);
                 }
             }
             self.parked.unregistered.pop_front();
         }
         Ok(())
-    }
-
-    /// Gives what became claimable to those who wait for it.
-    fn serve(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper, retention: &mut Retention) {
-        if self.parked.is_empty() {
-            self.ready.fresh.clear();
-        }
-        let mut index = 0;
-        while self.parked.any_pinned()
-            && let Some((partition, group)) = self.ready.fresh.get(index).copied()
-        {
-            match self.serve_one(cx, keeper, retention, partition, group, true) {
-                Served::Again => {}
-                Served::Nobody | Served::AwaitsRows => index += 1,
-                Served::NoRoom => return,
-            }
-        }
-        // Another attempt for one of these groups would request the same rows again.
-        let mut awaiting_rows = SortedSet::new();
-        while let Some((partition, group)) = self.ready.fresh.front().copied() {
-            let is_awaiting = awaiting_rows.contains(&group);
-            match if is_awaiting {
-                Served::Nobody
-            } else {
-                self.serve_one(cx, keeper, retention, partition, group, false)
-            } {
-                Served::AwaitsRows => _ = awaiting_rows.insert(group),
-                Served::Again => {}
-                Served::Nobody => {
-                    self.ready.fresh.pop_front();
-                }
-                Served::NoRoom => return,
-            }
-        }
-    }
-
-    pub(super) fn serve_one(
-        &mut self,
-        cx: &mut Staging<'_>,
-        keeper: &mut EvidenceKeeper,
-        retention: &mut Retention,
-        partition: PartitionId,
-        group: GroupId,
-        pinned: bool,
-    ) -> Served {
-        let pair = (partition, group);
-        if !self.ready.is_listed(partition, group) {
-            return Served::Nobody;
-        }
-        let (Some(partition), Some(known)) = (cx.state.loaded(partition), cx.state.groups.get(&group)) else {
-            return Served::Nobody;
-        };
-        let Some(queue) = cx.state.queues.get(&partition.queue) else { return Served::Nobody };
-        let arrival = if pinned {
-            self.parked.first_pinned(queue, partition, &known.name)
-        } else {
-            self.parked.first_other(queue, &known.name)
-        };
-        let Some(arrival) = arrival else { return Served::Nobody };
-        // Several waiters share what is there, so that as many as possible are served.
-        let most = match self.parked.others(queue, &known.name) {
-            0 | 1 => u32::MAX,
-            others => {
-                let claimable = self.ready.claimable(group).min(self.controls.free_leases(cx, group));
-                u32::try_from(claimable.div_ceil(others)).unwrap_or(u32::MAX)
-            }
-        };
-        let Some(pop) = self.parked.open_pop(arrival, cx.now) else { return Served::Again };
-        if pop.presence.left() {
-            self.answer_empty(cx, arrival);
-            return Served::Again;
-        }
-        // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
-        let claimed = match self.ready.postponed.last() {
-            Some((_, postponed)) if *postponed == group => Err(Stop::Later(Wait::Yield)),
-            _ => self
-                .prepare_view(cx, keeper, &pop, &mut { SLICE })
-                .and_then(|_| self.claim(cx, keeper, retention, &pop, None, most)),
-        };
-        match claimed {
-            Err(Stop::Later(_)) => {
-                self.ready.postponed.push(pair);
-                Served::Nobody
-            }
-            Err(Stop::NoRoom) => Served::NoRoom,
-            Err(Stop::Refused(error)) => {
-                if let Some(poll) = self.unpark(cx, arrival) {
-                    cx.wake(poll.caller, PollResult::Err(error));
-                }
-                Served::Again
-            }
-            Ok((reply, asked)) if reply.claims.is_empty() => {
-                let served = if asked.is_empty() { Served::Nobody } else { Served::AwaitsRows };
-                cx.wanted.extend(asked);
-                served
-            }
-            Ok((reply, asked)) => {
-                cx.wanted.extend(asked);
-                if let Some(poll) = self.unpark(cx, arrival) {
-                    count_pop(cx, &poll.pop, &reply);
-                    cx.wake(poll.caller, PollResult::Ok(PopReply { waited: true, ..reply }));
-                }
-                Served::Again
-            }
-        }
     }
 }

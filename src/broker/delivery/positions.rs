@@ -22,7 +22,7 @@ use crate::types::{GroupId, Offset, PartitionId, QueueId};
 const CURSOR_BYTES: u64 = 192;
 
 /// A requested position. A list of them names each cursor at most once.
-pub(crate) struct Position {
+pub(crate) struct CursorPosition {
     pub(crate) queue: String,
     pub(crate) group: String,
     pub(crate) partition: String,
@@ -62,14 +62,14 @@ impl Move {
 }
 
 /// The moves of a list of positions, and the maximum size of their records.
-pub(in crate::broker) type Planned = (Vec<Move>, u64);
+pub(in crate::broker) type PlannedMoves = (Vec<Move>, u64);
 
 /// Decides positions, given the cursors that the transaction's acks move. An error has the index of its position.
 pub(in crate::broker) fn plan(
     cx: &Staging<'_>,
-    positions: &[Position],
+    positions: &[CursorPosition],
     acked: &[(CursorKey, Offset)],
-) -> Result<Result<Planned, (usize, PositionError)>, Wait> {
+) -> Result<Result<PlannedMoves, (usize, PositionError)>, Wait> {
     cx.state.need_named(positions.iter().map(|position| (&*position.queue, &*position.partition)))?;
     let acked: HashMap<_, _> =
         if positions.is_empty() { HashMap::new() } else { acked.iter().copied().collect() };
@@ -98,7 +98,7 @@ pub(in crate::broker) fn plan(
 /// Admits the memory of the groups, cursors and metadata that the moves create.
 pub(in crate::broker) fn admit(
     cx: &Staging<'_>,
-    positions: &[Position],
+    positions: &[CursorPosition],
     moves: &[Move],
 ) -> Result<(), RequestError> {
     let mut new_groups = hashbrown::HashSet::new();
@@ -113,7 +113,7 @@ pub(in crate::broker) fn admit(
 
 fn plan_one(
     cx: &Staging<'_>,
-    position: &Position,
+    position: &CursorPosition,
     acked: &HashMap<CursorKey, Offset>,
 ) -> Result<Result<Move, PositionError>, Lookup> {
     let state = &*cx.state;
@@ -149,7 +149,7 @@ fn subscription_start(cx: &Staging<'_>, partition: &Partition, group: &Group) ->
 /// Stages the moves, and returns the groups that they registered for [`Dispatcher::add_groups`].
 pub(in crate::broker) fn stage(
     cx: &mut Staging<'_>,
-    positions: &[Position],
+    positions: &[CursorPosition],
     moves: Vec<Move>,
 ) -> Vec<(QueueId, GroupId)> {
     let mut registered = Vec::new();
@@ -185,6 +185,6 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         groups: Vec<(QueueId, GroupId)>,
     ) {
-        groups.into_iter().for_each(|(queue, group)| self.look_at_group(cx, keeper, queue, group));
+        groups.into_iter().for_each(|(queue, group)| self.scan_group(cx, keeper, queue, group));
     }
 }

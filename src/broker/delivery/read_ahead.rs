@@ -36,7 +36,7 @@ impl ReadAhead {
     }
 
     /// Schedules the next pass for when half of this one has been consumed.
-    pub(in crate::broker) fn finish(&mut self, group: GroupId, pass: &Pass) {
+    pub(in crate::broker) fn finish(&mut self, group: GroupId, pass: &ReadAheadPass) {
         self.0.retain(|(other, _)| *other != group);
         if !pass.lookups.is_empty() {
             self.0.drain(..(self.0.len() + 1).saturating_sub(GROUPS_MAX));
@@ -47,21 +47,21 @@ impl ReadAhead {
 
 /// The result of one pass over a ready list.
 #[derive(Debug, Default)]
-pub(super) struct Pass {
+pub(super) struct ReadAheadPass {
     pub(super) lookups: Vec<Lookup>,
     /// Pops that it covers.
     pops: u32,
 }
 
-impl Pass {
+impl ReadAheadPass {
     /// Walks ready partitions as pops of this size would. `missing` appends the lookups for up to `batch` messages of a
     /// partition and returns how many messages that are.
     pub(in crate::broker) fn over<T>(
         ready: impl Iterator<Item = T>,
         (partitions, batch): (u32, u32),
         mut missing: impl FnMut(T, &mut Vec<Lookup>) -> u32,
-    ) -> Pass {
-        let (mut pass, mut total) = (Pass::default(), 0_u32);
+    ) -> ReadAheadPass {
+        let (mut pass, mut total) = (ReadAheadPass::default(), 0_u32);
         let (mut claimed, mut taken) = (0, 0_u32);
         for partition in ready.take(PARTITIONS_MAX) {
             let messages = missing(partition, &mut pass.lookups);

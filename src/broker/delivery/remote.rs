@@ -62,9 +62,9 @@ pub(super) fn within_window(cx: &Staging<'_>, partition: &Partition, from: Offse
 /// The partitions that have more messages in their window after a claim. They keep their positions in the ready list,
 /// because the window would leave the cache before their next turn. Each has the number of turns that it has had.
 #[derive(Debug, Default)]
-pub(super) struct KeptPlaces(SortedMap<CursorKey, (Option<u64>, u32)>);
+pub(super) struct KeptPositions(SortedMap<CursorKey, (Option<u64>, u32)>);
 
-impl KeptPlaces {
+impl KeptPositions {
     /// After this many turns in a row, a partition goes to the end of the list.
     const TURNS_MAX: u32 = 64;
     const ENTRIES_MAX: usize = 4096;
@@ -90,14 +90,14 @@ impl KeptPlaces {
 }
 
 /// What a partition lacks. Asking `lookup` waits for the fetch of the first of `runs`.
-pub(super) struct Missing {
+pub(super) struct MissingRuns {
     lookup: Lookup,
     runs: Vec<Run>,
 }
 
-impl From<Lookup> for Missing {
-    fn from(lookup: Lookup) -> Missing {
-        Missing { lookup, runs: Vec::new() }
+impl From<Lookup> for MissingRuns {
+    fn from(lookup: Lookup) -> MissingRuns {
+        MissingRuns { lookup, runs: Vec::new() }
     }
 }
 
@@ -107,7 +107,7 @@ pub(super) fn hold(
     partition: PartitionId,
     span: &mut Span,
     waits: u32,
-) -> Result<HeldChunks, Missing> {
+) -> Result<HeldChunks, MissingRuns> {
     let mut held = HeldChunks::default();
     if tier.is_unused() || !span.runs().any(|(run, _)| tier.is_remote(run.place.segment)) {
         return Ok(held);
@@ -118,7 +118,7 @@ pub(super) fn hold(
         let segment = run.place.segment;
         if cached == 0 || (waits < WAITS_MAX && !tier.fetcher.is_failing(segment)) {
             let runs = span.runs().skip(cached).map(|(run, _)| *run).collect();
-            return Err(Missing { lookup: Lookup::Runs { segment, partition, from }, runs });
+            return Err(MissingRuns { lookup: Lookup::Runs { segment, partition, from }, runs });
         }
         span.truncate(cached);
     }
@@ -139,18 +139,18 @@ pub(super) fn attach(held: HeldChunks, pieces: &mut [Piece]) {
 
 /// The partitions that one attempt of a pop has passed over.
 #[derive(Default)]
-pub(super) struct Passed {
+pub(super) struct PassedOver {
     first: Option<PartitionId>,
     count: usize,
     /// The one that is furthest behind in the log.
-    oldest: Option<Missing>,
+    oldest: Option<MissingRuns>,
     /// Offloaded messages were claimed instead.
     pub(super) has_alternative: bool,
 }
 
-impl Passed {
+impl PassedOver {
     /// Notes a partition. Returns whether the pop should move it to the end of the list and try the next one.
-    pub(super) fn add(&mut self, tier: &Tier, missing: Missing, claims: &[Claim]) -> bool {
+    pub(super) fn add(&mut self, tier: &Tier, missing: MissingRuns, claims: &[Claim]) -> bool {
         let (segment, partition) = (missing.lookup.segment(), missing.lookup.partition());
         let is_repeated = self.first == Some(partition);
         self.first.get_or_insert(partition);
@@ -169,7 +169,7 @@ impl Passed {
 
     /// Starts the fetches for the oldest one, unless the cache still has work for the group. Returns what to wait for.
     pub(super) fn fetch(self, tier: &Tier) -> Option<Lookup> {
-        let Missing { lookup, runs } = self.oldest.filter(|_| !self.has_alternative)?;
+        let MissingRuns { lookup, runs } = self.oldest.filter(|_| !self.has_alternative)?;
         let mut held = HeldChunks::default();
         for (index, run) in runs.iter().enumerate() {
             // The lookup reports the outcome.

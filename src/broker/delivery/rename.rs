@@ -7,7 +7,7 @@
 use super::controls::change::{rename_bytes, rename_controls};
 use super::former_names::reserve;
 use super::groups::def;
-use super::subscriptions::{move_subscription, subscribe_anew};
+use super::subscriptions::{move_subscription, resubscribe};
 use crate::broker::evidence::catalog;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -223,7 +223,7 @@ impl RenameGroup {
             catalog::store(cx, &version.def, version.schema_pointer, now);
         }
         if !self.moves_subscriptions(cx) {
-            subscribe_anew(cx, &self.from, queue);
+            resubscribe(cx, &self.from, queue);
         }
         self.renamed.queues += 1;
         self.renamed.contracts += u64::from(cx.state.ledger.contract(group.id).is_some());

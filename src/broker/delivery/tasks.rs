@@ -55,7 +55,7 @@ tasks! {
     }
     impl Task for CancelPoll => () {
         |CancelPoll(ticket), cx, dispatcher: Dispatcher, fetches: Waiting| {
-            dispatcher.gone(cx, fetches, *ticket);
+            dispatcher.cancel_poll(cx, fetches, *ticket);
             Ok(())
         };
     }

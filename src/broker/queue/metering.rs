@@ -1,6 +1,6 @@
 //! Counts pushes and transactions.
 
-use crate::broker::delivery::ack::AckGroup;
+use crate::broker::delivery::ack::AckSet;
 use crate::broker::delivery::metering::count_acked;
 use crate::broker::protocol::{AckStatus, AckVerdict, PushGroup, PushVerdict};
 use crate::broker::staging::Staging;
@@ -25,7 +25,7 @@ fn count_pushed(cx: &mut Staging<'_>, groups: &[PushGroup], verdicts: &[Vec<Push
 /// A transaction was committed.
 pub(super) fn count_transaction<'a>(
     cx: &mut Staging<'_>,
-    acks: (&[AckGroup], &[AckVerdict]),
+    acks: (&[AckSet], &[AckVerdict]),
     status: impl Fn(usize) -> Option<AckStatus>,
     pushes: (&'a [PushGroup], &'a [Vec<PushVerdict>]),
 ) {

@@ -25,7 +25,7 @@ use super::push::{PushPlan, delayed, plan_push, refuse_names, stage_push};
 use super::quotas::admit_quotas;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{
-    self, AckGroup, AckOutcome, AckPlan, Unit, follow_ack, join_unnamed, plan_ack,
+    self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
 };
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::follow_unit;
@@ -57,7 +57,7 @@ pub struct TransactionWork {
     pub(in crate::broker) transaction: Transaction,
     pub(in crate::broker) steps: Vec<AnyStep>,
     /// The acks by (partition, group, lease), in order of first appearance.
-    pub(in crate::broker) groups: Vec<AckGroup>,
+    pub(in crate::broker) groups: Vec<AckSet>,
     /// First ack that cannot be addressed.
     malformed: Option<(usize, AckRefusal)>,
     skips_duplicates: bool,
@@ -70,7 +70,7 @@ impl TransactionWork {
     pub fn new(mut transaction: Transaction) -> TransactionWork {
         let steps = transaction.steps.drain(..).map(AnyStep::from).collect();
         let common = common_lease(&transaction);
-        let mut groups: Vec<AckGroup> = Vec::new();
+        let mut groups: Vec<AckSet> = Vec::new();
         let mut malformed = None;
         let mut known: HashMap<(PartitionId, &str, Reference<LeaseId>), usize> = HashMap::new();
         for (index, ack) in transaction.acks.iter().enumerate() {
@@ -84,13 +84,13 @@ impl TransactionWork {
                     let at = *known.entry((partition, &ack.group, lease)).or_insert(groups.len());
                     match groups.get_mut(at) {
                         Some(group) => group.items.push(index),
-                        None => groups.push(AckGroup::new(partition, lease, index)),
+                        None => groups.push(AckSet::new(partition, lease, index)),
                     }
                 }
             }
         }
         drop(known);
-        AckGroup::share_failures(&mut groups, transaction.acks.iter().map(|ack| &ack.item));
+        AckSet::share_failures(&mut groups, transaction.acks.iter().map(|ack| &ack.item));
         TransactionWork {
             transaction,
             steps,
@@ -122,7 +122,7 @@ impl TransactionWork {
 
     /// Adds the `retryAfterMs` of each ack.
     pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
-        AckGroup::share_delays(&mut self.groups, retry_after_ms);
+        AckSet::share_delays(&mut self.groups, retry_after_ms);
         self
     }
 }
@@ -204,8 +204,8 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     if !transaction.acks.is_empty() {
         cx.serve_consumer();
     }
-    let ack_of = |group: &AckGroup| transaction.acks.get(*group.items.first()?);
-    join_unnamed(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
+    let ack_of = |group: &AckSet| transaction.acks.get(*group.items.first()?);
+    merge_leaseless(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {
         Some((index, refusal)) => Err(rejected(index, refusal)),
         None => plan_transaction(cx, keeper, transaction, requests, groups, *skips_duplicates),
@@ -294,7 +294,7 @@ fn excuse_deliveries(
     cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     transaction: &Transaction,
-    groups: &[AckGroup],
+    groups: &[AckSet],
     is_temporary: bool,
 ) -> Result<(), Interrupt> {
     if !cx.state.has_policies() {
@@ -318,7 +318,7 @@ fn plan_transaction<'a>(
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
     requests: &[AnyStep],
-    groups: &[AckGroup],
+    groups: &[AckSet],
     skips_duplicates: bool,
 ) -> Result<Planned<'a>, Abort> {
     if let Some(error) = refuse_names(cx, &transaction.pushes) {
@@ -470,10 +470,10 @@ fn plan_acks<'a>(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     transaction: &'a Transaction,
-    groups: &[AckGroup],
+    groups: &[AckSet],
     steps: &Ahead,
 ) -> Result<Vec<AckPlan<'a>>, Abort> {
-    let mut unit = Unit { operations: steps.clone(), ..Unit::default() };
+    let mut unit = AckOverlay { operations: steps.clone(), ..AckOverlay::default() };
     let (mut plans, mut ledger_bytes) = (Vec::with_capacity(groups.len()), 0);
     for group in groups {
         let acks: Vec<_> = group.items.iter().filter_map(|index| transaction.acks.get(*index)).collect();
@@ -536,7 +536,7 @@ fn record_rolled_back_acks(
     cx: &mut Staging<'_>,
     keeper: &EvidenceKeeper,
     transaction: &Transaction,
-    groups: &[AckGroup],
+    groups: &[AckSet],
 ) -> Result<(), Wait> {
     let has_evidence = || transaction.acks.iter().any(|ack| ack.item.evidence.is_some());
     if cx.state.ledger.contracts.is_empty() || has_evidence() {
@@ -547,7 +547,7 @@ fn record_rolled_back_acks(
         let items = acks().map(|ack| &ack.item).filter(|item| item.status == AckStatus::Completed);
         let items: Vec<&AckItem> = items.collect();
         let consumer = acks().next().map_or("", |ack| ack.group.as_str());
-        let plan = match plan_ack(cx, keeper, consumer, group, &items, &Unit::default(), false) {
+        let plan = match plan_ack(cx, keeper, consumer, group, &items, &AckOverlay::default(), false) {
             AckOutcome::Plan(plan) => plan,
             AckOutcome::Load(block) => return Err(block),
             AckOutcome::Refused(_) => continue,

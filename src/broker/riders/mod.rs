@@ -1,7 +1,7 @@
 //! A transaction with key-value operations, timers and positions.
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::positions::{self, Move, Position, PositionError};
+use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv;
@@ -21,7 +21,7 @@ use crate::types::{GroupId, QueueId};
 /// The riders of a request, in the order in which they are decided.
 #[derive(Default)]
 pub(crate) struct Riders {
-    pub(crate) positions: Vec<Position>,
+    pub(crate) positions: Vec<CursorPosition>,
     pub(crate) kv: Vec<kv::Op>,
     pub(crate) timers: Vec<TimerOp>,
     /// See `Rider::is_split`.
@@ -90,7 +90,7 @@ tasks! {
 }
 
 struct Combined<'a> {
-    positions: &'a [Position],
+    positions: &'a [CursorPosition],
     registered: &'a mut Vec<(QueueId, GroupId)>,
     kv: &'a [kv::Op],
     is_split: bool,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::filters::FilterBudget;
 use super::storage::Storage;
-use crate::broker::delivery::ready::Pending;
+use crate::broker::delivery::ready::PendingPairs;
 use crate::broker::state::State;
 use crate::broker::state::cursors::Cursors;
 use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
@@ -155,7 +155,7 @@ impl<R: Ring> Storage<R> {
             return;
         }
         let mut footprint = accountant.measure(&core.state, &core.journal);
-        let Pending { listed, unevaluated } = core.features.dispatcher.pending(&core.state);
+        let PendingPairs { listed, unevaluated } = core.features.dispatcher.pending(&core.state);
         footprint.sizes.add(Part::Partitions, core.features.retention.memory_bytes());
         footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
         footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());

@@ -12,7 +12,7 @@ use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
 use super::status::Status;
 use super::storage::Storage;
-use crate::broker::delivery::controls::change::{Change, ChangeControls};
+use crate::broker::delivery::controls::change::{ChangeControls, ControlChange};
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
@@ -99,7 +99,7 @@ pub fn take_stepped_tasks() -> BTreeSet<&'static str> {
 
 /// Sets the rate and concurrency of a consumer group; 0 is unlimited. Returns whether that succeeded.
 pub async fn limit_group(handle: Handle, (queue, group): (&str, &str), rate: u32, concurrency: u32) -> bool {
-    let change = Change::Limits(Limits {
+    let change = ControlChange::Limits(Limits {
         millirate: NonZeroU32::new(rate * 1000),
         concurrency: NonZeroU32::new(concurrency),
     });

@@ -5,7 +5,7 @@ use super::queries::Stream;
 use super::races::Races;
 use super::{cipher_id, lease_of, source};
 use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::ack::{AckGroup, AckOutcome, Unit, plan_ack};
+use crate::broker::delivery::ack::{AckOutcome, AckOverlay, AckSet, plan_ack};
 use crate::broker::delivery::lease::expire_soon;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
@@ -152,8 +152,8 @@ impl SourceAck {
             Progress::First(0) => 0,
             Progress::First(count) => {
                 // The lease outlives a partial ack, so its resend would skip messages that were never processed.
-                let probe = AckGroup::new(partition, lease, 0);
-                match plan_ack(cx, keeper, group, &probe, &[&item(None)], &Unit::default(), false) {
+                let probe = AckSet::new(partition, lease, 0);
+                match plan_ack(cx, keeper, group, &probe, &[&item(None)], &AckOverlay::default(), false) {
                     AckOutcome::Load(block) => return Err(block.into()),
                     AckOutcome::Plan(plan) if plan.verdicts().iter().any(|verdict| verdict.noop) => {
                         return Ok(Err(Rejection::Repeated));

@@ -1,7 +1,7 @@
 //! Shows, declares and releases a lost interval, and ends its lookup period.
 
 use super::steps;
-use crate::broker::delivery::contracts::Start;
+use crate::broker::delivery::contracts::ContractStart;
 use crate::broker::evidence::lost_interval::period::{EndPeriod, Loss, ReportLoss};
 use crate::broker::evidence::lost_interval::report::{HeldGroup, ShowLoss};
 pub(crate) use crate::broker::evidence::lost_interval::{period::LossCause, report::LossReport};
@@ -41,11 +41,15 @@ impl Service {
     }
 
     /// The same contract may have existed in the lost interval, under another name, with an earlier start or with another key.
-    pub(super) async fn warning_after_restore(&self, view: &ContractView, start: Start) -> Option<String> {
+    pub(super) async fn warning_after_restore(
+        &self,
+        view: &ContractView,
+        start: ContractStart,
+    ) -> Option<String> {
         let (queue, group) = (&view.queue, &view.group);
         let LossReport { period, groups, .. } = self.run(ShowLoss::new(query_for(view), false)).await.ok()?;
         let period = period.filter(|period| !period.may_be_move && period.first_since < view.changed)?;
-        let (held, starts_at_new) = (groups.first(), view.version == 1 && start == Start::New);
+        let (held, starts_at_new) = (groups.first(), view.version == 1 && start == ContractStart::New);
         let text = match held.and_then(|held| held.predecessor.as_ref()) {
             Some(former) => format!(
                 "the data was restored, and group {former:?} has no workers yet. Until it has, all work of {group:?} is held, \

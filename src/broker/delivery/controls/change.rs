@@ -22,7 +22,7 @@ const RECORD_BYTES: u64 = DELTA_BYTES + 2 * TEXT_BYTES as u64;
 /// A queue has controls for at most this many more names than it has groups.
 const UNREGISTERED_MAX: usize = 1000;
 
-pub(crate) enum Change {
+pub(crate) enum ControlChange {
     Pause { until: Option<WallTime>, reason: String },
     Resume,
     Limits(Limits),
@@ -32,7 +32,7 @@ pub(crate) enum Change {
 pub(crate) struct ChangeControls {
     pub(crate) queue: String,
     pub(crate) group: String,
-    pub(crate) change: Change,
+    pub(crate) change: ControlChange,
 }
 
 impl Task for ChangeControls {
@@ -47,12 +47,12 @@ impl Task for ChangeControls {
         let mut controls = stored_controls(cx, queue.id, &self.group);
         controls.group = self.group.as_str().into();
         match &self.change {
-            Change::Pause { until, reason } => {
+            ControlChange::Pause { until, reason } => {
                 let by = prefix(cx.subject().unwrap_or_default(), TEXT_BYTES).into();
                 controls.pause = Some(Pause { until: *until, by, reason: reason.into() });
             }
-            Change::Resume => controls.pause = None,
-            Change::Limits(limits) => controls.limits = *limits,
+            ControlChange::Resume => controls.pause = None,
+            ControlChange::Limits(limits) => controls.limits = *limits,
         }
         let (stored, bytes) =
             (cx.state.attributes.get::<GroupControls>(key), RECORD_BYTES + self.group.len() as u64);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::status::{ROWS_PER_STEP, stored_controls};
-use super::throttle::Hold;
+use super::throttle::Denial;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ready::{Visibility, evaluate};
 use crate::broker::evidence::extend::taken_at;
@@ -212,7 +212,7 @@ impl Dispatcher {
                 .last_open_pop(group.id)
                 .is_some_and(|time| time.plus_us(recent_us) > cx.now.plus_us(SAME_POP_US));
         (backlog >= SERIALIZED_MESSAGES
-            && (has_empty_pop || self.parked.others(queue, &group.name) > 0)
+            && (has_empty_pop || self.parked.unpinned(queue, &group.name) > 0)
             && !group.conflating
             && cx.state.dispatch_options(queue.id).auto_partitions == 0
             && stored_controls(cx, queue.id, &group.name).is_empty())
@@ -221,16 +221,16 @@ impl Dispatcher {
 
     fn why_unclaimed(&mut self, cx: &Staging<'_>, queue: &Queue, group: &Group) -> Reason {
         let is_closed = self.controls.check_of.contains_key(&group.id);
-        let has_workers = self.parked.others(queue, &group.name) > 0
+        let has_workers = self.parked.unpinned(queue, &group.name) > 0
             || self.last_open_pop(group.id).is_some_and(|time| {
                 // Workers that hold a lease may be too busy to pop.
                 let busy = if group.holders > 0 { queue.options.lease_seconds.into() } else { 0 };
                 cx.now < time.plus_seconds(ABSENT_SECONDS.max(busy))
             });
         let is_full = self.controls.free_leases(cx, group.id) == 0;
-        match self.controls.groups.get(&group.id).and_then(|activity| activity.last_hold) {
+        match self.controls.groups.get(&group.id).and_then(|activity| activity.last_denial) {
             _ if is_full => Reason::ConcurrencyLimited,
-            Some((Hold::Rate, time)) if is_closed || cx.now < time.plus_seconds(LIMITED_SECONDS) => {
+            Some((Denial::Rate, time)) if is_closed || cx.now < time.plus_seconds(LIMITED_SECONDS) => {
                 Reason::RateLimited
             }
             _ if has_workers => Reason::Ready,

@@ -12,35 +12,44 @@ mod rate;
 pub(crate) mod starts;
 pub(crate) mod status;
 mod throttle;
-mod waiters;
+
+use std::cmp::Reverse;
 
 use hashbrown::HashMap;
 
-use self::throttle::{Hold, Throttle};
+use self::throttle::{Denial, Throttle};
 use super::Dispatcher;
-use super::pop::Groups;
+use super::claim::partitions_named;
+use super::parked::{Arrival, ServeOutcome};
+use super::pop::PopGroups;
 use super::ready::deferred::SLICE;
+use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget};
+use crate::broker::protocol::step::NoRoom;
+use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
-use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::slack::Slack;
+use crate::broker::state::{Queue, State};
 use crate::format::attribute::controls::GroupControls;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{GroupId, LogTime};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
+use crate::types::{GroupId, LogTime, PartitionId};
+
+/// If a poll needs index rows or another slice, the polls after it are tried again this much later.
+const RETRY_US: u64 = 20_000;
 
 /// What is known about a group that has popped since this node started or became the leader.
 #[derive(Debug, Default)]
-struct Activity {
+struct GroupActivity {
     last_pop: Option<LogTime>,
     /// The last pop that named no partition.
     last_open_pop: Option<LogTime>,
     /// The last claim that was denied.
-    last_hold: Option<(Hold, LogTime)>,
+    last_denial: Option<(Denial, LogTime)>,
     throttle: Option<Box<Throttle>>,
 }
 
-impl Activity {
+impl GroupActivity {
     /// Reads the group's stored controls.
     fn load(&mut self, cx: &Staging<'_>, group: GroupId) {
         let stored = cx.state.groups.get(&group).and_then(|group| {
@@ -49,7 +58,7 @@ impl Activity {
                 cx.state.attributes.get::<GroupControls>(GroupControls::key(group.queue, &group.name))?,
             ))
         });
-        self.last_hold = None;
+        self.last_denial = None;
         match stored {
             Some((group, controls)) => self.throttle.get_or_insert_default().configure(cx, group, controls),
             None => self.throttle = None,
@@ -59,7 +68,7 @@ impl Activity {
 
 #[derive(Debug, Default)]
 pub(super) struct Controls {
-    groups: HashMap<GroupId, Activity>,
+    groups: HashMap<GroupId, GroupActivity>,
     /// When each closed list is checked again, by group and by time.
     check_of: SortedMap<GroupId, LogTime>,
     checks: SortedSet<(LogTime, GroupId)>,
@@ -78,9 +87,9 @@ fn has_controls(state: &State) -> bool {
 }
 
 impl Controls {
-    fn activity(&mut self, cx: &Staging<'_>, group: GroupId) -> &mut Activity {
+    fn activity(&mut self, cx: &Staging<'_>, group: GroupId) -> &mut GroupActivity {
         self.groups.entry(group).or_insert_with(|| {
-            let mut activity = Activity::default();
+            let mut activity = GroupActivity::default();
             activity.load(cx, group);
             activity
         })
@@ -113,7 +122,7 @@ impl Controls {
         self.groups.remove(&group);
     }
 
-    pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &Groups) {
+    pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups) {
         for (_, group) in groups {
             let activity = self.activity(cx, *group);
             activity.last_pop = Some(cx.now);
@@ -126,10 +135,11 @@ impl Controls {
     /// Follows the start, extension or end of a lease.
     pub(super) fn cursor_changed(&mut self, cx: &Staging<'_>, (partition, group): CursorKey) {
         if has_controls(cx.state)
-            && let Some(Activity { throttle: Some(throttle), last_hold, .. }) = self.groups.get_mut(&group)
+            && let Some(GroupActivity { throttle: Some(throttle), last_denial, .. }) =
+                self.groups.get_mut(&group)
         {
             throttle.follow(cx.state, partition, group);
-            if matches!(last_hold, Some((Hold::Concurrency, _))) && self.check_of.contains_key(&group) {
+            if matches!(last_denial, Some((Denial::Concurrency, _))) && self.check_of.contains_key(&group) {
                 self.schedule(group, Some(cx.now));
             }
         }
@@ -155,7 +165,7 @@ impl Dispatcher {
         match self.controls.throttle(cx, group).map_or(Ok(u32::MAX), |throttle| throttle.allow(cx)) {
             Ok(messages) => Some(messages),
             Err((hold, check)) => {
-                self.controls.activity(cx, group).last_hold = Some((hold, cx.now));
+                self.controls.activity(cx, group).last_denial = Some((hold, cx.now));
                 self.controls.schedule(group, Some(check));
                 self.ready.set_closed(group, true);
                 None
@@ -191,4 +201,57 @@ impl Dispatcher {
             }
         }
     }
+
+    pub(super) fn serve_reopened(
+        &mut self,
+        cx: &mut Staging<'_>,
+        keeper: &mut EvidenceKeeper,
+        retention: &mut Retention,
+    ) -> Result<(), NoRoom> {
+        while let Some(&group) = self.controls.reopened.first() {
+            let (mut pinned, mut serves_others) = (self.pinned_polls(cx.state, group), true);
+            while let Some((_, front)) = self.ready.front(group) {
+                let other = names(cx.state, group).filter(|_| serves_others);
+                let other = other.and_then(|(queue, name)| self.parked.first_unpinned(queue, name));
+                let (partition, is_pinned) = match (pinned.last(), other) {
+                    (Some(&(arrival, partition)), _) if other.is_none_or(|other| arrival < other) => {
+                        (partition, true)
+                    }
+                    (_, Some(_)) => (front, false),
+                    _ => break,
+                };
+                let served = self.serve_one(cx, keeper, retention, partition, group, is_pinned);
+                match served {
+                    ServeOutcome::Again => continue,
+                    ServeOutcome::NoRoom => return Err(NoRoom),
+                    _ if is_pinned => drop(pinned.pop()),
+                    _ => serves_others = false,
+                }
+                if served == ServeOutcome::AwaitsRows
+                    || self.ready.postponed.last().is_some_and(|key| key.1 == group)
+                {
+                    self.controls.schedule(group, Some(cx.now.plus_us(RETRY_US)));
+                }
+            }
+            self.controls.reopened.remove(&group);
+        }
+        Ok(())
+    }
+
+    /// The claimable partitions that polls wait for by name, the earliest poll last.
+    fn pinned_polls(&self, state: &State, group: GroupId) -> Vec<(Arrival, PartitionId)> {
+        let Some((queue, name)) = names(state, group) else { return Vec::new() };
+        let polls = self.parked.pinned(queue, name).flat_map(|(partition, turn)| {
+            turn.first().copied().into_iter().cycle().zip(partitions_named(state, queue.id, partition, group))
+        });
+        let mut polls: Vec<_> =
+            polls.filter(|(_, partition)| self.ready.is_listed(*partition, group)).collect();
+        polls.shared_sort_by_key(|poll| Reverse(*poll));
+        polls
+    }
+}
+
+fn names(state: &State, group: GroupId) -> Option<(&Queue, &str)> {
+    let group = state.groups.get(&group)?;
+    Some((state.queues.get(&group.queue)?, &group.name))
 }

@@ -16,7 +16,7 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId};
 
 /// The lease and the offset are those that the operator saw. If given, they must still be current.
-pub(crate) enum Action {
+pub(crate) enum PartitionAction {
     /// Only resolves the names.
     Find,
     Retry,
@@ -34,10 +34,10 @@ pub(crate) struct ControlPartition {
     pub(crate) queue: String,
     pub(crate) group: String,
     pub(crate) partition: String,
-    pub(crate) action: Action,
+    pub(crate) action: PartitionAction,
 }
 
-pub(crate) struct Outcome {
+pub(crate) struct ActionOutcome {
     pub(crate) partition: PartitionId,
     pub(crate) changed: bool,
     /// The message that was first.
@@ -45,7 +45,7 @@ pub(crate) struct Outcome {
     pub(crate) dead_letter: Option<DeadLetterId>,
 }
 
-pub(crate) enum Rejection {
+pub(crate) enum ActionRejection {
     NoQueue,
     NoGroup,
     NoPartition,
@@ -59,54 +59,59 @@ pub(crate) enum Rejection {
 }
 
 impl Task for ControlPartition {
-    type Output = Result<Outcome, Rejection>;
+    type Output = Result<ActionOutcome, ActionRejection>;
     type Uses<'a> = ();
 
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
-        let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(Rejection::NoQueue)) };
-        let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(Rejection::NoGroup)) };
+        let Some(queue) = cx.state.queue_named(&self.queue) else { return Ok(Err(ActionRejection::NoQueue)) };
+        let Some(&group) = queue.groups.get(&*self.group) else { return Ok(Err(ActionRejection::NoGroup)) };
         let Some(partition) = cx.state.partition_named(queue, &self.partition)?.map(|it| it.id) else {
-            return Ok(Err(Rejection::NoPartition));
+            return Ok(Err(ActionRejection::NoPartition));
         };
         let key = (partition, group);
         skip_foreign(cx, key)?;
         let state = &*cx.state;
         let Some((partition, group)) = state.loaded(partition).zip(state.groups.get(&group)) else {
-            return Ok(Err(Rejection::NoPartition));
+            return Ok(Err(ActionRejection::NoPartition));
         };
         let cursor = state.cursor_or_seed(partition, group)?;
         let (head, live) = (head_of(state, partition, group, &cursor), live_lease(&cursor, cx.now));
-        let contract =
-            Rejection::Contract(state.ledger.at(group.id, partition.id, cursor.next).map(|known| known.id));
-        let done = |changed| Outcome { partition: key.0, changed, offset: head, dead_letter: None };
+        let contract = ActionRejection::Contract(
+            state.ledger.at(group.id, partition.id, cursor.next).map(|known| known.id),
+        );
+        let done = |changed| ActionOutcome { partition: key.0, changed, offset: head, dead_letter: None };
         Ok(match &self.action {
-            Action::Find => Ok(done(false)),
-            Action::Retry if live.is_some() => Err(Rejection::Leased),
-            Action::Retry if state.ledger.holds_up(group.id, partition, cursor.next) => Err(contract),
-            Action::Retry => {
+            PartitionAction::Find => Ok(done(false)),
+            PartitionAction::Retry if live.is_some() => Err(ActionRejection::Leased),
+            PartitionAction::Retry if state.ledger.holds_up(group.id, partition, cursor.next) => {
+                Err(contract)
+            }
+            PartitionAction::Retry => {
                 let is_withheld = state.withheld_until(partition.id, group, &cursor, cx.now).is_some();
                 Ok(done(is_withheld && end_backoff(cx, key)?))
             }
-            Action::Release { lease } => match live {
+            PartitionAction::Release { lease } => match live {
                 None => Ok(done(false)),
-                Some(live) if lease.is_some_and(|seen| seen != live.id) => Err(Rejection::Changed),
+                Some(live) if lease.is_some_and(|seen| seen != live.id) => Err(ActionRejection::Changed),
                 Some(live) => Ok(release(cx, key, &cursor, &live).map(|()| done(true))?),
             },
-            Action::DeadLetter { .. } if state.ledger.contract(group.id).is_some() => Err(contract),
-            Action::DeadLetter { offset, .. } if offset.is_some() && *offset != head => {
-                Err(Rejection::Changed)
+            PartitionAction::DeadLetter { .. } if state.ledger.contract(group.id).is_some() => Err(contract),
+            PartitionAction::DeadLetter { offset, .. } if offset.is_some() && *offset != head => {
+                Err(ActionRejection::Changed)
             }
-            Action::DeadLetter { force: false, .. } if live.is_some() => Err(Rejection::Leased),
-            Action::DeadLetter { reason, .. } => {
-                let Some(head) = head else { return Ok(Err(Rejection::Empty)) };
+            PartitionAction::DeadLetter { force: false, .. } if live.is_some() => {
+                Err(ActionRejection::Leased)
+            }
+            PartitionAction::DeadLetter { reason, .. } => {
+                let Some(head) = head else { return Ok(Err(ActionRejection::Empty)) };
                 let mut text = "dead-lettered by an operator".to_owned();
                 text.extend(reason.iter().flat_map(|reason| [": ", reason]));
                 let history = state.attributes.get::<FailureHistory>(cursor_owner(key));
                 let history = history.filter(|history| history.offset == head && !history.error.is_empty());
                 text.extend(history.iter().flat_map(|history| ["; last error: ", &history.error]));
                 match remove_head(cx, key, &cursor, head, Some(&text))? {
-                    Ok(dead_letter) => Ok(Outcome { dead_letter, ..done(true) }),
-                    Err(cause) => Err(Rejection::Unstorable(cause)),
+                    Ok(dead_letter) => Ok(ActionOutcome { dead_letter, ..done(true) }),
+                    Err(cause) => Err(ActionRejection::Unstorable(cause)),
                 }
             }
         })

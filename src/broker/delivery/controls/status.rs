@@ -59,7 +59,7 @@ impl Dispatcher {
             is_registered: group.is_some(),
             expires_unread: has_age_limit && contract.is_none_or(|def| def.contract.retention_overrides),
             controls: stored_controls(cx, queue.id, name),
-            waiting: self.parked.others(queue, name) + pinned,
+            waiting: self.parked.unpinned(queue, name) + pinned,
             last_pop: last_pop.map(wall),
         }
     }

@@ -14,7 +14,7 @@ const PAUSE_CHECK_US: u64 = 10_000_000;
 
 /// The control that prevents a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hold {
+pub(super) enum Denial {
     Pause,
     Concurrency,
     Rate,
@@ -96,21 +96,21 @@ impl Throttle {
     }
 
     /// Whether a partition may be leased. The error says when to ask again.
-    pub(super) fn allow_lease(&mut self, cx: &Staging<'_>) -> Result<(), (Hold, LogTime)> {
+    pub(super) fn allow_lease(&mut self, cx: &Staging<'_>) -> Result<(), (Denial, LogTime)> {
         if let left_us @ 1.. = self.pause_left_us(cx) {
-            return Err((Hold::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
+            return Err((Denial::Pause, cx.now.plus_us(left_us.min(PAUSE_CHECK_US))));
         }
         match (self.free_leases(cx.now), self.lease_ends.first()) {
-            (0, Some((end, _))) => Err((Hold::Concurrency, end.plus_us(1))),
+            (0, Some((end, _))) => Err((Denial::Concurrency, end.plus_us(1))),
             _ => Ok(()),
         }
     }
 
     /// How many messages of one partition may be delivered.
-    pub(super) fn allow(&mut self, cx: &Staging<'_>) -> Result<u32, (Hold, LogTime)> {
+    pub(super) fn allow(&mut self, cx: &Staging<'_>) -> Result<u32, (Denial, LogTime)> {
         self.allow_lease(cx)?;
         let Some(rate) = &mut self.rate else { return Ok(u32::MAX) };
-        rate.available(cx.now).map_err(|retry| (Hold::Rate, retry))
+        rate.available(cx.now).map_err(|retry| (Denial::Rate, retry))
     }
 
     /// Counts delivered messages. It stages at most one small record.

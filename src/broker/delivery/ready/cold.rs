@@ -9,11 +9,11 @@
 
 use smallvec::SmallVec;
 
-use super::list::{List, Slot};
-use super::{Ready, Visibility};
+use super::list::{ListSlot, ReadyList};
+use super::{ReadyLists, Visibility};
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::autopilot::partitions_wanted;
-use crate::broker::delivery::claim::{Stop, partitions_named};
+use crate::broker::delivery::claim::{PopStop, partitions_named};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::protocol::step::Wait;
@@ -37,7 +37,7 @@ const SOON_US: u64 = 1_000_000;
 
 /// Partitions that share a position.
 #[derive(Debug, Default)]
-struct Round {
+struct ColdRound {
     position: u64,
     ids: IdSet,
 }
@@ -45,8 +45,8 @@ struct Round {
 /// Partitions that may be claimable and have yet to be evaluated.
 #[derive(Debug, Default)]
 pub(super) struct ColdList {
-    current: Round,
-    next: Round,
+    current: ColdRound,
+    next: ColdRound,
     /// Partitions that are not claimable before a time.
     later: SortedMap<LogTime, IdSet>,
     /// Partitions that were loaded for the next pops and are listed. They are not evicted.
@@ -106,7 +106,7 @@ impl ColdList {
     }
 }
 
-impl Ready {
+impl ReadyLists {
     /// Changes the cold part of a list. `change` also gets a position at the end of all lists.
     pub(super) fn change_cold(&mut self, group: GroupId, change: impl FnOnce(&mut ColdList, u64)) {
         self.change(group, |list, position| {
@@ -134,15 +134,15 @@ impl Dispatcher {
         now: LogTime,
     ) -> bool {
         let (Some(queue), id) = (state.queues.get(&partition.queue), partition.id) else { return true };
-        let mut slots = SmallVec::<[(GroupId, Slot); 4]>::new();
+        let mut slots = SmallVec::<[(GroupId, ListSlot); 4]>::new();
         for (name, group) in &queue.groups {
             let list = self.ready.lists.get(group);
             let slot = list.and_then(|list| list.slot(id));
             let is_needed = match slot {
-                Some(Slot::Unknown) => true,
-                Some(Slot::Timed(time)) => time <= now.plus_us(SOON_US),
+                Some(ListSlot::Unknown) => true,
+                Some(ListSlot::Timed(time)) => time <= now.plus_us(SOON_US),
                 _ => list
-                    .and_then(|list: &List| list.cold.as_ref())
+                    .and_then(|list: &ReadyList| list.cold.as_ref())
                     .is_some_and(|cold| cold.ahead.contains(id)),
             };
             if is_needed
@@ -158,10 +158,10 @@ impl Dispatcher {
                 let awaited = list.cold.as_mut().and_then(|cold| cold.take(id, Visibility::Never));
                 list.set(id, Visibility::Never, position);
                 let cold = list.cold.get_or_insert_default();
-                match awaited.map_or(slot, Slot::Listed) {
-                    Slot::Listed(position) => _ = cold.next_round(position).insert(id),
-                    Slot::Timed(time) => cold.postpone(id, time, now),
-                    Slot::Unknown => {}
+                match awaited.map_or(slot, ListSlot::Listed) {
+                    ListSlot::Listed(position) => _ = cold.next_round(position).insert(id),
+                    ListSlot::Timed(time) => cold.postpone(id, time, now),
+                    ListSlot::Unknown => {}
                 }
                 true
             });
@@ -189,7 +189,7 @@ impl Dispatcher {
             }
             if !cx.state.is_cold(id) {
                 cold.ahead.insert(id);
-                self.look_at(cx, keeper, id, group);
+                self.reevaluate(cx, keeper, id, group);
             } else if cx.state.store.is_unreadable(id) {
                 self.ready.change_cold(group, |cold, _| {
                     cold.take(id, Visibility::Never);
@@ -215,7 +215,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
         has_waited: bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), PopStop> {
         let (groups, mut result) = (self.groups_of(cx, keeper, pop)?, Ok(()));
         let wanted = partitions_wanted(cx, pop).div_ceil(groups.len().max(1));
         let target = (POPS_AHEAD * wanted).min(2 * cx.state.store.batch()).max(wanted);
@@ -223,7 +223,7 @@ impl Dispatcher {
             if let PopTarget::Partition { partition, .. } = &pop.target {
                 partitions_named(cx.state, queue, partition, group)
                     .into_iter()
-                    .for_each(|id| self.look_at(cx, keeper, id, group));
+                    .for_each(|id| self.reevaluate(cx, keeper, id, group));
             } else if let Some((ahead, _)) = self.refill(cx, keeper, group, target)
                 && ahead < wanted
                 && !has_waited
@@ -234,6 +234,6 @@ impl Dispatcher {
                 result = Wait::both(result, cx.state.need(readable.take(wanted - ahead)));
             }
         }
-        result.map_err(|wait| Stop::Later(wait.optional()))
+        result.map_err(|wait| PopStop::Later(wait.optional()))
     }
 }

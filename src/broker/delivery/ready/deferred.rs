@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::INLINE_PARTITIONS;
 use super::cold::IDLE_AHEAD;
-use super::list::List;
+use super::list::ReadyList;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Wait;
@@ -54,7 +54,7 @@ impl Freshness {
 }
 
 #[derive(Debug)]
-struct Scan {
+struct GroupScan {
     queue: QueueId,
     /// The last partition that was evaluated.
     after: PartitionId,
@@ -109,11 +109,11 @@ impl FanOut {
 
 /// All deferred work.
 #[derive(Debug, Default)]
-pub(super) struct Deferred {
-    scans: SortedMap<GroupId, Scan>,
+pub(super) struct DeferredWork {
+    scans: SortedMap<GroupId, GroupScan>,
     fan_outs: SortedMap<QueueId, FanOut>,
     /// Lists of deleted groups that are being freed.
-    discarded: Vec<List>,
+    discarded: Vec<ReadyList>,
     /// Round-robin positions.
     last_scan: GroupId,
     last_refill: GroupId,
@@ -122,7 +122,7 @@ pub(super) struct Deferred {
     changes: u64,
 }
 
-impl Deferred {
+impl DeferredWork {
     pub(super) fn is_fanning_out(&self, queue: QueueId) -> bool {
         self.fan_outs.contains_key(&queue)
     }
@@ -159,7 +159,7 @@ impl Deferred {
     }
 
     /// Cancels the scan of a deleted group and frees its list, in slices unless it is tiny.
-    pub(super) fn discard(&mut self, group: GroupId, list: Option<List>) {
+    pub(super) fn discard(&mut self, group: GroupId, list: Option<ReadyList>) {
         self.scans.remove(&group);
         self.discarded.extend(list.filter(|list| list.len() > INLINE_PARTITIONS));
     }
@@ -204,8 +204,14 @@ impl Dispatcher {
             }
             ids
         });
-        let scan =
-            Scan { changed, queue, after: PartitionId(0), end: state.next_partition, lanes, repeat: false };
+        let scan = GroupScan {
+            changed,
+            queue,
+            after: PartitionId(0),
+            end: state.next_partition,
+            lanes,
+            repeat: false,
+        };
         self.ready.deferred.scans.insert(group, scan);
         self.ready.views.mark_behind(group);
     }
@@ -231,7 +237,7 @@ impl Dispatcher {
         *units -= slice.len();
         let (queue, repeat, is_finished) = (scan.queue, scan.repeat, *units > 0);
         for partition in slice {
-            self.look_at(cx, keeper, partition, group);
+            self.reevaluate(cx, keeper, partition, group);
         }
         if is_finished {
             self.ready.deferred.scans.remove(&group);
@@ -267,7 +273,7 @@ impl Dispatcher {
         let is_finished = rest.next().is_none();
         *units -= slice.len();
         for partition in slice {
-            self.look_at_change(cx, keeper, partition, group);
+            self.reevaluate_change(cx, keeper, partition, group);
         }
         is_finished
     }
@@ -362,7 +368,7 @@ impl Dispatcher {
     }
 
     fn may_scan(&self, cx: View<'_>) -> bool {
-        cx.wanted.len() + self.ready.fresh.len() + self.ready.postponed.len() < QUEUED_MAX
+        cx.wanted.len() + self.ready.to_serve.len() + self.ready.postponed.len() < QUEUED_MAX
     }
 
     /// Whether `advance_deferred` can make progress.
@@ -382,8 +388,8 @@ impl Dispatcher {
     ) {
         if self.may_refill(cx.view()) {
             let (groups, last) = (&self.ready.unfilled, self.ready.deferred.last_refill);
-            let in_turn = groups.range((Excluded(last), Unbounded)).chain(groups.range(..=last));
-            for group in in_turn.take(INLINE_PARTITIONS).copied().collect::<Vec<_>>() {
+            let in_order = groups.range((Excluded(last), Unbounded)).chain(groups.range(..=last));
+            for group in in_order.take(INLINE_PARTITIONS).copied().collect::<Vec<_>>() {
                 // The same groups come first until their partitions are loaded.
                 if !matches!(self.refill(cx, keeper, group, IDLE_AHEAD), Some((0, _))) {
                     self.ready.deferred.last_refill = group;

@@ -12,7 +12,7 @@ use crate::types::{LogTime, PartitionId};
 
 /// Which collection holds a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Slot {
+pub(super) enum ListSlot {
     /// Claimable, at this position.
     Listed(u64),
     /// Waiting for this time.
@@ -21,23 +21,23 @@ pub(super) enum Slot {
     Unknown,
 }
 
-impl Slot {
+impl ListSlot {
     /// Positions and log times stay far below this bit.
     const TIMED: u64 = 1 << 63;
 
     fn pack(self) -> u64 {
         match self {
-            Slot::Unknown => 0,
-            Slot::Listed(position) => position,
-            Slot::Timed(time) => Slot::TIMED | time.0,
+            ListSlot::Unknown => 0,
+            ListSlot::Listed(position) => position,
+            ListSlot::Timed(time) => ListSlot::TIMED | time.0,
         }
     }
 
-    fn unpack(bits: u64) -> Slot {
+    fn unpack(bits: u64) -> ListSlot {
         match bits {
-            0 => Slot::Unknown,
-            1..Slot::TIMED => Slot::Listed(bits),
-            _ => Slot::Timed(LogTime(bits - Slot::TIMED)),
+            0 => ListSlot::Unknown,
+            1..ListSlot::TIMED => ListSlot::Listed(bits),
+            _ => ListSlot::Timed(LogTime(bits - ListSlot::TIMED)),
         }
     }
 }
@@ -48,7 +48,7 @@ fn hash(partition: PartitionId) -> u64 {
 
 /// A partition is in at most one of `order`, `timers` and `unknown`; `slots` says which.
 #[derive(Debug, Default)]
-pub(super) struct List {
+pub(super) struct ReadyList {
     order: BTreeSet<(u64, PartitionId)>,
     timers: BTreeSet<(LogTime, PartitionId)>,
     unknown: BTreeMap<PartitionId, Lookup>,
@@ -58,10 +58,10 @@ pub(super) struct List {
     pub(super) cold: Option<Box<ColdList>>,
 }
 
-impl List {
-    pub(super) fn slot(&self, partition: PartitionId) -> Option<Slot> {
+impl ReadyList {
+    pub(super) fn slot(&self, partition: PartitionId) -> Option<ListSlot> {
         let (_, bits) = self.slots.find(hash(partition), |(id, _)| *id == partition)?;
-        Some(Slot::unpack(*bits))
+        Some(ListSlot::unpack(*bits))
     }
 
     /// Files a partition by its visibility and returns whether it moved. `position`, which is above 0, is used if the
@@ -71,12 +71,12 @@ impl List {
             self.cold.as_mut().and_then(|cold| cold.take(partition, visibility)).unwrap_or(position);
         let (hashed, is_same) = (hash(partition), |(id, _): &(PartitionId, u64)| *id == partition);
         let entry = self.slots.find_mut(hashed, is_same);
-        match (entry.as_ref().map(|(_, bits)| Slot::unpack(*bits)), visibility) {
-            (Some(Slot::Listed(_)), Visibility::Now) | (None, Visibility::Never) => return false,
-            (Some(Slot::Timed(set)), Visibility::At(time)) if set <= time => return false,
-            (Some(Slot::Listed(position)), _) => _ = self.order.remove(&(position, partition)),
-            (Some(Slot::Timed(time)), _) => _ = self.timers.remove(&(time, partition)),
-            (Some(Slot::Unknown), _) => {
+        match (entry.as_ref().map(|(_, bits)| ListSlot::unpack(*bits)), visibility) {
+            (Some(ListSlot::Listed(_)), Visibility::Now) | (None, Visibility::Never) => return false,
+            (Some(ListSlot::Timed(set)), Visibility::At(time)) if set <= time => return false,
+            (Some(ListSlot::Listed(position)), _) => _ = self.order.remove(&(position, partition)),
+            (Some(ListSlot::Timed(time)), _) => _ = self.timers.remove(&(time, partition)),
+            (Some(ListSlot::Unknown), _) => {
                 self.unknown.remove(&partition);
                 if let (Some(cold), Visibility::Now) = (&mut self.cold, visibility) {
                     cold.keep_looked_up(partition);
@@ -87,16 +87,16 @@ impl List {
         let slot = match visibility {
             Visibility::Now => {
                 self.order.insert((position, partition));
-                Slot::Listed(position)
+                ListSlot::Listed(position)
             }
             Visibility::At(time) => {
-                let time = time.min(LogTime(Slot::TIMED - 1));
+                let time = time.min(LogTime(ListSlot::TIMED - 1));
                 self.timers.insert((time, partition));
-                Slot::Timed(time)
+                ListSlot::Timed(time)
             }
             Visibility::Unknown(lookup) => {
                 self.unknown.insert(partition, lookup);
-                Slot::Unknown
+                ListSlot::Unknown
             }
             Visibility::Never => {
                 self.slots.remove(hashed, is_same, |(id, _)| hash(*id));
@@ -121,7 +121,7 @@ impl List {
     }
 
     pub(super) fn is_listed(&self, partition: PartitionId) -> bool {
-        matches!(self.slot(partition), Some(Slot::Listed(_)))
+        matches!(self.slot(partition), Some(ListSlot::Listed(_)))
     }
 
     pub(super) fn first_timer(&self) -> Option<(LogTime, PartitionId)> {

@@ -16,7 +16,6 @@
 mod cold;
 pub(super) mod deferred;
 mod list;
-mod probe;
 mod views;
 
 use std::cmp::Reverse;
@@ -25,16 +24,17 @@ use std::collections::{BinaryHeap, VecDeque};
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
-use self::deferred::{Deferred, SLICE};
-use self::list::List;
-use self::views::Views;
+use self::deferred::{DeferredWork, SLICE};
+use self::list::ReadyList;
+use self::views::DiscoveryViews;
 use super::Dispatcher;
-use super::matching::Matching;
+use super::matching::QueuesByLabel;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Caller;
 use crate::broker::query::reads::waiting::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::state::policies::attempts;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{State, Touched};
 use crate::index::Lookup;
@@ -59,6 +59,12 @@ const INLINE_PARTITIONS: usize = 16;
 
 /// In a queue with at most this many groups, a changed partition is always evaluated immediately.
 const INLINE_GROUPS: usize = 4;
+
+/// Positions refer to at most this many partitions at the end of the list.
+const PROBE_RANGE: usize = 8192;
+
+/// Maximum number of partitions whose history is checked.
+const PROBE_CANDIDATES: usize = 256;
 
 /// When a group can claim a partition.
 #[must_use]
@@ -120,41 +126,41 @@ pub(in crate::broker) fn evaluate(
 
 /// Ready lists and timers.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Ready {
-    lists: HashMap<GroupId, List>,
+pub(in crate::broker) struct ReadyLists {
+    lists: HashMap<GroupId, ReadyList>,
     /// The first timer of each list.
     timers: SortedSet<(LogTime, GroupId)>,
-    deferred: Deferred,
+    deferred: DeferredWork,
     /// Groups whose oldest partition has to be loaded.
     unfilled: SortedSet<GroupId>,
-    last_place: u64,
-    kept: super::remote::KeptPlaces,
+    last_position: u64,
+    kept: super::remote::KeptPositions,
     /// Entries of all lists.
     listed: usize,
     /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
-    pub(super) fresh: VecDeque<(PartitionId, GroupId)>,
+    pub(super) to_serve: VecDeque<(PartitionId, GroupId)>,
     /// Queues by namespace and task.
-    pub(super) matching: Matching,
-    pub(super) views: Views,
-    /// Entries of `fresh` whose long poll used up its slice; the next tick retries them.
+    pub(super) matching: QueuesByLabel,
+    pub(super) views: DiscoveryViews,
+    /// Entries of `to_serve` whose long poll used up its slice; the next tick retries them.
     pub(super) postponed: Vec<(PartitionId, GroupId)>,
-    /// Pops that yielded, with the value of `Ready::changes` at that moment.
+    /// Pops that yielded, with the value of `ReadyLists::changes` at that moment.
     pub(super) yielded: HashMap<Caller, u64>,
     /// Evaluations recorded so far, for tests that bound the work per step.
     #[cfg(test)]
     pub(super) evaluations: usize,
 }
 
-impl Slack for Ready {
+impl Slack for ReadyLists {
     fn give_back(&mut self) -> bool {
         self.lists.give_back()
-            || self.fresh.give_back()
+            || self.to_serve.give_back()
             || self.matching.give_back()
             || self.yielded.give_back()
     }
 }
 
-impl Ready {
+impl ReadyLists {
     /// Records what `evaluate` said; whether the pair became claimable by this.
     pub(in crate::broker) fn set(
         &mut self,
@@ -175,20 +181,40 @@ impl Ready {
     }
 
     /// Decides whether a partition that is being claimed returns to its present position, or to the end of the list.
-    pub(super) fn keep_place(&mut self, pair @ (partition, group): (PartitionId, GroupId), keeps: bool) {
+    pub(super) fn keep_position(&mut self, pair @ (partition, group): (PartitionId, GroupId), keeps: bool) {
         match self.lists.get(&group).and_then(|list| list.slot(partition)) {
-            Some(list::Slot::Listed(position)) if keeps => self.kept.keep(pair, position),
+            Some(list::ListSlot::Listed(position)) if keeps => self.kept.keep(pair, position),
             _ => self.kept.forget(pair),
+        }
+    }
+
+    /// Moves the partition that is `percent` of the way through the list to its front.
+    ///
+    /// Bad messages come in runs, so the front of the list says little about the rest. Those that have failed rejoin at
+    /// the end, so the search continues towards the front for a message that was never delivered, or else never failed.
+    pub(super) fn promote_probe(&mut self, state: &State, group: GroupId, percent: u8) {
+        let Some(order) = self.lists.get(&group).map(|list| list.order()) else { return };
+        let skipped = order.len().min(PROBE_RANGE) * usize::from(100_u8.saturating_sub(percent)) / 100;
+        let is_parked = |id: &PartitionId| state.resident(*id).is_none_or(|it| it.lane_of().is_some());
+        let is_new = |id: &PartitionId| state.cursor((*id, group)).is_none_or(|it| attempts(&it) == 0);
+        let mut candidates = (order.iter().rev().skip(skipped).take(PROBE_CANDIDATES).map(|(_, id)| *id))
+            .filter(|id| !(is_parked(id) || state.is_failing((*id, group))));
+        let chosen = candidates.clone().find(is_new).or_else(|| candidates.next());
+        if let (Some(chosen), Some(&(front, _))) = (chosen, order.first()) {
+            self.change(group, |list, _| {
+                list.set(chosen, Visibility::Never, 0);
+                list.set(chosen, Visibility::Now, front.saturating_sub(1).max(1))
+            });
         }
     }
 
     /// Changes a list. `change` gets the next position, and returns whether an entry has moved.
     #[inline]
-    fn change(&mut self, group: GroupId, change: impl FnOnce(&mut List, u64) -> bool) -> bool {
+    fn change(&mut self, group: GroupId, change: impl FnOnce(&mut ReadyList, u64) -> bool) -> bool {
         let list = self.lists.entry(group).or_default();
-        let first_timer = |list: &List| list.first_timer().map(|(time, _)| (time, group));
+        let first_timer = |list: &ReadyList| list.first_timer().map(|(time, _)| (time, group));
         let (before, entries) = (first_timer(list), list.len());
-        let has_moved = change(list, self.last_place + 1);
+        let has_moved = change(list, self.last_position + 1);
         match list.cold.as_ref().map(|cold| cold.needs_refill()) {
             Some(true) => {
                 self.unfilled.insert(group);
@@ -200,7 +226,7 @@ impl Ready {
         if !has_moved {
             return false;
         }
-        self.last_place += 1;
+        self.last_position += 1;
         self.listed = self.listed + list.len() - entries;
         views::replace(&mut self.timers, before, first_timer(list));
         self.views.list_changed(group, list);
@@ -226,7 +252,7 @@ impl Ready {
     }
 
     /// What these groups can claim, whatever has been claimable for longest first.
-    pub(super) fn in_turn(
+    pub(super) fn in_order(
         &self,
         groups: impl Iterator<Item = GroupId>,
     ) -> impl Iterator<Item = (PartitionId, GroupId)> {
@@ -261,8 +287,8 @@ impl Ready {
     /// Forgets a group.
     fn drop_group(&mut self, group: GroupId) {
         let list = self.lists.remove(&group);
-        self.listed -= list.as_ref().map_or(0, List::len);
-        if let Some((time, _)) = list.as_ref().and_then(List::first_timer) {
+        self.listed -= list.as_ref().map_or(0, ReadyList::len);
+        if let Some((time, _)) = list.as_ref().and_then(ReadyList::first_timer) {
             self.timers.remove(&(time, group));
         }
         self.unfilled.remove(&group);
@@ -285,20 +311,20 @@ impl Ready {
     #[cfg(test)]
     pub(in crate::broker) fn kept(&self) -> (usize, usize, usize) {
         let timers = self.lists.values().map(|list| list.len() - list.order().len() - list.unknown().len());
-        (self.lists.values().map(List::len).sum(), self.lists.len(), timers.sum())
+        (self.lists.values().map(ReadyList::len).sum(), self.lists.len(), timers.sum())
     }
 }
 
 /// Pairs of a partition and a group that have work, and will therefore need a cursor.
-pub(in crate::broker) struct Pending {
+pub(in crate::broker) struct PendingPairs {
     pub(in crate::broker) listed: u64,
     /// Pairs that deferred work has yet to evaluate.
     pub(in crate::broker) unevaluated: u64,
 }
 
 impl Dispatcher {
-    pub(in crate::broker) fn pending(&self, state: &State) -> Pending {
-        Pending { listed: self.ready.listed as u64, unevaluated: self.ready.deferred.unevaluated(state) }
+    pub(in crate::broker) fn pending(&self, state: &State) -> PendingPairs {
+        PendingPairs { listed: self.ready.listed as u64, unevaluated: self.ready.deferred.unevaluated(state) }
     }
 
     /// The number of partitions for which memory is reserved because they have work for this group.
@@ -306,13 +332,13 @@ impl Dispatcher {
         if self.ready.deferred.is_scanning(group) {
             usize::MAX
         } else {
-            self.ready.lists.get(&group).map_or(0, List::len)
+            self.ready.lists.get(&group).map_or(0, ReadyList::len)
         }
     }
 
     /// Starts building every list and timer from the state; large queues are scanned while requests are served.
     pub(in crate::broker) fn rebuild_ready(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) {
-        self.ready = Ready::default();
+        self.ready = ReadyLists::default();
         let mut queues: Vec<QueueId> = cx.state.queues.keys().copied().collect();
         queues.sort_unstable(); // one order of partitions at every start from the same log
         for queue in queues {
@@ -322,7 +348,7 @@ impl Dispatcher {
     }
 
     /// Looks at one pair again.
-    pub(super) fn look_at(
+    pub(super) fn reevaluate(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -344,7 +370,7 @@ impl Dispatcher {
             cx.wanted.push(lookup);
         }
         if self.ready.set(partition, group, visibility) && !self.parked.is_empty() {
-            self.ready.fresh.push_back((partition, group));
+            self.ready.to_serve.push_back((partition, group));
         }
     }
 
@@ -358,12 +384,12 @@ impl Dispatcher {
         if !self.parked.is_empty()
             && let Some(queue) = cx.state.resident(partition).map(|partition| partition.queue)
             && let Some(queue) = cx.state.queues.get(&queue)
-            // With more groups, `look_at_change` wakes the polls.
+            // With more groups, `reevaluate_change` wakes the polls.
             && queue.groups.len() <= INLINE_GROUPS
         {
             let listed = queue.groups.values().filter(|group| self.ready.is_listed(partition, **group));
             let listed: SmallVec<[GroupId; 8]> = listed.copied().collect();
-            self.ready.fresh.extend(listed.into_iter().map(|group| (partition, group)));
+            self.ready.to_serve.extend(listed.into_iter().map(|group| (partition, group)));
         }
         cx.state.touched.push(Touched::Partition(partition));
         retention.look_at_expiry(partition);
@@ -371,7 +397,7 @@ impl Dispatcher {
 
     /// Evaluates a changed partition of a queue with many groups. The change may be the arrival of index rows that a
     /// long poll needs, so polls are woken even if the partition was already claimable.
-    fn look_at_change(
+    fn reevaluate_change(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -379,13 +405,13 @@ impl Dispatcher {
         group: GroupId,
     ) {
         if !self.parked.is_empty() && self.ready.is_listed(partition, group) {
-            self.ready.fresh.push_back((partition, group));
+            self.ready.to_serve.push_back((partition, group));
         }
-        self.look_at(cx, keeper, partition, group);
+        self.reevaluate(cx, keeper, partition, group);
     }
 
     /// Evaluates every partition of a queue for a group: the first few now, the rest in slices.
-    pub(super) fn look_at_group(
+    pub(super) fn scan_group(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -429,14 +455,14 @@ impl Dispatcher {
         for touched in touched.drain(..) {
             match touched {
                 Touched::Cursor(partition, group) => {
-                    self.look_at(cx, keeper, partition, group);
+                    self.reevaluate(cx, keeper, partition, group);
                     self.controls.cursor_changed(cx, (partition, group));
                     let holders = || cx.state.groups.get(&group).map_or(0, |group| group.holders as usize);
                     self.ready.views.holders_changed(group, holders);
                 }
                 Touched::Partition(partition) => {
                     fetches.wake_readers(cx, partition);
-                    self.look_at_partition(cx, keeper, partition, &mut units, &mut fanned_out);
+                    self.follow_append(cx, keeper, partition, &mut units, &mut fanned_out);
                 }
                 Touched::Start(partition) => fetches.wake_readers(cx, partition),
                 Touched::Queue(queue) => {
@@ -450,10 +476,10 @@ impl Dispatcher {
                     }
                 }
                 Touched::Delays(queue) => self.scan_queue(cx, keeper, queue, &mut units),
-                Touched::Group(queue, group) => self.look_at_group(cx, keeper, queue, group),
+                Touched::Group(queue, group) => self.scan_group(cx, keeper, queue, group),
                 Touched::GroupGone(group) => {
                     self.ready.drop_group(group);
-                    self.drains.forget(group);
+                    self.rates.forget(group);
                     self.controls.forget(group);
                 }
             }
@@ -466,7 +492,7 @@ impl Dispatcher {
 
     /// Messages were appended: each group of the queue may see them. If that is deferred, the queue is added to
     /// `fanned_out`.
-    fn look_at_partition(
+    fn follow_append(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -479,7 +505,7 @@ impl Dispatcher {
             return;
         }
         if let Some(group) = known.lane_of() {
-            return self.look_at(cx, keeper, partition, group);
+            return self.reevaluate(cx, keeper, partition, group);
         }
         let Some(queue) = cx.state.queues.get(&known.queue) else { return };
         let has_many = queue.groups.len() > INLINE_GROUPS;
@@ -495,10 +521,10 @@ impl Dispatcher {
         groups.sort_unstable();
         for group in groups {
             if has_many {
-                self.look_at_change(cx, keeper, partition, group);
+                self.reevaluate_change(cx, keeper, partition, group);
             } else if window || !self.ready.is_listed(partition, group) {
                 // A push takes visibility away from nobody, except where the partition must be quiet.
-                self.look_at(cx, keeper, partition, group);
+                self.reevaluate(cx, keeper, partition, group);
             }
         }
     }
@@ -514,7 +540,7 @@ impl Dispatcher {
             return self.ready.change_cold(group, cold::ColdList::fire_timer);
         }
         self.ready.set(partition, group, Visibility::Never);
-        self.look_at(cx, keeper, partition, group);
+        self.reevaluate(cx, keeper, partition, group);
     }
 
     /// Fires up to `limit` due timers, the earliest first.

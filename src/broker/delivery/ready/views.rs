@@ -12,12 +12,12 @@ use smallvec::SmallVec;
 
 use super::INLINE_PARTITIONS;
 use super::deferred::{Freshness, spend};
-use super::list::List;
+use super::list::ReadyList;
 use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::autopilot::{Drain, Load, partitions_wanted};
-use crate::broker::delivery::claim::Stop;
+use crate::broker::delivery::autopilot::{GroupLoad, RateCounter, partitions_wanted};
+use crate::broker::delivery::claim::PopStop;
 use crate::broker::delivery::matching::Labels;
-use crate::broker::delivery::pop::Groups;
+use crate::broker::delivery::pop::PopGroups;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::staging::Staging;
@@ -36,7 +36,7 @@ struct ViewId(u64);
 
 /// What a view mirrors of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Summary {
+struct ListHead {
     front: Option<u64>,
     timer: Option<LogTime>,
     has_unknown: bool,
@@ -44,9 +44,9 @@ struct Summary {
     holders: usize,
 }
 
-impl Summary {
-    fn with_list(self, list: &List) -> Summary {
-        Summary {
+impl ListHead {
+    fn with_list(self, list: &ReadyList) -> ListHead {
+        ListHead {
             front: list.order().first().map(|(position, _)| *position),
             timer: list.first_timer().map(|(time, _)| time),
             has_unknown: !list.unknown().is_empty(),
@@ -57,14 +57,14 @@ impl Summary {
 }
 
 #[derive(Debug)]
-struct Member {
-    summary: Summary,
+struct ViewMember {
+    summary: ListHead,
     /// By namespace, by task and by both: three at most.
     views: SmallVec<[ViewId; 2]>,
 }
 
 #[derive(Debug, Default)]
-struct View {
+struct DiscoveryView {
     key: (Labels, Arc<str>),
     /// While the view is being built: the pop that started it and the last queue visited. That pop's start position
     /// applies to every queue, even if a later pop continues the work.
@@ -80,7 +80,7 @@ struct View {
     unknown: SortedSet<GroupId>,
     claimable: usize,
     holders: usize,
-    delivered: Drain,
+    delivered: RateCounter,
     last_pop: Option<LogTime>,
 }
 
@@ -94,8 +94,8 @@ pub(super) fn replace<T: Ord>(set: &mut SortedSet<T>, old: Option<T>, new: Optio
     }
 }
 
-impl View {
-    fn update(&mut self, group: GroupId, old: Summary, new: Summary) {
+impl DiscoveryView {
+    fn update(&mut self, group: GroupId, old: ListHead, new: ListHead) {
         replace(&mut self.fronts, old.front.zip(Some(group)), new.front.zip(Some(group)));
         replace(&mut self.timers, old.timer.zip(Some(group)), new.timer.zip(Some(group)));
         replace(&mut self.unknown, old.has_unknown.then_some(group), new.has_unknown.then_some(group));
@@ -106,14 +106,14 @@ impl View {
 
 /// All views.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Views {
-    by_id: SortedMap<ViewId, View>,
+pub(in crate::broker) struct DiscoveryViews {
+    by_id: SortedMap<ViewId, DiscoveryView>,
     by_filter: SortedMap<Labels, SortedMap<Arc<str>, ViewId>>,
-    members: SortedMap<GroupId, Member>,
+    members: SortedMap<GroupId, ViewMember>,
     last_id: ViewId,
 }
 
-impl Views {
+impl DiscoveryViews {
     fn id_of(&self, pop: &Pop) -> Option<ViewId> {
         self.by_filter.get(&Labels::of_pop(pop)?)?.get(pop.group.as_str()).copied()
     }
@@ -131,13 +131,16 @@ impl Views {
         let name: Arc<str> = pop.group.as_str().into();
         self.by_filter.entry(filter.clone()).or_default().insert(Arc::clone(&name), self.last_id);
         let building = Some((Arc::new(pop.clone()), QueueId(0)));
-        self.by_id.insert(self.last_id, View { key: (filter, name), building, ..View::default() });
+        self.by_id.insert(
+            self.last_id,
+            DiscoveryView { key: (filter, name), building, ..DiscoveryView::default() },
+        );
         self.last_id
     }
 
     fn drop_if_empty(&mut self, id: ViewId) {
         if self.by_id.get(&id).is_some_and(|view| view.members.is_empty() && view.building.is_none())
-            && let Some(View { key: (filter, name), .. }) = self.by_id.remove(&id)
+            && let Some(DiscoveryView { key: (filter, name), .. }) = self.by_id.remove(&id)
             && let Some(views) = self.by_filter.get_mut(&filter)
         {
             views.remove(&name);
@@ -147,14 +150,15 @@ impl Views {
         }
     }
 
-    fn join(&mut self, id: ViewId, group: &Group, list: Option<&List>) {
+    fn join(&mut self, id: ViewId, group: &Group, list: Option<&ReadyList>) {
         let Some(view) = self.by_id.get_mut(&id) else { return };
         if view.members.insert((group.conflating, group.id)) {
-            let summary = Summary { holders: group.holders as usize, ..Summary::default() };
+            let summary = ListHead { holders: group.holders as usize, ..ListHead::default() };
             let summary = list.map_or(summary, |list| summary.with_list(list));
-            let member = self.members.entry(group.id).or_insert(Member { summary, views: SmallVec::new() });
+            let member =
+                self.members.entry(group.id).or_insert(ViewMember { summary, views: SmallVec::new() });
             member.views.push(id);
-            view.update(group.id, Summary::default(), member.summary);
+            view.update(group.id, ListHead::default(), member.summary);
             view.behind.insert(group.id);
         }
     }
@@ -164,7 +168,7 @@ impl Views {
         let Some(member) = self.members.remove(&group) else { return };
         for id in member.views {
             let Some(view) = self.by_id.get_mut(&id) else { continue };
-            view.update(group, member.summary, Summary::default());
+            view.update(group, member.summary, ListHead::default());
             view.behind.remove(&group);
             view.members.remove(&(false, group));
             view.members.remove(&(true, group));
@@ -172,7 +176,7 @@ impl Views {
         }
     }
 
-    fn update(&mut self, group: GroupId, change: impl FnOnce(Summary) -> Summary) {
+    fn update(&mut self, group: GroupId, change: impl FnOnce(ListHead) -> ListHead) {
         let Some(member) = self.members.get_mut(&group) else { return };
         let new = change(member.summary);
         let old = std::mem::replace(&mut member.summary, new);
@@ -183,12 +187,12 @@ impl Views {
         }
     }
 
-    pub(super) fn list_changed(&mut self, group: GroupId, list: &List) {
+    pub(super) fn list_changed(&mut self, group: GroupId, list: &ReadyList) {
         self.update(group, |summary| summary.with_list(list));
     }
 
     pub(super) fn holders_changed(&mut self, group: GroupId, holders: impl FnOnce() -> usize) {
-        self.update(group, |summary| Summary { holders: holders(), ..summary });
+        self.update(group, |summary| ListHead { holders: holders(), ..summary });
     }
 
     /// Records that a group has deferred updates.
@@ -231,9 +235,13 @@ impl Views {
     }
 
     /// Totals over all members, if the pop has a view.
-    pub(in crate::broker) fn load(&self, pop: &Pop, now: LogTime) -> Option<Load> {
+    pub(in crate::broker) fn load(&self, pop: &Pop, now: LogTime) -> Option<GroupLoad> {
         let view = self.by_id.get(&self.id_of(pop)?)?;
-        Some(Load { claimable: view.claimable, holders: view.holders, rate: view.delivered.per_second(now) })
+        Some(GroupLoad {
+            claimable: view.claimable,
+            holders: view.holders,
+            rate: view.delivered.per_second(now),
+        })
     }
 
     /// The last pop through any view of this group.
@@ -271,7 +279,7 @@ impl Dispatcher {
         filter: &Labels,
         pop: &Pop,
         units: &mut usize,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, PopStop> {
         let views = &mut self.ready.views;
         let id = views.id_of(pop).unwrap_or_else(|| views.create(filter.clone(), pop));
         while let Some(view) = self.ready.views.by_id.get_mut(&id) {
@@ -333,9 +341,11 @@ impl Dispatcher {
 
     /// The members that determine the response to a pop: those with the oldest claimable partitions, those that wait
     /// for lookups, and one example of each policy (conflating or not, under a contract).
-    pub(in crate::broker::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> Groups {
+    pub(in crate::broker::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> PopGroups {
         let views = &self.ready.views;
-        let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else { return Groups::new() };
+        let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else {
+            return PopGroups::new();
+        };
         let oldest = view.fronts.iter().take(partitions_wanted(cx, pop)).map(|(_, group)| group);
         let unknown = view.unknown.iter().take(UNKNOWN_MEMBERS_MAX);
         let policies = view.members.first().into_iter().chain(view.members.last()).map(|(_, group)| group);
@@ -343,7 +353,7 @@ impl Dispatcher {
         let contracted =
             pop.auto_ack.then(|| contracts.find(|group| view.members.contains(&(false, **group))));
         let selected = oldest.chain(unknown).chain(policies).chain(contracted.flatten());
-        let mut groups: Groups =
+        let mut groups: PopGroups =
             selected.filter_map(|group| Some((cx.state.groups.get(group)?.queue, *group))).collect();
         groups.shared_sort();
         groups.dedup();

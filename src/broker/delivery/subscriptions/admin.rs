@@ -3,7 +3,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{RECORDS_PER_STEP, Usage};
+use super::{RECORDS_PER_STEP, TableUsage};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -54,7 +54,7 @@ impl Selection {
 /// Counts the selected subscriptions of each group, and finds their last use.
 pub(crate) struct CountSubscriptions {
     selection: Selection,
-    groups: SortedMap<Arc<str>, (Usage, WallTime)>,
+    groups: SortedMap<Arc<str>, (TableUsage, WallTime)>,
 }
 
 impl CountSubscriptions {
@@ -64,7 +64,7 @@ impl CountSubscriptions {
 }
 
 impl Task for CountSubscriptions {
-    type Output = SortedMap<Arc<str>, (Usage, WallTime)>;
+    type Output = SortedMap<Arc<str>, (TableUsage, WallTime)>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 

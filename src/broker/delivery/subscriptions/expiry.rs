@@ -4,7 +4,7 @@
 
 use std::ops::Bound;
 
-use super::{DELETED_QUEUE_GROUPS_MAX, RECORDS_PER_STEP, SUBSCRIPTIONS_MAX, Usage};
+use super::{DELETED_QUEUE_GROUPS_MAX, RECORDS_PER_STEP, SUBSCRIPTIONS_MAX, TableUsage};
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::{Staging, View};
@@ -30,10 +30,10 @@ const INTERVAL_SECONDS: u64 = 600;
 
 pub(crate) struct SubscriptionExpiry {
     next_pass: LogTime,
-    pass: Option<Pass>,
+    pass: Option<ExpiryPass>,
 }
 
-struct Pass {
+struct ExpiryPass {
     /// Positions in the queue table below this are still to be visited.
     below: usize,
     /// The first queue that was created during the pass and has not been visited.
@@ -45,11 +45,11 @@ struct Pass {
 
 /// Nothing expires while both tables are at most half full.
 fn is_crowded(state: &State) -> bool {
-    let usage = Usage::of(state);
+    let usage = TableUsage::of(state);
     usage.subscriptions > SUBSCRIPTIONS_MAX / 2 || usage.deleted_queues >= DELETED_QUEUE_GROUPS_MAX / 2
 }
 
-impl Pass {
+impl ExpiryPass {
     /// Returns whether all queues have been visited.
     fn visit_queues(&mut self, state: &State) -> bool {
         self.below = self.below.min(state.queues.len());
@@ -87,7 +87,7 @@ impl Feature for SubscriptionExpiry {
     fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         if self.pass.is_none() && self.next_pass <= cx.now {
             self.next_pass = cx.now.plus_seconds(INTERVAL_SECONDS);
-            self.pass = is_crowded(cx.state).then(|| Pass {
+            self.pass = is_crowded(cx.state).then(|| ExpiryPass {
                 below: usize::MAX,
                 next_new: cx.state.next_queue,
                 in_effect: SortedSet::new(),

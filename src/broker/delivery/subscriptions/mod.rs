@@ -19,7 +19,7 @@ pub(crate) mod admin;
 pub(in crate::broker) mod expiry;
 
 use super::Dispatcher;
-use super::claim::Stop;
+use super::claim::PopStop;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
@@ -55,15 +55,15 @@ const RECORDS_PER_STEP: usize = 512;
 
 /// Numbers of subscriptions, by the limit that they count against.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub(crate) struct TableUsage {
     pub(crate) subscriptions: usize,
     pub(crate) deleted_queues: usize,
 }
 
-impl Usage {
-    fn of(state: &State) -> Usage {
+impl TableUsage {
+    fn of(state: &State) -> TableUsage {
         let subscriptions = state.subscriptions.len();
-        Usage {
+        TableUsage {
             subscriptions,
             deleted_queues: state.attributes.count::<Subscriber>().saturating_sub(subscriptions),
         }
@@ -92,7 +92,7 @@ impl Dispatcher {
                 let queue = known.id;
                 let id = self.register_at_first(cx, keeper, queue, group).map_err(|_| NoRoom)?;
                 cx.stage(&Delta::GroupDeleted(id));
-                subscribe_anew(cx, group, queue);
+                resubscribe(cx, group, queue);
             }
             _ => {}
         }
@@ -101,7 +101,7 @@ impl Dispatcher {
 }
 
 /// Remembers what a pop asks for that may not be there yet.
-pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(), Stop> {
+pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(), PopStop> {
     let wanted = match &pop.target {
         PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => Wanted::Queue(queue),
         PopTarget::Discovery { namespace, task } => {
@@ -121,11 +121,11 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(),
     };
     if is_new {
         let queue = if let Wanted::Queue(queue) = wanted { queue } else { FormerName::ALL_QUEUES };
-        cx.state.check_group_name(queue, &pop.group).map_err(Stop::Refused)?;
+        cx.state.check_group_name(queue, &pop.group).map_err(PopStop::Rejected)?;
     }
     let limit = if matches!(wanted, Wanted::Queue(_)) { BY_NAME_MAX } else { SUBSCRIPTIONS_MAX };
     if is_new && cx.state.subscriptions.len() >= limit {
-        return Err(Stop::Refused(RequestError::LimitReached(format!(
+        return Err(PopStop::Rejected(RequestError::LimitReached(format!(
             "this pop would subscribe its consumer group to queues that do not exist yet, and the limit of {limit} \
              subscriptions is reached; create the queue and pop it by name, or find unused subscriptions with \
              `combctl groups subscriptions` and delete them with `combctl groups unsubscribe`"
@@ -134,7 +134,7 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(),
     cx.room(2 * DELTA_BYTES + pop.group.len() as u64)?;
     if is_new {
         cx.serve_consumer();
-        cx.admit_memory(SUBSCRIPTION_BYTES + pop.group.len() as u64).map_err(Stop::Refused)?;
+        cx.admit_memory(SUBSCRIPTION_BYTES + pop.group.len() as u64).map_err(PopStop::Rejected)?;
         let since = if let StartRequest::Arrived(time) = pop.start { time } else { cx.stamp() };
         cx.stage(&Delta::Subscribed { subscription, since });
     }
@@ -195,7 +195,7 @@ pub(in crate::broker) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -
     missing.shared_sort(); // the log must not depend on hash order
     let (name, count) = (queue.name.clone(), missing.len());
     for (done, (starts_at_first, _, key, group)) in missing.into_iter().enumerate() {
-        if Usage::of(cx.state).deleted_queues
+        if TableUsage::of(cx.state).deleted_queues
             >= DELETED_QUEUE_GROUPS_MAX / if starts_at_first { 2 } else { 1 }
         {
             if !starts_at_first {
@@ -247,7 +247,7 @@ pub(super) fn unsubscribe(cx: &mut Staging<'_>, group: &str) {
 }
 
 /// A group was forgotten in one queue. It begins anew there, whatever it asked for before. At most two records.
-pub(super) fn subscribe_anew(cx: &mut Staging<'_>, group: &str, queue: QueueId) {
+pub(super) fn resubscribe(cx: &mut Staging<'_>, group: &str, queue: QueueId) {
     let Some(queue) = cx.state.queues.get(&queue) else { return };
     if cx.state.subscribed_since(group, queue).is_some() {
         let subscription = Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name));

@@ -101,9 +101,9 @@ fn a_group_that_commits_at_delivery_has_a_rate_too_and_it_goes_with_the_group() 
         last = bench.pop(blind());
     }
     assert_eq!(last.autopilot, Some(Autopilot { partitions: 1, batch: 1000, wait_ms: 10 }));
-    assert_eq!(bench.core.features.dispatcher.drains.len(), 1);
+    assert_eq!(bench.core.features.dispatcher.rates.len(), 1);
     bench.delete("q");
-    assert_eq!(bench.core.features.dispatcher.drains.len(), 0);
+    assert_eq!(bench.core.features.dispatcher.rates.len(), 0);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Renamed groups, and the ids of contracts that began in an older format.
 
-use crate::broker::delivery::contracts::{PutContract, Start};
+use crate::broker::delivery::contracts::{ContractStart, PutContract};
 use crate::broker::delivery::rename::{RenameGroup, Renamed};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::Interrupt;
@@ -19,7 +19,7 @@ fn rename() -> RenameGroup {
 fn put(group: &str, horizon_seconds: u32) -> PutContract {
     let contract = Contract { horizon_seconds, ..Contract::default() };
     let (queue, group) = ("q".to_owned(), group.to_owned());
-    PutContract { queue, group, contract, additions: Additions::default(), start: Start::All }
+    PutContract { queue, group, contract, additions: Additions::default(), start: ContractStart::All }
 }
 
 fn origin(bench: &Bench, group: &str) -> IdOrigin {

@@ -170,7 +170,9 @@ fn lists_timers_and_matches_go_with_their_queue() {
     bench.pass_ms(100_000);
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (0, 0, 0));
     assert_eq!(bench.core.features.dispatcher.ready().matching.len(), 0);
-    assert!(bench.core.features.dispatcher.ready().fresh.is_empty() && bench.core.state.touched.is_empty());
+    assert!(
+        bench.core.features.dispatcher.ready().to_serve.is_empty() && bench.core.state.touched.is_empty()
+    );
     assert_eq!(bench.core.features.dispatcher.parked.index_entries(), 0);
     bench.core.state.free_some(usize::MAX);
     assert_eq!(bench.core.next_due(), None);

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::channel::Request;
 use super::command::{Command, Reply};
-use crate::broker::delivery::ack::{AckGroup, AckWork};
+use crate::broker::delivery::ack::{AckSet, AckWork};
 use crate::broker::delivery::contracts::PutContract;
 use crate::broker::delivery::controls::starts::ControlledSteps;
 use crate::broker::delivery::groups::GroupWork;
@@ -58,7 +58,7 @@ impl Handle {
             PopTask => Command::Pop(task.0), Reply::Pop(out) => handle.delivery(out);
             CancelPoll => Command::Gone(task.0), _none => ();
             ReturnLease => Command::Return { lease: task.0, only: task.1 }, _none => ();
-            AckWork where has_no_delays(&task.groups) => Command::Ack(task.call), Reply::Ack(out) => out;
+            AckWork where has_no_delays(&task.sets) => Command::Ack(task.call), Reply::Ack(out) => out;
             ExtendLease => Command::Extend { lease: task.0, seconds: task.1 }, Reply::Extend(out) => out;
             TransactionWork where has_no_delays(&task.groups)
                 => Command::Transaction(Transaction { steps: released_steps(task.steps)?, ..task.transaction }),
@@ -125,7 +125,7 @@ impl Handle {
     }
 }
 
-fn has_no_delays(groups: &[AckGroup]) -> bool {
+fn has_no_delays(groups: &[AckSet]) -> bool {
     groups.iter().all(|group| group.retry_after_ms.is_none())
 }
 

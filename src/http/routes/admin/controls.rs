@@ -8,7 +8,8 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::controls::{
-    Action, Change, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, TEXT_BYTES, limits,
+    ControlChange, ControlPartition, ControlledGroup, Diagnosis, GroupStatus, PartitionAction, TEXT_BYTES,
+    limits,
 };
 #[cfg(test)]
 use crate::service::controls::{LIMIT_MAX, RATE_MIN};
@@ -199,7 +200,7 @@ fn reason(field: &Option<Option<Text<'_>>>) -> Result<Option<String>, Error> {
     }
 }
 
-async fn on_group(request: &mut Request, change: Option<Change>) -> Reply {
+async fn on_group(request: &mut Request, change: Option<ControlChange>) -> Reply {
     let (group, queue) = (request.param("group")?, request.param("queue")?);
     let status = request.app.control_group(&queue, &group, change).await?;
     let warnings = status.warnings(&queue, &group);
@@ -215,11 +216,12 @@ async fn pause(request: &mut Request) -> Reply {
     let body: PauseRequest<'_> = optional(request, &received.bytes, "pause")?;
     let now = request.app.wall_time()?;
     let until = body.until.flatten().map(|text| deadline("until", text.as_str(), now)).transpose()?;
-    on_group(request, Some(Change::Pause { until, reason: reason(&body.reason)?.unwrap_or_default() })).await
+    on_group(request, Some(ControlChange::Pause { until, reason: reason(&body.reason)?.unwrap_or_default() }))
+        .await
 }
 
 async fn resume(request: &mut Request) -> Reply {
-    on_group(request, Some(Change::Resume)).await
+    on_group(request, Some(ControlChange::Resume)).await
 }
 
 async fn limit(request: &mut Request) -> Reply {
@@ -229,7 +231,7 @@ async fn limit(request: &mut Request) -> Reply {
     on_group(request, Some(limits(rate, body.concurrency.flatten().map(|count| count.0))?)).await
 }
 
-fn addressed(request: &Request, action: Action) -> Result<ControlPartition, ApiError> {
+fn addressed(request: &Request, action: PartitionAction) -> Result<ControlPartition, ApiError> {
     let (group, queue, partition) =
         (request.param("group")?, request.param("queue")?, request.param("partition")?);
     check_names(&queue, "", &group, request.app.config.limits.name_bytes)?;
@@ -237,13 +239,13 @@ fn addressed(request: &Request, action: Action) -> Result<ControlPartition, ApiE
 }
 
 async fn diagnose(request: &mut Request) -> Reply {
-    let find = addressed(request, Action::Find)?;
+    let find = addressed(request, PartitionAction::Find)?;
     let group = find.group.as_str().into();
     let partition = request.app.control_partition(find).await?.partition;
     Ok(json_value(&request.app.diagnose(vec![(partition, group)]).await?.pop()))
 }
 
-async fn on_partition(request: &mut Request, action: Action) -> Reply {
+async fn on_partition(request: &mut Request, action: PartitionAction) -> Reply {
     let outcome = request.app.control_partition(addressed(request, action)?).await?;
     Ok(json_value(&PartitionControlled {
         success: true,
@@ -254,7 +256,7 @@ async fn on_partition(request: &mut Request, action: Action) -> Reply {
 }
 
 async fn retry(request: &mut Request) -> Reply {
-    on_partition(request, Action::Retry).await
+    on_partition(request, PartitionAction::Retry).await
 }
 
 async fn release(request: &mut Request) -> Reply {
@@ -269,7 +271,7 @@ async fn release(request: &mut Request) -> Reply {
             ));
         }
     };
-    on_partition(request, Action::Release { lease }).await
+    on_partition(request, PartitionAction::Release { lease }).await
 }
 
 async fn dead_letter(request: &mut Request) -> Reply {
@@ -277,5 +279,5 @@ async fn dead_letter(request: &mut Request) -> Reply {
     let body: DeadLetterFirstRequest<'_> = optional(request, &received.bytes, "dead-letter")?;
     let (offset, force) =
         (body.offset.flatten().map(|offset| Offset(offset.0)), body.force == Some(Some(true)));
-    on_partition(request, Action::DeadLetter { offset, reason: reason(&body.reason)?, force }).await
+    on_partition(request, PartitionAction::DeadLetter { offset, reason: reason(&body.reason)?, force }).await
 }

@@ -4,7 +4,7 @@
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::broker::delivery::positions::Position;
+use crate::broker::delivery::positions::CursorPosition;
 use crate::config::parse;
 use crate::http::codec::query::Query;
 use crate::http::routing::{Request, Route};
@@ -112,7 +112,7 @@ impl Change {
     }
 
     /// One change per queue and consumer group.
-    pub(super) fn of_positions(positions: &[Position]) -> impl Iterator<Item = Change> {
+    pub(super) fn of_positions(positions: &[CursorPosition]) -> impl Iterator<Item = Change> {
         let mut counts: SortedMap<_, usize> = SortedMap::new();
         positions
             .iter()

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use self::change::{Change, text};
 use self::log::AuditLog;
 use super::{ApiError, Audit, Request, Route};
-use crate::broker::delivery::positions::Position;
+use crate::broker::delivery::positions::CursorPosition;
 use crate::http::wire::body::Answer;
 use crate::service::configure::changes::ValueChange;
 use crate::service::evidence::steps::EvidenceStep;
@@ -177,7 +177,7 @@ impl Request {
     pub(crate) fn audit_transaction(
         &self,
         steps: &Option<Option<Items<EvidenceStep<'_>>>>,
-        positions: &[Position],
+        positions: &[CursorPosition],
     ) -> Result<(), ApiError> {
         if AuditLog::get().is_none() {
             return Ok(());
