@@ -1,13 +1,44 @@
-//! Acknowledgements: resolve ids, decide per group, file dead letters, move cursors.
+//! Carries out ack requests: resolves transaction ids to offsets, moves cursors and stores dead letters.
 //!
-//! Purpose: carry out an ack call group by group; a group is the items of one partition and one lease.
+//! The acks of a request are divided into *ack sets*, one for each partition and lease. For each set, [`plan_ack`]
+//! decides the outcome without changing anything, and [`Dispatcher::stage_ack`] stages it. A set writes one cursor
+//! record however many acks it has, and none if the cursor does not change. Transactions use the same two functions.
 //!
-//! Invariants:
-//! - One cursor record per group, however many items it has, and none when nothing changes.
-//! - A dead letter's copy, its row and the cursor that passes it are one unit.
-//! - Acks are never refused for want of space.
+//! # How an ack finds its offset
 //!
-//! Must not: keep anything per message.
+//! An ack names its message by partition and transaction id. Only offsets from the cursor to the end of the live lease
+//! can be acknowledged; without a live lease, the range has no end. `resolve_offsets` has two ways to find the offset:
+//!
+//! 1. When a pop is delivered, `deliveries` remembers the offset of each id under the lease, and that offset is
+//!    attached to the ack before it reaches the storage thread. This hint is used only if the ack names the live lease
+//!    and the offset is in the range. Conflating groups do not use hints.
+//! 2. Otherwise, for example after a restart, `find_id` searches the index for the hash of the id, and the request
+//!    waits if index files have to be read. If the id is not in the range, it is searched for before the cursor, so
+//!    that a repeated ack can be told from an unknown id.
+//!
+//! If an id occurs several times in the lease, successive acks for it refer to successive messages, oldest first.
+//!
+//! # Why an ack cannot skip a failure
+//!
+//! A cursor is a single offset, so completing a message also completes the earlier messages of the partition. Three
+//! rules keep this from passing a message that the worker reports as `failed`, `retry` or `dlq`:
+//!
+//! - A set is decided as a whole, by `rules::decide`. That function finds the lowest offset with such a status, the
+//!   *head*, and ignores all completions from there on, whatever their order in the request. Acks without a lease id
+//!   are first merged into the set that names the live lease ([`merge_leaseless`]), so they cannot be decided apart.
+//! - A failure ends the lease, so later acks that name this lease are rejected. The head and the messages after it are
+//!   delivered again.
+//! - The cursor passes the head only if the head is dead-lettered or, by the queue's options, dropped. The dead letter
+//!   and the cursor record are in the same group commit. If the message cannot be read or its copy cannot be stored,
+//!   the whole set is undone and the cursor stays. A head that has already expired is dropped.
+//!
+//! An ack that names no lease is not tied to a delivery. If a later request uses one to complete a later message, it
+//! completes the failed message too, like any earlier message. Workers avoid this by sending the lease id.
+//!
+//! For a consumer group with a contract, `evidence` makes the decision instead, and also requires evidence for each
+//! message that the cursor passes.
+//!
+//! A full disk does not reject acks, because space is reserved for their records. Only a dead letter can lack space.
 
 use std::sync::Arc;
 
@@ -44,21 +75,21 @@ use crate::index::{Ids, Lookup};
 use crate::meters::Event;
 use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QueueId};
 
-/// The delay after a `failed` ack that follows a temporary rejection. It equals the rejection's `Retry-After`.
+/// The retry delay for a `failed` ack that follows Comb's temporary rejection of the worker's transaction. It equals
+/// the `Retry-After` of that rejection.
 const REJECTED_RETRY_MS: u32 = 1000;
 
-/// Items of one call that are decided together.
+/// The acks of one request that name the same partition and lease. They are decided together.
 #[derive(Debug)]
 pub(in crate::broker) struct AckSet {
-    /// The partition.
     pub(in crate::broker) partition: PartitionId,
-    /// The lease that its items name.
+    /// The lease that these acks name.
     pub(in crate::broker) lease: Reference<LeaseId>,
-    /// Indexes of its items in the call, ascending.
+    /// The positions of these acks in the request, in ascending order.
     pub(in crate::broker) items: Vec<usize>,
-    /// The `retryAfterMs` of every item in the call, if any item has one.
+    /// The `retryAfterMs` of every ack in the request, if any ack has one.
     pub(in crate::broker) retry_after_ms: Option<Arc<[Option<u32>]>>,
-    /// Whether the call fails several messages, so that it may not say which one is at fault.
+    /// Whether the request reports several messages as failed. In that case the message at fault may be unknown.
     fails_several: bool,
     /// Whether the worker asks for a retry budget per message, whatever the queue's `retryScope`.
     counts_per_message: bool,
@@ -76,7 +107,7 @@ impl AckSet {
         }
     }
 
-    /// Tells the groups of a call about the failures among all of its items.
+    /// Sets `fails_several` in all sets of a request if more than one of its acks has the status `failed`.
     pub(in crate::broker) fn share_failures<'a>(
         sets: &mut [AckSet],
         items: impl Iterator<Item = &'a AckItem>,
@@ -86,6 +117,7 @@ impl AckSet {
         }
     }
 
+    /// Gives each set the `retryAfterMs` values of the whole request.
     pub(in crate::broker) fn share_delays(sets: &mut [AckSet], retry_after_ms: &[Option<u32>]) {
         let shared = retry_after_ms.iter().any(Option::is_some).then(|| Arc::from(retry_after_ms));
         sets.iter_mut().for_each(|set| set.retry_after_ms.clone_from(&shared));
@@ -100,16 +132,16 @@ impl AckSet {
         }
     }
 
-    /// The `retryAfterMs` of the group's n-th item.
+    /// The `retryAfterMs` of the ack at this position within the set.
     fn delay_of(&self, item: usize) -> Option<u32> {
         *self.retry_after_ms.as_ref()?.get(*self.items.get(item)?)?
     }
 }
 
-/// Partition and transaction id of an item, if both were sent and can be ours.
+/// Returns the partition and the transaction id hash that an ack names.
 ///
 /// # Errors
-/// What is missing.
+/// The ack lacks one of the two, or its partition id is malformed.
 pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash), AckRefusal> {
     let hash = item.hash.ok_or(AckRefusal::NoTransactionId)?;
     match item.partition {
@@ -119,18 +151,18 @@ pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash)
     }
 }
 
-/// An ack call being carried out.
+/// An ack request and its progress. The request resumes at the first unfinished partition after a wait.
 #[derive(Debug)]
 pub struct AckWork {
     pub(in crate::broker) call: AckCall,
     pub(in crate::broker) sets: Vec<AckSet>,
-    /// Groups that are done.
+    /// The number of leading entries of `sets` that have been carried out.
     done: usize,
     verdicts: Vec<AckVerdict>,
 }
 
 impl AckWork {
-    /// Groups the items of a call in order of first appearance.
+    /// Divides the acks of a request by partition and lease, in order of first appearance.
     #[must_use]
     pub fn new(call: AckCall) -> AckWork {
         let mut verdicts = vec![AckVerdict::default(); call.items.len()];
@@ -170,71 +202,73 @@ impl AckWork {
     }
 }
 
-/// What acknowledgements are planned on: cursors and operations as earlier groups of the same unit leave them.
+/// The cursors and ledger operations that earlier parts of the same transaction will change. [`plan_ack`] reads them in
+/// preference to the state, because those changes are not staged yet.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct AckOverlay {
     pub(in crate::broker) cursors: HashMap<CursorKey, CursorState>,
     pub(in crate::broker) operations: Ahead,
-    /// It has one group, which is staged as soon as it is planned.
+    /// Whether only one ack set is planned and then staged at once, as in an ack request outside a transaction.
     pub(in crate::broker) is_single_set: bool,
 }
 
-/// A group of acknowledgements, decided, with everything at hand to carry it out.
+/// The decided outcome of an ack set, with all data that is needed to stage it.
 #[derive(Debug)]
 pub(in crate::broker) struct AckPlan<'a> {
     key: CursorKey,
     queue: QueueId,
     before: CursorState,
+    /// The offsets that the set can acknowledge.
     span: Span,
     trusts_hints: bool,
     decision: Decision<'a>,
     copy: Option<Copy>,
     nack: Option<Nack>,
     failure: Option<Failure<'a>>,
-    /// Whether it removes the first of several failed messages, which may be healthy.
+    /// Whether the plan dead-letters or drops the first message of a batch that failed as a whole. That message may not
+    /// be the one at fault.
     blames_first: bool,
-    /// Under a contract: operations that change with it.
+    /// The ledger operations that the acks change, if the consumer group has a contract.
     operations: Ahead,
-    /// More of them, if its unit `is_alone`.
+    /// Further changed operations, encoded as one batch record. Used only if `AckOverlay::is_single_set` is true.
     batch: Option<Box<Batch>>,
-    /// The one of them whose message goes to the lane, not to the dead letters.
+    /// The operation whose message goes to the review queue instead of the dead letters.
     parked: Option<OperationId>,
-    /// Cursors with an acknowledgement that may have waited for this.
+    /// The cursors with a pending ack that may have been waiting for these operations to change.
     held_up: Vec<CursorKey>,
 }
 
 impl AckPlan<'_> {
-    /// The cursor.
     pub(in crate::broker) fn key(&self) -> CursorKey {
         self.key
     }
 
-    /// What the cursor becomes.
+    /// The state of the cursor after the plan is staged.
     pub(in crate::broker) fn state(&self) -> CursorState {
         self.decision.state
     }
 
-    /// One verdict per item.
+    /// The result of each ack in the set.
     pub(in crate::broker) fn verdicts(&self) -> &[AckVerdict] {
         &self.decision.verdicts
     }
 
-    /// Operations that change with it.
+    /// The ledger operations that the plan changes.
     pub(in crate::broker) fn operations(&self) -> &Ahead {
         &self.operations
     }
 
-    /// The same, to be changed.
     pub(in crate::broker) fn operations_mut(&mut self) -> &mut Ahead {
         &mut self.operations
     }
 
-    /// Whether the cursor stays as it is.
+    /// Whether the plan leaves the cursor unchanged.
     fn is_noop(&self) -> bool {
         self.decision.state == self.before
     }
 
-    /// Bytes of runs and of records that staging it takes, with the end of the lease behind it.
+    /// Upper bounds of the message bytes and the record bytes that staging this plan takes, including the records of
+    /// [`follow_ack`].
     pub(in crate::broker) fn cost(&self) -> (u64, u64) {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
         let operations = operations
@@ -244,7 +278,7 @@ impl AckPlan<'_> {
             operations + self.held_up.len() as u64 * DELTA_BYTES + self.nack.map_or(0, Nack::bytes);
         match (&self.copy, self.decision.fate) {
             (Some(copy), Fate::Filed { reason, .. }) => {
-                // The copies' partition and the dead letter as well.
+                // The additional records are the dead letter and the internal partition that holds its copy.
                 (copy.run_bytes(), operations + 4 * DELTA_BYTES + reason.len() as u64)
             }
             _ if self.is_noop() && self.operations.is_empty() && self.nack.is_none() => (0, 0),
@@ -252,7 +286,7 @@ impl AckPlan<'_> {
         }
     }
 
-    /// Takes everything back but the evidence, because the head could not be filed.
+    /// Cancels the plan because its dead letter cannot be stored. Only the evidence in its operations is kept.
     fn undo_dead_letter(&mut self, items: &[Item<'_>], why: AckRefusal) {
         self.decision.unfiled(&self.before, items, why);
         self.operations.retain(|_, operation| operation.settlement != Settlement::Terminal);
@@ -260,17 +294,18 @@ impl AckPlan<'_> {
     }
 }
 
-/// What planning a group comes to.
+/// The result of [`plan_ack`].
 pub(in crate::broker) enum AckOutcome<'a> {
-    /// Every item is refused.
+    /// Every ack of the set is rejected for this reason.
     Refused(AckRefusal),
-    /// It can be carried out.
+    /// The set was decided and can be staged.
     Plan(Box<AckPlan<'a>>),
-    /// The head's bytes are needed first.
+    /// Data must be read from disk first, such as index rows or the message to dead-letter.
     Load(Wait),
 }
 
 impl Dispatcher {
+    /// Plans and stages the sets of an ack request one after another, and returns the result of each ack.
     pub(in crate::broker) fn ack(
         &mut self,
         cx: &mut Staging<'_>,
@@ -301,7 +336,7 @@ impl Dispatcher {
                     let (run_bytes, delta_bytes) = plan.cost();
                     if delta_bytes > 0 {
                         match cx.ack_fits(run_bytes, delta_bytes) {
-                            // What an ack takes is held in reserve.
+                            // Disk space is reserved for acks, so they are staged even if the disk is full.
                             Fit::Now | Fit::Full { copies: true, .. } => {
                                 self.stage_ack(cx, &mut plan);
                                 follow_ack(cx, &plan);
@@ -338,12 +373,13 @@ impl Dispatcher {
         Ok(std::mem::take(verdicts))
     }
 
-    /// Stages what a plan changes; it must have been made in this step.
+    /// Stages the records of a plan. The plan must have been made in the current step, so that it is not stale.
     pub(in crate::broker) fn stage_ack(&mut self, cx: &mut Staging<'_>, plan: &mut AckPlan<'_>) {
         let (partition, group) = plan.key;
         let mut changed = std::mem::take(&mut plan.operations);
         let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
-        // Nothing holds them when the cursor passes their messages: they are changed where they are.
+        // The operations are moved out of the plan, so that the state can update them in place when the cursor passes
+        // their messages.
         stage_operations(cx, changed.into_values().collect());
         if let Some(batch) = plan.batch.take() {
             cx.stage_batch(*batch);
@@ -371,7 +407,7 @@ impl Dispatcher {
             if let Some(failure) = plan.failure {
                 failure.stage(cx, plan.key);
             }
-            // What expired meanwhile was counted as that.
+            // Messages that expired during the lease were counted as expired, and do not count as processed.
             let kept = cx.state.loaded(partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);
             self.rates.note(group, passed, cx.now);
@@ -388,8 +424,10 @@ impl Dispatcher {
     }
 }
 
-/// Who names no lease speaks about the batch of those in the same call that name the live one, if there are any: decided
-/// apart, what the one completes would pass what the other says has failed. Contracts take nothing without its lease.
+/// Merges the acks that name no lease into the set that names the live lease of the same cursor, if the request has
+/// such a set. If the two were decided separately, a completion in one could move the cursor past a failure in the
+/// other. Sets are not merged for groups with a contract, which accept no ack without a lease, or for conflating
+/// groups.
 pub(in crate::broker) fn merge_leaseless<'a>(
     cx: &Staging<'_>,
     sets: &mut Vec<AckSet>,
@@ -417,8 +455,8 @@ pub(in crate::broker) fn merge_leaseless<'a>(
     sets.retain(|set| !set.items.is_empty());
 }
 
-/// The live lease over a partition, unless its group is under a contract, or gets newest messages only: under its lease every
-/// id means the newest one.
+/// Returns the live lease of a consumer group in a partition. Returns `None` if the group has a contract, or if it is
+/// conflating, because under a conflating lease every id refers to the newest message.
 pub(in crate::broker) fn plain_lease(
     cx: &Staging<'_>,
     partition: PartitionId,
@@ -433,7 +471,8 @@ pub(in crate::broker) fn plain_lease(
     is_plain.then_some(lease.id)
 }
 
-/// Decides a group. `repeats`: the repeat of a completing ack is a success.
+/// Decides an ack set without changing the state. If `repeats` is true, repeating the ack that completed a lease
+/// succeeds. Transactions pass `false`, because their other effects would happen twice.
 pub(in crate::broker) fn plan_ack<'a>(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
@@ -444,7 +483,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     repeats: bool,
 ) -> AckOutcome<'a> {
     let no_partition = AckOutcome::Refused(AckRefusal::NoPartition(set.partition));
-    // Copies of dead letters are no messages that anyone popped.
+    // The internal partitions that hold dead letters are never popped, so they cannot be acknowledged.
     let Some(partition) =
         cx.state.loaded(set.partition).filter(|partition| partition.dead_letters_of().is_none())
     else {
@@ -467,7 +506,8 @@ pub(in crate::broker) fn plan_ack<'a>(
     let isolating = cx.state.groups.get(consumer).filter(|group| cx.state.isolating_policy(group).is_some());
     let is_last_delivery =
         isolating.is_some_and(|group| cx.state.exhausted_message(partition.id, group, &before).is_some());
-    // Only a failure that is certain to be a message's own may dead-letter it.
+    // If several messages failed together, the one at fault is unknown. None is dead-lettered until it has failed in a
+    // delivery of its own.
     let is_ambiguous = set.fails_several
         && isolating.is_some()
         && cx.state.attributes.get::<Isolation>(cursor_owner(key)).is_none();
@@ -493,7 +533,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     if !lookups.is_empty() {
         return AckOutcome::Load(Wait::Index(lookups));
     }
-    // A worker that fails after Comb rejected its transaction passes that rejection on.
+    // If Comb rejected the worker's transaction, a `failed` ack only reports that rejection, so it uses no retry.
     let was_rejected = isolating.is_some()
         && cx.state.excused_lease(key, &before).is_some_and(|excused| excused.covers_failure);
     if was_rejected {
@@ -574,8 +614,10 @@ pub(in crate::broker) fn plan_ack<'a>(
     AckOutcome::Plan(plan)
 }
 
-/// Where the items' messages are. Appends to `lookups` what has to be looked up before that can be said. `trusts_hints`: the
-/// span is that of the lease under which they were delivered, so nothing has to be looked up that the handle remembers.
+/// Resolves the transaction id of each ack to an offset. If this appends to `lookups`, the result is incomplete, and
+/// the caller must wait for those lookups and try again.
+///
+/// `trusts_hints` says that the acks name the live lease, so the offsets that were remembered at delivery can be used.
 fn resolve_offsets<'a>(
     cx: &Staging<'_>,
     partition: &Partition,
@@ -586,9 +628,9 @@ fn resolve_offsets<'a>(
 ) -> Vec<Item<'a>> {
     let (from, to) = span.ends();
     let in_span = |offset: Offset| offset >= from && to.is_some_and(|to| offset <= to);
-    // Then whatever is found in memory is all that there is in the span.
+    // If all index rows of the range that can be acknowledged are in memory, a search there finds every match.
     let is_resident = cx.state.index.is_resident(&partition.spans, from, to);
-    // Ids are pushed more than once where deduplication is off or its window is over. Each is looked for once.
+    // An id can occur several times if deduplication is off or its window has passed. Each id is searched for once.
     let mut known: HashMap<IdHash, Meant> = HashMap::new();
     let mut find = |item: &AckItem| {
         let delivered = item.delivered.as_ref().filter(|_| trusts_hints);
@@ -611,7 +653,8 @@ fn resolve_offsets<'a>(
     items.iter().map(item).collect()
 }
 
-/// What an id means if up to `mentions` items name it. `is_resident`: all of the span is in memory.
+/// Searches the index for the messages with one transaction id, which up to `mentions` acks name. `is_resident` says
+/// that the index rows of all offsets in `span` are in memory.
 fn find_id(
     cx: &Staging<'_>,
     partition: &Partition,
@@ -634,11 +677,11 @@ fn find_id(
             return meant;
         }
     }
-    // Without a lease, all mentions mean the oldest message.
+    // Without a live lease, all acks for this id refer to its oldest unacknowledged message.
     let oldest = IdQuery { newest_first: false, limit: end.map_or(1, |_| mentions), ..newest };
     let mut hits = cx.query_ids(&oldest, is_certain, lookups);
     if hits.is_empty() && lookups.len() == asked_before {
-        // If the newest message below the cursor is forgotten, all are.
+        // Only the newest match before the cursor matters: if its id is no longer retained, neither is an older one.
         let below = IdQuery { offsets: Offset(0)..next, ..IdQuery::newest(partition.id, hash) };
         hits = cx.query_ids(&below, |_| false, lookups);
         hits.retain(|hit| cx.state.knows_id(partition, hit.offset, hit.logged, cx.now));
@@ -646,21 +689,24 @@ fn find_id(
     locate(&hits)
 }
 
+/// Cancels a plan whose dead letter cannot be stored, and rejects its acks with `why`.
 fn cancel_dead_letter(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckItem], why: AckRefusal) {
     if let Some(partition) = cx.state.loaded(plan.key.0) {
-        // As when the plan was made: whatever had to be looked up was then.
+        // The plan was made in this step, so resolving the ids again needs no lookup.
         let items = resolve_offsets(cx, partition, &plan.span, items, plan.trusts_hints, &mut Vec::new());
         plan.undo_dead_letter(&items, why);
     }
 }
 
-/// Stages what becomes possible by a plan that was staged.
+/// Stages the consequences of a staged plan under a contract. It commits the pending acks that waited for the plan, and
+/// ends a lease whose only remaining message must go to the review queue.
 pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_>, plan: &AckPlan<'_>) {
     plan.held_up.iter().for_each(|key| close_hole(cx, *key));
     hand_unknown_back(cx, plan.key);
 }
 
-/// One verdict per item, or `None` if the group has no tombstone for the partition. Nothing changes.
+/// Decides acks for a partition that has been removed, as its last cursor would have, so that a repeated ack still
+/// succeeds. Returns `None` if the partition left no tombstone for this consumer group. Nothing is staged.
 fn ack_removed(
     cx: &Staging<'_>,
     consumer: &str,

@@ -1,7 +1,8 @@
-//! Messages that were replayed to one consumer group.
+//! Restricts a replayed message to the one consumer group that it was replayed to.
 //!
 //! Such a message is appended to its partition like any other, so order, leases and retention work as usual. An
-//! `Audience` attribute marks it. The claims of other groups end before it, and their cursors skip it.
+//! `Audience` attribute marks it. For all other groups the message is *foreign*: their claims end before it, and their
+//! cursors skip it.
 
 use super::Dispatcher;
 use crate::broker::protocol::step::{NoRoom, Wait};
@@ -16,7 +17,8 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::types::{Offset, PartitionId};
 
 impl Dispatcher {
-    /// Does the same in the background, so that those messages do not count as the lag of an idle group.
+    /// Starts a background task that moves a cursor past messages for other groups, so that those messages do not count
+    /// as the lag of an idle group.
     pub(super) fn watch_foreign(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         if after_foreign(cx, key).is_some() && self.skipping.insert(key) {
             cx.spawn(SkipForeign(key));
@@ -24,7 +26,8 @@ impl Dispatcher {
     }
 }
 
-/// Marks the message that was just appended. Takes `DELTA_BYTES` and the group's name.
+/// Restricts the message that was just appended to one consumer group. The caller must have checked that the open group
+/// commit has space for `DELTA_BYTES` and the group's name.
 pub(in crate::broker) fn restrict_message(
     cx: &mut Staging<'_>,
     partition: PartitionId,
@@ -37,7 +40,8 @@ pub(in crate::broker) fn restrict_message(
     cx.set_attribute(audience_key(partition, first), Audience { end: offset.next(), group: group.into() });
 }
 
-/// The cursor after the next range of messages, if that range is for another group and there is no live lease.
+/// Returns the cursor state that skips the next range of messages, if that range is for another consumer group and the
+/// cursor has no live lease.
 fn after_foreign(cx: &Staging<'_>, (partition, group): CursorKey) -> Option<CursorState> {
     cx.state.attributes.of::<Audience>(Owner::Partition(partition)).next()?;
     let group = cx.state.groups.get(&group)?;

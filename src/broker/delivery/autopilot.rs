@@ -1,13 +1,8 @@
-//! How much a pop takes where its client leaves that to the broker.
+//! Chooses the batch size and the number of partitions for a pop whose client leaves them to the broker.
 //!
-//! Purpose: enough partitions that nothing waits, few enough that every consumer of the group has something to do; and
-//! about as many messages as the group gets done in a fifth of a second.
-//!
-//! Invariants:
-//! - What a client says is never changed.
-//! - What is remembered is a few numbers per group, in memory only, and goes with the group.
-//!
-//! Must not: decide which partitions are claimed.
+//! The claimable partitions are divided evenly among the group's consumers, so that no partition waits and no consumer
+//! is idle. The batch is about as many messages as the group finishes in 200 ms. A value that the client sets is never
+//! changed. The only state is a rate counter per group, which is kept in memory and removed with the group.
 
 use hashbrown::HashMap;
 
@@ -18,26 +13,29 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::types::{GroupId, LogTime};
 
-/// Most partitions that are claimed for a pop that does not say how many.
+/// Maximum number of partitions for a pop that does not specify how many it wants.
 const PARTITIONS_MAX: u32 = 64;
 
-/// Messages of a batch that is chosen: what the group gets done in so many milliseconds, within these bounds.
+/// An automatic batch has as many messages as the consumer group finishes in this many milliseconds, clamped to
+/// `BATCH_MIN..=BATCH_MAX`.
 const BATCH_MS: u64 = 200;
 
 const BATCH_MIN: u32 = 100;
 
 const BATCH_MAX: u32 = 1000;
 
-/// Pause between polls that find nothing: about the time between two messages, within these bounds. Clients that are
-/// told nothing wait for the longer one, so that a told one never finds out later.
+/// The suggested pause after an empty pop is the average time between two messages, clamped to
+/// `WAIT_MS_MIN..=WAIT_MS_MAX`. Clients that get no suggestion pause for the maximum, so a suggestion never delays
+/// them.
 const WAIT_MS_MIN: u64 = 10;
 
 const WAIT_MS_MAX: u64 = 100;
 
-/// Over so long a rate is counted, in microseconds.
+/// The window over which a rate is measured, in microseconds.
 const WINDOW_US: u64 = 1_000_000;
 
-/// Messages that a group finished in this second and in the one before, which fades out as this one goes by.
+/// Estimates messages per second from the counts of the current and the previous window. The weight of the previous
+/// window falls linearly to zero as the current one passes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RateCounter {
     began: LogTime,
@@ -46,7 +44,7 @@ pub(super) struct RateCounter {
 }
 
 impl RateCounter {
-    /// The same at a later moment.
+    /// Returns this counter with its windows advanced to `now`.
     fn at(self, now: LogTime) -> RateCounter {
         match now.0.saturating_sub(self.began.0) / WINDOW_US {
             0 => self,
@@ -67,19 +65,18 @@ impl RateCounter {
     }
 }
 
-/// How fast groups are.
+/// The rate at which each consumer group finishes messages.
 #[derive(Debug, Default)]
 pub(super) struct GroupRates(HashMap<GroupId, RateCounter>);
 
 impl GroupRates {
-    /// A group finished messages.
+    /// Counts messages that a consumer group has finished.
     pub(in crate::broker) fn note(&mut self, group: GroupId, messages: u64, now: LogTime) {
         if messages > 0 {
             self.0.entry(group).or_default().add(messages, now);
         }
     }
 
-    /// Forgets a group.
     pub(in crate::broker) fn forget(&mut self, group: GroupId) {
         self.0.remove(&group);
     }
@@ -88,7 +85,6 @@ impl GroupRates {
         self.0.get(&group).map_or(0, |drain| drain.per_second(now))
     }
 
-    /// Groups of which something is known.
     #[cfg(test)]
     pub(in crate::broker) fn len(&self) -> usize {
         self.0.len()
@@ -98,25 +94,25 @@ impl GroupRates {
 /// Totals over the groups that a pop addresses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct GroupLoad {
-    /// Claimable partitions.
+    /// The number of claimable partitions.
     pub(super) claimable: usize,
-    /// Leases, an estimate of the busy consumers.
+    /// The number of leases, which estimates the number of busy consumers.
     pub(super) holders: usize,
-    /// Messages per second.
+    /// The messages that the groups process per second.
     pub(super) rate: u64,
 }
 
-/// How much a pop may take.
+/// The maximum numbers of messages and partitions that a pop may claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PopSize {
     pub(super) batch: u32,
     pub(super) partitions: u32,
-    /// What the answer says about it.
+    /// The chosen values to report in the response, if the autopilot chose any.
     pub(super) autopilot: Option<Autopilot>,
 }
 
 impl Dispatcher {
-    /// How much a pop may take. `conflating`: one message of each partition.
+    /// Determines the limits of a pop. `conflating` says that the pop gets only one message from each partition.
     pub(super) fn size(&self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups, conflating: bool) -> PopSize {
         let is_pinned = matches!(pop.target, PopTarget::Partition { .. });
         let open = Open { partitions: pop.open.partitions && !is_pinned, ..pop.open };
@@ -145,7 +141,7 @@ impl Dispatcher {
         PopSize { batch, partitions, autopilot: Some(Autopilot { partitions, batch, wait_ms }) }
     }
 
-    /// The partitions that are ready, shared among those who wait for them and those who are busy with others.
+    /// One consumer's share of the claimable partitions. Both parked long polls and lease holders count as consumers.
     fn share(&self, state: &State, groups: &PopGroups, load: GroupLoad) -> u32 {
         let waiting = groups.iter().filter_map(|(queue, group)| {
             Some(self.parked.unpinned(state.queues.get(queue)?, &state.groups.get(group)?.name))

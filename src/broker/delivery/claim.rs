@@ -1,13 +1,31 @@
-//! Claims: what a pop takes of the partitions that are ready for its groups.
+//! Chooses the partitions and messages of a pop, and leases them.
 //!
-//! Invariants:
-//! - One live lease per partition and group. All claims of one pop share one lease id.
-//! - A claim is one contiguous span from the cursor on. Committed at delivery, the cursor passes exactly the span.
-//! - A conflating group gets the last message of a span alone, and the span is everything up to it that it can see.
-//!   It is never committed at delivery: nothing would be left of the newest message if its client is.
-//! - Nothing is staged that does not fit the open group.
+//! # Choosing partitions
 //!
-//! Must not: look for claimable partitions anywhere but in the ready lists.
+//! Each consumer group has a ready list of its claimable partitions, oldest first (see `ready`). `take_ready` takes
+//! partitions from the front of that list until the pop reaches its limit of messages, bytes or partitions. It never
+//! scans a queue. Positions are comparable between lists, so a pop over several queues merges their lists with a heap.
+//! A pop that names its partition uses `take_named` instead. Either way the partition is evaluated again just before it
+//! is claimed, so a stale list entry cannot cause a second lease.
+//!
+//! Before anything is claimed, `missing_lookups` checks that the index rows of the wanted messages are in memory. If
+//! they are not, the pop waits for them and starts again. A partition whose encryption key is missing, or whose
+//! messages must first be fetched from the archive, can be moved to the end of the list so that it does not block the
+//! others.
+//!
+//! # Taking a lease
+//!
+//! `take` claims one partition. It checks the group's pause and limits, gathers consecutive messages from the cursor
+//! on, and stages one cursor record. That record leaves the cursor's offset unchanged and adds a lease: an id, the last
+//! offset of the claim and an expiry time. All claims of one pop share one lease id. The partition leaves the ready
+//! list, and re-enters it at the end when the lease is over and messages remain. A partition thus has at most one live
+//! lease per group, and partitions take turns. Space in the open group commit is checked before a claim is staged.
+//!
+//! There are two special cases:
+//!
+//! - An auto-ack pop takes no lease. Its record moves the cursor directly past the claimed messages.
+//! - A conflating group receives only the newest deliverable message, and its lease covers all earlier ones too. It
+//!   cannot use auto-ack, because the newest message would be lost if the response did not reach the client.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -42,21 +60,21 @@ use crate::index::Lookup;
 use crate::index::runs::Run;
 use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
-/// Length of a lease where neither the pop nor the queue says one, in seconds.
+/// The lease duration, in seconds, if neither the pop nor the queue sets one.
 const LEASE_SECONDS: u32 = 60;
 
-/// A pop's claims so far, and what it may still take.
+/// Collects the claims of one pop, and tracks how much of its limits remains.
 struct ClaimBuilder<'a> {
     pop: &'a Pop,
     lease: Option<LeaseId>,
     claims: Vec<Claim>,
-    /// Messages that may still be taken.
+    /// The number of messages that the pop may still claim.
     batch: u32,
-    /// Bytes that may still be taken.
+    /// The number of message bytes that the pop may still claim.
     bytes: u64,
-    /// Partitions that may still be taken.
+    /// The number of partitions that the pop may still claim.
     partitions: u32,
-    /// What has to be looked up before more can be taken.
+    /// The index lookups that must finish before the pop can claim more.
     lookups: Vec<Lookup>,
     /// The first partition that was passed over because an encryption key is missing.
     missing_key: Option<(PartitionId, KeyId)>,
@@ -64,14 +82,14 @@ struct ClaimBuilder<'a> {
     passed: PassedOver,
 }
 
-/// Why nothing is claimed.
+/// The reason why a pop stopped without claiming anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PopStop {
-    /// The open group has no room for a record.
+    /// The open group commit is too full for the pop's next record.
     NoRoom,
     /// The pop has done one slice of work, or needs partitions from disk, and continues in a later step.
     Later(Wait),
-    /// The pop asks for what its group must not have.
+    /// The pop is rejected with this error.
     Rejected(RequestError),
 }
 
@@ -81,34 +99,38 @@ impl From<NoRoom> for PopStop {
     }
 }
 
-/// Units of work charged for expiring messages, in addition to one per group of the queue.
+/// The units of work that a pop is charged for removing a partition's expired messages, in addition to one unit for
+/// each consumer group of the queue.
 const EXPIRY_UNITS: usize = 4;
 
-/// Partitions about which a pop asks at once when it knows of none to claim.
+/// Maximum number of index lookups that a pop without claims requests in order to learn whether more partitions are
+/// claimable.
 const UNKNOWN_MAX: usize = 256;
 
-/// How often a pop waits for rows before it takes what is at hand: others may push out of memory what it waits for. The largest
-/// batch of messages that were pushed one by one needs so many.
+/// Maximum number of times that a pop waits for index rows before it claims only what is in memory. A limit is needed
+/// because other requests may evict the rows again. The largest batch needs this many waits if its messages were pushed
+/// one by one.
 pub(super) const ROW_WAITS_MAX: u32 = 64;
 
-/// Whether a partition was claimed.
+/// The result of an attempt to claim partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TakeOutcome {
     Claimed,
-    /// The answer is as large as it may be.
+    /// The pop claims nothing more in this step: it has reached a limit, found nothing, or needs a lookup.
     Done,
     /// Stale list entries or expired messages were skipped, and there may be more to claim.
     Yield,
-    /// Its next message lacks its key or is not cached. It was moved to the end of the list.
+    /// The partition was moved to the end of the ready list, because its next message lacks its encryption key or has
+    /// not been fetched from the archive.
     Requeued,
-    /// The group is paused or at a limit, and its list was closed.
+    /// The consumer group is paused or has reached a limit, and its ready list was closed to pops.
     Denied,
     NoRoom,
 }
 
 impl Dispatcher {
-    /// Claims for a pop, of `limit` partitions at most. Nothing to be had is an empty answer. Also gives what has to be
-    /// looked up before more could be claimed. `groups` is the result of `groups_of`, if the caller has it.
+    /// Claims at most `limit` partitions for a pop. Returns the reply, which is empty if nothing was claimable, and the
+    /// index lookups that would allow further claims. `groups` is the result of `groups_of`, if the caller has it.
     pub(super) fn claim(
         &mut self,
         cx: &mut Staging<'_>,
@@ -177,7 +199,8 @@ impl Dispatcher {
             return Err(PopStop::Later(Wait::Yield));
         }
         if builder.claims.is_empty() && !matches!(pop.target, PopTarget::Partition { .. }) {
-            // An empty answer must be true: nothing is there, not nothing is known.
+            // An empty response must mean that nothing is claimable, so the pop first waits for the lookups of
+            // partitions that could not be evaluated yet.
             let unknown = groups.iter().flat_map(|(_, group)| self.ready.unknown(*group));
             builder.lookups.extend(unknown.take(UNKNOWN_MAX));
         }
@@ -186,8 +209,8 @@ impl Dispatcher {
         Ok((reply, builder.lookups))
     }
 
-    /// What has to be looked up before a pop can be served in turn: rows of the messages that it would get, and no others, because
-    /// what is looked up pushes older rows out of memory.
+    /// Returns the index lookups for the messages that the pop would claim from the front of its ready lists. No other
+    /// rows are requested, because each lookup evicts older rows from memory.
     fn missing_lookups(
         &self,
         cx: &Staging<'_>,
@@ -220,7 +243,8 @@ impl Dispatcher {
         lookups
     }
 
-    /// Requests the runs that the next pops of this size will need, when a pass is due.
+    /// Requests in the background the index rows that the next pops of this size will need, if a read-ahead is due.
+    /// `missed` says that the current pop lacks rows.
     fn prefetch_runs(
         &mut self,
         cx: &mut Staging<'_>,
@@ -238,6 +262,7 @@ impl Dispatcher {
         }
     }
 
+    /// Claims the partition that a pop names, if it is claimable.
     fn take_named(
         &mut self,
         cx: &mut Staging<'_>,
@@ -248,7 +273,8 @@ impl Dispatcher {
         group: GroupId,
     ) -> TakeOutcome {
         for partition in partitions_named(cx.state, queue, name, group) {
-            // The list says so too, unless something changed in this very step.
+            // The partition is evaluated directly, because the ready list does not yet reflect the changes of this
+            // step.
             if pass_undeliverable(cx, (partition, group)).is_err() {
                 return TakeOutcome::NoRoom;
             }
@@ -265,7 +291,8 @@ impl Dispatcher {
         TakeOutcome::Done
     }
 
-    /// Takes from the lists of the groups whatever has been ready for longest, until nothing is left or allowed.
+    /// Claims partitions from the groups' ready lists, oldest first, until the lists are empty or the pop reaches a
+    /// limit.
     fn take_ready(
         &mut self,
         cx: &mut Staging<'_>,
@@ -287,7 +314,7 @@ impl Dispatcher {
             }
             let Some((_, partition)) = self.ready.front(group) else { continue };
             if builder.missing_key.is_some_and(|(first, _)| first == partition) {
-                return TakeOutcome::Done; // every listed partition had its turn
+                return TakeOutcome::Done; // the whole list has been tried
             }
             if pass_undeliverable(cx, (partition, group)).is_err() {
                 return TakeOutcome::NoRoom;
@@ -308,7 +335,8 @@ impl Dispatcher {
                 fronts.push(Reverse((place, group)));
             }
         }
-        // A view supplies only some of its groups, so others may still have claimable partitions.
+        // For a discovery pop over many queues, `groups` is only a selection, so other groups may still have claimable
+        // partitions.
         let view_has_more =
             || self.ready.views.load(builder.pop, cx.now).is_some_and(|load| load.claimable > 0);
         if skipped >= SLICE || (skipped > 0 && view_has_more()) {
@@ -318,7 +346,8 @@ impl Dispatcher {
         }
     }
 
-    /// Prefers other partitions to one whose messages have to be fetched first.
+    /// Handles a partition whose messages must first be fetched from the archive. Either the partition moves to the end
+    /// of the ready list so that the pop can try others, or the pop stops claiming.
     fn pass_over(
         &mut self,
         cx: &Staging<'_>,
@@ -334,7 +363,7 @@ impl Dispatcher {
         TakeOutcome::Requeued
     }
 
-    /// Claims a partition that is visible to the group.
+    /// Claims messages of one claimable partition, and stages the cursor record that leases or auto-acks them.
     fn take(
         &mut self,
         cx: &mut Staging<'_>,
@@ -387,7 +416,7 @@ impl Dispatcher {
         let runs_alone = hints.is_some() && is_suspect(cx.state, known, consumer, &cursor, isolation);
         let is_only_claim = runs_alone || isolation.is_some();
         if is_only_claim && !builder.claims.is_empty() {
-            return TakeOutcome::Done; // it stays at the front of the list for the next pop
+            return TakeOutcome::Done; // the partition stays first in the list for the next pop
         }
         let limit = if isolation.is_some() { 1 } else { limit };
         let limit = match wanted
@@ -406,6 +435,7 @@ impl Dispatcher {
             let span =
                 Span::gather(cx.state.runs(known, from), from, visible, (batch, builder.bytes), is_first)?;
             // `missing_lookups` covers only the first partitions in the list, and the pop may have passed over those.
+            // If the rest of the batch would be delayed again by `windowBuffer`, the pop waits for its rows.
             let rest = span.last().map_or(from, Offset::next);
             if rest < known.next
                 && span.messages < batch
@@ -424,7 +454,8 @@ impl Dispatcher {
                 return self.pass_over(cx, builder, (partition, group), lookup.into());
             }
             Err(lookup) => {
-                // What was at hand a moment ago was pushed out of memory: the next try asks again.
+                // The index rows are not in memory, for example because they were just evicted. The pop requests them
+                // again.
                 builder.lookups.push(lookup);
                 return TakeOutcome::Done;
             }
@@ -464,7 +495,7 @@ impl Dispatcher {
             let state = CursorState { next: first, attempt_first: first, attempts: attempt, lease, ..cursor };
             (attempt, Cause::Claim, state)
         };
-        // Out of the list: where more is visible it comes back at the end.
+        // The partition leaves the ready list. If it is still claimable, `settle` adds it again at the end.
         self.ready.set(partition, group, Visibility::Never);
         self.excuse_held_back(cx, (partition, group), &cursor);
         stage_expiry(cx, (partition, group), &cursor);
@@ -489,7 +520,8 @@ impl Dispatcher {
     }
 }
 
-/// What the stored policies of these groups make of a pop. Where there is none, the pop would have its way.
+/// Compares the stored conflation setting of these groups with what the pop asks for. The stored setting wins; the
+/// pop's own applies only if there is no group.
 fn conflation_of(state: &State, pop: &Pop, groups: &PopGroups) -> Conflation {
     let mut stored = groups.iter().filter_map(|(_, group)| Some(state.groups.get(group)?.conflating));
     let Some(first) = stored.next() else {
@@ -499,6 +531,7 @@ fn conflation_of(state: &State, pop: &Pop, groups: &PopGroups) -> Conflation {
     Conflation { applied: first && all_alike, conflict: !all_alike || first != pop.conflation }
 }
 
+/// Returns an error if one of the groups is conflating or has a contract, because such groups cannot use auto-ack.
 fn reject_auto_ack(state: &State, groups: &PopGroups) -> Option<BrokerError> {
     groups.iter().find_map(|(queue, id)| {
         let group = state.groups.get(id)?;
@@ -511,7 +544,8 @@ fn reject_auto_ack(state: &State, groups: &PopGroups) -> Option<BrokerError> {
     })
 }
 
-/// Appends the lookups for up to `batch` messages of a partition. Returns the number of these messages.
+/// Appends the index lookups that are needed to claim up to `batch` messages of a partition. Returns the number of
+/// messages that the claim would have.
 fn add_lookups(
     cx: &Staging<'_>,
     (partition, group): (PartitionId, GroupId),
@@ -540,15 +574,15 @@ fn is_failing(cx: &Staging<'_>, lookup: Lookup) -> bool {
     cx.tier.is_remote(lookup.segment()) && cx.tier.fetcher.is_failing(lookup.segment())
 }
 
-/// Whether messages of a partition that were stored then are old enough to be delivered.
+/// Whether the queue's delivery delay has passed for messages that were stored at this log time and wall-clock time.
 fn is_past_delay(cx: &Staging<'_>, partition: &Partition, logged: LogTime, created: WallTime) -> bool {
     let queue = cx.state.queues.get(&partition.queue);
     let delay = queue.map_or(0, |queue| u64::from(queue.options.delayed_processing_seconds));
     delay == 0 || cx.state.age.deadline(logged, created, delay * 1_000_000) <= cx.now
 }
 
-/// Where the messages begin that a group whose cursor is at `next` gets, and how many they are at most: a conflating
-/// group gets the newest alone.
+/// Returns the first offset and the maximum number of messages for a claim from a cursor at `next`. A conflating group
+/// gets only the newest deliverable message.
 fn wanted_range(
     cx: &Staging<'_>,
     partition: &Partition,
@@ -564,10 +598,9 @@ fn wanted_range(
     Ok((cx.state.newest_unmarked(partition.id, next, newest), 1))
 }
 
-/// The newest message from `from` on that is old enough to be delivered. Looks at a number of runs that grows with
-/// the logarithm of what is there.
+/// Finds the newest message at or after `from` whose delivery delay has passed, by binary search over the runs.
 fn newest_visible(cx: &Staging<'_>, partition: &Partition, from: Offset) -> Result<Option<Offset>, Lookup> {
-    // What is below `low` is old enough, what is at `high` or behind it is not.
+    // Messages before `low` are old enough to be delivered, and messages from `high` on are not.
     let (mut low, mut high) = (from, partition.next);
     if is_past_delay(cx, partition, partition.last_logged, partition.last_created) {
         low = high;
@@ -582,7 +615,8 @@ fn newest_visible(cx: &Staging<'_>, partition: &Partition, from: Offset) -> Resu
     Ok((low > from).then(|| Offset(low.0 - 1)))
 }
 
-/// The partitions that a pop of one partition name addresses.
+/// The partitions that a pop of one partition name reads: the group's review-queue partitions for that name, and then
+/// the named partition itself.
 pub(super) fn partitions_named(
     state: &State,
     queue: QueueId,
@@ -591,13 +625,14 @@ pub(super) fn partitions_named(
 ) -> SmallVec<[PartitionId; 4]> {
     let queue = state.queues.get(&queue);
     let own = queue.and_then(|queue| state.loaded_named(queue, name));
-    // What came back out of the lane is older than whatever is there.
+    // A message that returns from the review queue is older than those in the partition, so it comes first.
     let ledger = &state.ledger;
     let lanes = (!ledger.lanes.is_empty()).then(|| ledger.lanes_named(group, name));
     lanes.into_iter().flatten().chain(own).collect()
 }
 
-/// Moves a cursor past messages that were set aside or are for another group. The two kinds can alternate.
+/// Moves a cursor past messages that a contract has set aside, for example in the review queue, or that are addressed
+/// to another consumer group. The two kinds can alternate.
 fn pass_undeliverable(cx: &mut Staging<'_>, key: (PartitionId, GroupId)) -> Result<(), NoRoom> {
     pass_aside(cx, key)?;
     while skip_foreign(cx, key)? {

@@ -30,25 +30,26 @@ use crate::format::ledger::{ContractDef, LedgerDelta};
 use crate::format::note::FAILURE_STEP_FORMAT;
 use crate::types::{GroupId, name_bytes};
 
-/// Partitions that are examined for the history of a new group.
+/// Maximum number of partitions in memory that `history_of` examines.
 const COUNTED_PARTITIONS_MAX: usize = 16_384;
 
-/// Where a group starts if its contract registers it.
+/// The start position of a consumer group that is registered by putting its contract.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ContractStart {
-    /// At the oldest retained message.
+    /// The group starts at the oldest retained message.
     #[default]
     All,
-    /// At the messages that are pushed from now on.
+    /// The group receives only the messages that are pushed from now on.
     New,
 }
 
-/// Whether two contracts recognise the same operations.
+/// Whether two contracts derive the same provider keys and fingerprints, so that open operations stay valid under both.
 fn recognise_alike(one: &Contract, other: &Contract) -> bool {
     same_provider_keys(one, other) && same_fingerprint(one, other)
 }
 
-/// Rejects a contract whose operation ids would be those of another group. Only a rename leads there.
+/// Rejects a contract whose operation ids would collide with those of another consumer group. This can happen only
+/// after a rename.
 fn check_distinct(
     state: &State,
     queue: &Queue,
@@ -68,7 +69,8 @@ fn check_distinct(
     )))
 }
 
-/// How many retained messages a group will receive, at least. 0 if it has passed any, or does not start at the first.
+/// A lower bound of the number of retained messages that a consumer group will receive. It is 0 if the group has
+/// already consumed any, or does not start at the first message.
 fn history_of(state: &mut State, group: GroupId) -> u64 {
     let known = state.groups.get(&group).filter(|group| group.start == StartPolicy::All);
     let Some(queue) = known.map(|group| group.queue) else { return 0 };
@@ -87,7 +89,7 @@ fn history_of(state: &mut State, group: GroupId) -> u64 {
 }
 
 impl Dispatcher {
-    /// Gives a group a contract, or another version of it.
+    /// Stores the first contract of a consumer group, or a new version of its contract.
     pub(in crate::broker) fn put_contract(
         &mut self,
         cx: &mut Staging<'_>,
@@ -188,7 +190,8 @@ impl Dispatcher {
             Some(id) => id,
             None if start == ContractStart::All => self.register_at_first(cx, keeper, queue, group)?,
             None => {
-                // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
+                // If the queue was deleted and created again, the group is still subscribed to it, and must not miss
+                // what was pushed since.
                 let since =
                     cx.state.queues.get(&queue).and_then(|queue| cx.state.subscribed_since(group, queue));
                 let since = since.into_iter().chain(after_loss).min().unwrap_or_else(|| cx.stamp());
@@ -218,16 +221,17 @@ impl Dispatcher {
         if !was_covered {
             waiting::mark_new_contract(cx, id, held_until);
         }
-        // Deletions read this gauge, so it has to be current before the response is sent.
+        // Requests to delete data check this gauge for contracts, so it must be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
         if before.is_some() {
-            self.scan_group(cx, keeper, queue, id); // what holds a partition up may go to the lane from now on
+            self.scan_group(cx, keeper, queue, id); // blocking messages may now go to the review queue
         }
         Ok(Ok(Ok(Box::new(contract_view(cx.state, id, &def)))))
     }
 }
 
-/// Puts a contract with the fields that the released command lacks.
+/// The task that stores a contract. Unlike the released `Command`, it also carries the newer options and a start
+/// position.
 pub(crate) struct PutContract {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -236,7 +240,7 @@ pub(crate) struct PutContract {
     pub(crate) start: ContractStart,
 }
 
-/// What the caller has to be warned of.
+/// The effects of storing a contract about which the response warns the client.
 #[derive(Debug, Default)]
 pub(crate) struct Consequences {
     /// The number of retained messages that a newly contracted group begins with.

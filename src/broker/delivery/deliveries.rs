@@ -1,12 +1,12 @@
-//! Where the messages of leases stand, by transaction id.
+//! Remembers the offsets of leased messages by transaction id, so that an ack normally needs no index lookup.
 //!
-//! Purpose: an acknowledgement names transaction ids. Where their messages stand is known from the delivery, so that neither the
-//! storage thread nor an index file has to be asked. What is not remembered is looked up.
+//! The service layer records the messages of a pop when it renders the response. When an ack arrives,
+//! [`Deliveries::locate`] attaches the remembered offsets before the ack goes to the storage thread.
 //!
-//! Invariants:
-//! - It only hints: storage believes an offset within the span of the very lease that it was remembered for.
-//! - Of an id that a delivery has several times all offsets are told: which of them is meant depends on the cursor.
-//! - No more messages than the limit; the oldest deliveries go first.
+//! The offsets are only hints. The storage thread accepts one only within the range of the live lease that it was
+//! recorded for, and searches the index if there is none. Losing entries is therefore safe: the table is not stored,
+//! and it evicts its oldest leases when it holds too many messages. If an id occurs several times in a lease, the hint
+//! lists all its offsets, because the cursor determines which one an ack refers to.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -23,12 +23,12 @@ use crate::types::{IdHash, LeaseId, Offset, PartitionId};
 /// A message that was delivered: its partition, the hash of its transaction id, its offset.
 pub type Delivered = (PartitionId, IdHash, Offset);
 
-/// The memory of a process.
+/// The offsets of the messages that this process has delivered, by lease. All threads share one instance.
 #[derive(Debug)]
 pub struct Deliveries {
-    /// Most messages.
+    /// Maximum number of messages to remember.
     limit: usize,
-    /// A panic elsewhere leaves the tables valid: they only hint.
+    /// The mutex ignores poisoning, which is safe because the entries are only hints.
     leases: Mutex<LeaseTable>,
 }
 
@@ -37,16 +37,16 @@ pub struct Deliveries {
 pub(crate) struct LeaseHolder {
     pub(crate) identity: Option<Arc<Identity>>,
     pub(crate) address: Option<SocketAddr>,
-    /// The `pollId` of its request.
+    /// The `pollId` of the pop request.
     pub(crate) poll: Option<u128>,
 }
 
-/// What was delivered under one lease.
+/// The messages that were delivered under one lease.
 #[derive(Debug)]
 struct LeaseOffsets {
-    /// The first message of each partition and id.
+    /// The first delivered message for each combination of partition and transaction id.
     first: HashTable<Delivered>,
-    /// All offsets of those that are there several times, ascending.
+    /// All offsets, in ascending order, of the transaction ids that occur more than once in a partition.
     repeated: HashMap<(PartitionId, IdHash), Arc<[Offset]>>,
     messages: usize,
     holder: LeaseHolder,
@@ -83,12 +83,13 @@ impl LeaseOffsets {
 #[derive(Debug, Default)]
 struct LeaseTable {
     known: HashMap<LeaseId, LeaseOffsets>,
-    /// Leases in the order in which they came; some may be gone.
+    /// The leases in order of delivery, for eviction. Some may already have been removed from `known`.
     order: VecDeque<LeaseId>,
     messages: usize,
 }
 
-/// Hashes are well mixed; a partition only tells equal ids apart.
+/// The hash-table key of a message. The id hash is already uniform; the partition is mixed in only to separate equal
+/// ids in different partitions.
 fn table_hash((partition, hash, _): &Delivered) -> u64 {
     (hash.0 as u64) ^ partition.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
@@ -100,13 +101,13 @@ impl LeaseTable {
 }
 
 impl Deliveries {
-    /// Nothing yet, and never more than so many messages.
+    /// Creates an empty table that remembers at most `limit` messages.
     #[must_use]
     pub fn new(limit: u32) -> Deliveries {
         Deliveries { limit: limit as usize, leases: Mutex::default() }
     }
 
-    /// Remembers what was delivered under a lease, before its answer leaves.
+    /// Records the messages that were delivered under a lease. Call it before the response is sent.
     pub fn remember(&self, lease: LeaseId, delivered: &[Delivered]) {
         self.remember_for(LeaseHolder::default(), lease, delivered);
     }
@@ -115,14 +116,15 @@ impl Deliveries {
         self.leases.lock().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
     }
 
-    /// It visits every lease, because a worker asks only when it abandons its polls.
+    /// Returns the leases of the pops with this `pollId`. A linear search is acceptable, because a worker asks only
+    /// when it abandons its polls.
     pub(crate) fn leases_of_poll(&self, poll: u128) -> Vec<LeaseId> {
         let leases = self.leases.lock();
         let own = leases.known.iter().filter(|(_, delivery)| delivery.holder.poll == Some(poll));
         own.map(|(lease, _)| *lease).collect()
     }
 
-    /// Like `remember`, with the worker.
+    /// Like `remember`, and also records the worker that holds the lease.
     pub(crate) fn remember_for(&self, holder: LeaseHolder, lease: LeaseId, delivered: &[Delivered]) {
         if delivered.is_empty() || delivered.len() > self.limit {
             return;
@@ -139,14 +141,15 @@ impl Deliveries {
             leases.order.pop_front();
             leases.forget(oldest);
         }
-        // One lease that is held for long must not keep the names of all that came after it.
+        // A long-held lease at the front of `order` would keep the ids of all later leases there, so they are purged.
         if leases.order.len() > 2 * leases.known.len() + 1024 {
             let LeaseTable { known, order, .. } = &mut *leases;
             order.retain(|lease| known.contains_key(lease));
         }
     }
 
-    /// Says of each acknowledgement where the messages with its id stand, if that is remembered. The leases that they name.
+    /// Sets `AckItem::delivered` to the remembered offsets of each ack, if there are any. Returns the leases that the
+    /// acks name.
     pub fn locate<'a>(&self, items: impl Iterator<Item = &'a mut AckItem>) -> HashSet<LeaseId> {
         let leases = self.leases.lock();
         let mut named = HashSet::new();
@@ -166,7 +169,7 @@ impl Deliveries {
         named
     }
 
-    /// Forgets leases that are over.
+    /// Removes the entries of leases that have ended.
     pub fn forget(&self, leases: HashSet<LeaseId>) {
         let mut known = self.leases.lock();
         leases.into_iter().for_each(|lease| known.forget(lease));

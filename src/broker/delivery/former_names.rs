@@ -14,7 +14,8 @@ const NAMES_MAX: usize = 100_000;
 const LISTED_MAX: usize = 1000;
 const FREED_PER_STEP: usize = 256;
 
-/// Reserves `from`, if the cluster's format allows it. The caller has room for `DELTA_BYTES` and the three names.
+/// Reserves the old name `from` of a renamed group, if the cluster's format allows it. The caller must have checked
+/// that the open group commit has space for `DELTA_BYTES` and the three names.
 pub(super) fn reserve(cx: &mut Staging<'_>, queue: &str, from: &str, to: &str) -> Result<(), RequestError> {
     if !cx.allows_format(FormerName::SINCE_FORMAT) || cx.state.renamed_to(queue, from) == Some(to) {
         return Ok(());
@@ -34,7 +35,7 @@ pub(super) fn reserve(cx: &mut Staging<'_>, queue: &str, from: &str, to: &str) -
     Ok(())
 }
 
-/// The reservations that the caller sees. A scoped token does not see those for all queues.
+/// The reserved group names that the caller may see. A scoped token does not see names that are reserved in all queues.
 fn visible<'a>(cx: &'a Staging<'_>, group: Option<&'a str>) -> impl Iterator<Item = &'a FormerName> {
     let keys = group.map(FormerName::keys);
     let bounds = keys.map_or((Unbounded, Unbounded), |keys| (Included(*keys.start()), Included(*keys.end())));
@@ -45,7 +46,8 @@ fn visible<'a>(cx: &'a Staging<'_>, group: Option<&'a str>) -> impl Iterator<Ite
     })
 }
 
-/// Lists the reservations of one name or of all, and returns whether there are more.
+/// Lists the reservations of one former group name, or of all names. The flag in the result says that the list was
+/// truncated.
 pub(crate) struct ListFormerNames(pub(crate) Option<String>);
 
 tasks! {
@@ -58,7 +60,7 @@ tasks! {
     }
 }
 
-/// Frees a name in one queue, or in all that the caller sees.
+/// Frees a reserved group name in one queue, or in all queues that the caller may see.
 pub(crate) struct FreeName {
     pub(crate) group: String,
     pub(crate) queue: Option<String>,
@@ -86,7 +88,8 @@ impl Task for FreeName {
             cx.room(DELTA_BYTES)?;
             cx.remove_attribute::<FormerName>(FormerName::key(name, group));
             if let Some(id) = cx.state.queue_named(name).map(|queue| queue.id) {
-                // Discovery pops and subscriptions of that name cover the queue again.
+                // Touching the queue makes the discovery pops and subscriptions of the freed group name include it
+                // again.
                 cx.state.touched.push(Touched::Queue(id));
                 cx.backlogs.forget(id);
             }

@@ -13,7 +13,7 @@ use crate::broker::staging::{Staging, task::Task};
 use crate::format::ledger::{Effect, Settlement};
 use crate::types::{GroupId, LogTime, OperationId, WallTime};
 
-/// Groups or operations per step.
+/// Maximum number of consumer groups or operations that one step visits.
 const ROWS_PER_STEP: usize = 1024;
 
 #[derive(Default)]
@@ -25,24 +25,27 @@ pub(crate) struct GroupHealth {
     /// Counts of ledger events. Empty for a group that has neither a contract nor such events.
     pub(crate) events: Vec<(&'static str, f64)>,
     pub(crate) indeterminate: u64,
-    /// The indeterminate operations that a restore holds.
+    /// The number of indeterminate operations that are on hold because a restore may have lost their evidence.
     pub(crate) held: u64,
-    /// Messages and timers that will be held when they are delivered.
+    /// The number of messages and timers whose operations will be put on hold, because of a restore, when they are
+    /// delivered.
     pub(crate) undelivered_in_doubt: u64,
-    /// Acknowledged handoffs will be held when a relay claims them. They cannot be counted before.
+    /// Whether acknowledged handoffs will be put on hold when a relay claims them. They cannot be counted before that.
     pub(crate) has_handoffs_in_doubt: bool,
-    /// Operations that await their local commit.
+    /// The number of operations whose effect is confirmed and whose local commit has not been reported.
     pub(crate) uncommitted: u64,
-    /// Operations that await their failure step.
+    /// The number of operations that were given up and whose contract's failure step has not been reported.
     pub(crate) unconcluded: u64,
     pub(crate) overdue: u64,
-    /// See `Dispatcher::serialized_backlog`.
+    /// The backlog of the default partition, if one worker holds it while others are idle
+    /// (`Dispatcher::serialized_backlog`).
     pub(crate) serialized_backlog: Option<u64>,
 }
 
 #[derive(Default)]
 pub(crate) struct ListGroupHealth {
-    /// The table of groups is walked downwards, so that a deletion hides no other group.
+    /// The number of positions in the group table that remain to be visited. The table is walked from the end, so that
+    /// deleting a group cannot make the walk miss another.
     remaining: Option<usize>,
     last_unknown: (WallTime, OperationId),
     last_uncommitted: (WallTime, OperationId),

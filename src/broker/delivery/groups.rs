@@ -1,16 +1,15 @@
-//! Consumer groups as an operator handles them: where they begin, moved, deleted.
+//! An operator's changes to a consumer group: setting its start position, seeking and deleting.
 //!
-//! Purpose: change a group over all its queues and partitions, a record at a time, going on where room ran out.
+//! A change can affect many queues and partitions, so it runs over several steps, in three phases. It first collects
+//! its *targets*, which are the groups or cursors to change. It then checks all of them, so that a rejected change has
+//! modified none. Finally it stages the records target by target, and resumes after a wait if the open group commit is
+//! full. The response is sent when all records are durable.
 //!
-//! Invariants:
-//! - A moved cursor forgets its lease, attempts and spent retries: what was delivered before does not count for it.
-//! - Deleting forgets every cursor in one record per queue. A group with dead letters is retired: nobody pops with it,
-//!   and it is forgotten with its last dead letter.
-//! - Nothing is staged before everything was looked at: a change that is refused did nothing. Once it is decided it goes
-//!   through, whatever happens while it waits.
-//! - The answer comes when all of it is durable.
+//! - A seek clears the cursor's lease, attempts and used retries, so earlier deliveries no longer count.
+//! - A deletion removes all cursors of the group with one record per queue. A group that has dead letters is *retired*
+//!   instead: it can no longer pop, and it is removed with its last dead letter.
 //!
-//! Must not: touch dead letters or messages.
+//! Messages and dead letters are never changed here.
 
 use super::Dispatcher;
 use super::subscriptions::{resubscribe, unsubscribe};
@@ -33,51 +32,51 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, Sta
 use crate::format::table::ids::IdSet;
 use crate::types::{GroupId, Offset, QueueId, WallTime};
 
-/// Cursors counted before others have their turn: about 100 ns each.
+/// Maximum number of cursors that one step counts. Each takes about 100 ns.
 const CURSORS_PER_STEP: usize = 1024;
 
-/// A queue with more partitions has a step of its own for that.
+/// If a queue has more partitions than this, counting a group's cursors in it begins in a step of its own.
 const INLINE_PARTITIONS: u64 = 16;
 
-/// Records staged before others have their turn.
+/// Maximum number of groups or cursors that one step checks or changes before it yields.
 const TARGETS_PER_STEP: usize = 128;
 
-/// Groups compared by name in one step.
+/// Maximum number of consumer groups whose name one step compares while it searches for targets.
 const GATHERED_PER_STEP: usize = 4096;
 
-/// A change being carried out.
+/// A change to a consumer group and its progress, which is kept between the steps of the task.
 #[derive(Debug)]
 pub struct GroupWork {
     pub(in crate::broker) change: GroupChange,
-    /// What is left to do; made at the first step.
+    /// The targets that remain to be changed. It is `None` until all targets have been collected.
     left: Option<Vec<ChangeTarget>>,
-    /// Targets found so far, until they are complete and become `left`.
+    /// The targets that have been collected so far. They move to `left` when the search is complete.
     gathered: Vec<ChangeTarget>,
     /// Positions in the group table below this remain to be searched.
     unsearched: usize,
-    /// How much of it was looked at.
+    /// The number of leading entries of `left` that have been checked.
     checked: usize,
-    /// Nothing speaks against it.
+    /// Whether all checks have passed, so that staging has begun.
     is_decided: bool,
     reply: GroupReply,
-    /// Where the search for a time goes on in the partition that is next.
+    /// In a seek to a time, the offset at which the search resumes in the current partition.
     walked: Offset,
-    /// Partitions of the queue that is being looked at.
+    /// The partitions that remain to be visited for the current target.
     partitions: Option<PartitionWalk>,
-    /// The partitions of a seek.
+    /// The partitions in which a seek moves the cursor.
     sought: IdSet,
 }
 
-/// Something that is to be changed.
+/// A consumer group, or its cursors, to which a [`GroupChange`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ChangeTarget {
     Group(GroupId),
-    /// Its cursors in the `sought` partitions.
+    /// The group's cursors in the partitions of `GroupWork::sought`.
     Cursors(GroupId),
 }
 
 impl GroupWork {
-    /// Work for this change.
+    /// Creates the task for a change.
     #[must_use]
     pub fn new(change: GroupChange) -> GroupWork {
         GroupWork {
@@ -96,7 +95,7 @@ impl GroupWork {
 }
 
 impl Dispatcher {
-    /// Carries a change on.
+    /// Runs one step of a change to a consumer group.
     pub(in crate::broker) fn change_groups(
         &mut self,
         cx: &mut Staging<'_>,
@@ -120,7 +119,7 @@ impl Dispatcher {
         Err(Wait::Yield.into())
     }
 
-    /// Looks at one target, or changes one if all were looked at; whether there was any.
+    /// Checks the next target or, once all are checked, changes the next one. Returns `false` if no target is left.
     fn advance_change(
         &mut self,
         cx: &mut Staging<'_>,
@@ -162,7 +161,7 @@ impl Dispatcher {
         Ok(true)
     }
 
-    /// What a change is about. A group that is to be moved in a queue where it is not known is registered.
+    /// Collects the targets of a change. A seek registers its consumer group in the queue if necessary.
     fn group_targets(
         &mut self,
         cx: &mut Staging<'_>,
@@ -197,7 +196,7 @@ impl Dispatcher {
             let group = known.and_then(|queue| queue.groups.get(name.as_str()).copied());
             return Ok(group.map(ChangeTarget::Group).into_iter().collect());
         }
-        // A downward walk meets every group at least once while the table changes (`state::Table`).
+        // Walking from the end visits every group at least once, even if the table changes (see `state::Table`).
         let end = work.unsearched.min(cx.state.groups.len());
         work.unsearched = end.saturating_sub(GATHERED_PER_STEP);
         let slice = (work.unsearched..end).rev().filter_map(|position| cx.state.groups.get_index(position));
@@ -214,7 +213,8 @@ impl Dispatcher {
         Ok(std::mem::take(&mut work.gathered))
     }
 
-    /// Registers a group that begins at the first message: nobody asked to skip anything.
+    /// Registers a consumer group that starts at the oldest message. This is the default if no client chose a start
+    /// position, because it skips nothing.
     pub(super) fn register_at_first(
         &mut self,
         cx: &mut Staging<'_>,
@@ -242,7 +242,7 @@ impl Dispatcher {
         Ok(group)
     }
 
-    /// Returns whether the target is done.
+    /// Applies the change to a target, or to its next partition in a seek. Returns whether the target is finished.
     fn change_target(
         &mut self,
         cx: &mut Staging<'_>,
@@ -258,7 +258,7 @@ impl Dispatcher {
             }
             (GroupChange::Delete { forget, .. }, ChangeTarget::Group(id)) => {
                 cx.recheck_contract_owner(id)?;
-                end_operations(cx, &[id], true)?; // those that were opened since it was decided
+                end_operations(cx, &[id], true)?; // operations may have opened since the check
                 self.delete_group(cx, keeper, id, *forget)?;
                 Ok(true)
             }
@@ -266,12 +266,12 @@ impl Dispatcher {
                 if *skip {
                     cx.recheck_contract_owner(group)?;
                 }
-                // In this order, partitions become claimable by their ids.
+                // The walk is ascending, so that the partitions enter the ready list in the order of their ids.
                 let walk = work
                     .partitions
                     .get_or_insert_with(|| PartitionWalk::ascending(std::mem::take(&mut work.sought)));
                 let Some(partition) = walk.load(cx.state)? else { return Ok(true) };
-                // Messages that arrived since the check are not skipped.
+                // Under a contract, messages that arrived after the check are not skipped unless `skip` is set.
                 let (next, unproven) =
                     seek_offset(cx.state, (partition, group), *to, *skip, &mut work.walked)?;
                 seek(cx, (partition, group), Offset(next.0 - unproven), *skip, reply)?;
@@ -283,7 +283,8 @@ impl Dispatcher {
         }
     }
 
-    /// All cursors of a group go with one record.
+    /// Deletes a consumer group and all its cursors with one record. Unless `forget` is set, the group is then
+    /// registered again under a new id, with the same start position and contract.
     fn delete_group(
         &mut self,
         cx: &mut Staging<'_>,
@@ -322,7 +323,8 @@ fn group_room(cx: &Staging<'_>, records: u64, name: &str) -> Result<(), Wait> {
     cx.room(records * (DELTA_BYTES + name.len() as u64)).map_err(|_| Wait::Room)
 }
 
-/// Finds out about a target what takes long. Returns whether that is complete.
+/// Does the part of a target's check that visits its partitions: it looks for messages that a seek must not skip, or
+/// counts the cursors that a deletion removes. Returns whether that is complete.
 fn check_target(state: &mut State, work: &mut GroupWork, target: ChangeTarget) -> Result<bool, Interrupt> {
     match (&work.change, target) {
         (GroupChange::Seek { to, skip: false, .. }, ChangeTarget::Cursors(group))
@@ -347,7 +349,8 @@ fn check_target(state: &mut State, work: &mut GroupWork, target: ChangeTarget) -
     Ok(true)
 }
 
-/// Refuses what a contract does not allow for one of these groups. Cursors were looked at one by one.
+/// Rejects a change of the start position, or a deletion, if the contract of one of the groups forbids it. Seeks were
+/// already checked by `check_target`.
 fn reject_unproven(
     cx: &mut Staging<'_>,
     change: &GroupChange,
@@ -383,7 +386,7 @@ fn reject_unproven(
     }
 }
 
-/// A group begins elsewhere in partitions that it has not met.
+/// Sets a consumer group's start position. It applies only to partitions in which the group has no cursor yet.
 fn subscribe(cx: &mut Staging<'_>, id: GroupId, time: WallTime, reply: &mut GroupReply) -> Result<(), Wait> {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return Ok(()) };
     group_room(cx, 1, &group.name)?;
@@ -392,7 +395,7 @@ fn subscribe(cx: &mut Staging<'_>, id: GroupId, time: WallTime, reply: &mut Grou
     Ok(())
 }
 
-/// Counts the cursors of a group that is to go, step by step.
+/// Counts the cursors of a consumer group that is being deleted, for the response. It yields after each slice.
 fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result<(), Wait> {
     let Some(queue) = state.groups.get(&id).map(|group| group.queue) else { return Ok(()) };
     let is_first = work.partitions.is_none();
@@ -410,7 +413,8 @@ fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result
     Err(Wait::Yield)
 }
 
-/// Where a cursor is to go, and how many messages it would pass without the evidence that its contract requires.
+/// Returns the offset to which a seek moves a cursor, and the number of messages that it would skip without the
+/// evidence that the group's contract requires.
 fn seek_offset(
     state: &State,
     (partition, group): CursorKey,
@@ -445,7 +449,7 @@ pub(in crate::broker) fn seek(
         return Ok(());
     };
     if cx.state.groups.get(&group).is_none_or(|group| group.queue != queue) {
-        return Ok(()); // deleted while this waited
+        return Ok(()); // the group was deleted while the task waited
     }
     let next = skip_to(cx, (partition, group), next, skip)?.max(start);
     group_room(cx, 1, "")?;

@@ -1,12 +1,8 @@
-//! Leases after they were taken: extended, handed back.
+//! Extends, shortens and returns leases.
 //!
-//! Purpose: what a holder, or the lack of one, does to every claim of one pop.
-//!
-//! Invariants:
-//! - Only a live lease changes anything; one that ended or was settled is as good as unknown.
-//! - An extension never shortens. A lease that was handed back costs no attempt and no retry.
-//!
-//! Must not: move cursors.
+//! A lease covers all claims of one pop, so it can span several cursors. Each function here stages one record for each
+//! cursor that it changes, and none of them moves a cursor's offset. Only a live lease can be changed: one that has
+//! expired or was fully acknowledged is treated as unknown.
 
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -22,19 +18,19 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::format::ledger::LedgerDelta;
 use crate::types::{GroupId, LeaseId, PartitionId};
 
-/// A cursor that holds a live lease.
+/// A cursor with a live lease: its key, its state and that lease.
 pub(super) type LeasedCursor = ((PartitionId, GroupId), CursorState, Lease);
 
-/// The cursors that hold this lease, while it is live.
+/// Returns the cursors in which this lease is live.
 pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCursor; 4]> {
-    // A lease is one unit, so the caller must see all of its remaining queues.
+    // A lease is changed as a whole, so the caller's token must allow all of its queues that still exist.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);
     let Some(holders) = cx.state.leases.get(&lease).filter(|keys| keys.iter().all(is_allowed)) else {
         return SmallVec::new();
     };
     let held = holders.iter().filter_map(|key| {
-        cx.state.groups.get(&key.1)?; // gone with its queue, where the cursor may still be
+        cx.state.groups.get(&key.1)?; // a cursor can outlive its deleted group and queue
         let cursor = cx.state.cursor(*key)?;
         let live = live_lease(&cursor, cx.now).filter(|live| live.id == lease)?;
         Some((*key, cursor, live))
@@ -51,7 +47,7 @@ fn stage_cursor(
     cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
 }
 
-/// Extends a lease over all its partitions to `seconds` from now, never to less than it has.
+/// Extends a lease in all its partitions to `seconds` from now. A lease that already lasts longer is not shortened.
 pub(in crate::broker) fn extend(
     cx: &mut Staging<'_>,
     lease: Reference<LeaseId>,
@@ -76,7 +72,8 @@ pub(in crate::broker) fn extend(
     let mut earliest = None;
     for (key, mut cursor, mut live) in held.iter().copied() {
         if live.expires < until {
-            // One by one, so that any number fits. What was extended before a wait is found extended after it.
+            // Space is checked per cursor, so a large lease can span several commits. After a wait, the cursors that
+            // were already extended are skipped.
             cx.room(DELTA_BYTES)?;
             live.expires = until;
             cursor.lease = Some(live);
@@ -118,8 +115,8 @@ pub(in crate::broker) fn expire_soon(
     Ok(())
 }
 
-/// Hands the claims of a lease back that nobody received, all or those of some partitions. A claim of which something was
-/// acknowledged was received, and stays.
+/// Returns claims that did not reach their worker, in the partitions `only` or in all. The delivery counts neither as
+/// an attempt nor as a retry. A claim that is partly acknowledged did reach its worker, and stays leased.
 pub(in crate::broker) fn return_lease(
     cx: &mut Staging<'_>,
     lease: LeaseId,
@@ -137,7 +134,7 @@ pub(in crate::broker) fn return_lease(
     Ok(())
 }
 
-/// Ends what is left of a contracted group's lease, as its expiry would, but without counting a failure.
+/// Ends the rest of a lease of a consumer group with a contract, as its expiry would, but without counting a failure.
 pub(crate) struct ReleaseLease {
     pub(crate) lease: LeaseId,
     pub(crate) queue: SmolStr,

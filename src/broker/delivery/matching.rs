@@ -1,8 +1,7 @@
-//! Which queues a discovery pop addresses: queues by namespace and by task.
+//! Indexes queues by namespace and by task, to find the queues that a discovery pop addresses.
 //!
-//! Invariant: follows `Touched::Queue`; holds exactly the queues that exist once those were followed.
-//!
-//! Must not: know who asks.
+//! The index is updated for each `Touched::Queue`. Once those are applied, it holds exactly the named queues that
+//! exist.
 
 use hashbrown::HashMap;
 use smol_str::SmolStr;
@@ -22,7 +21,8 @@ const VISITED_MAX: usize = 32;
 pub(super) struct Labels {
     namespace: Option<SmolStr>,
     task: Option<SmolStr>,
-    /// The scope of a pop's token. It sorts last, so that filters that differ only in it are adjacent.
+    /// The queues that a pop's token may access. This field sorts last, so that filters that differ only in their scope
+    /// are adjacent.
     scope: Option<QueueScope>,
 }
 
@@ -61,12 +61,12 @@ impl Labels {
     }
 }
 
-/// Queues by namespace and by task.
+/// The ids of all named queues, indexed by namespace and by task.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct QueuesByLabel {
     namespaces: HashMap<String, SortedSet<QueueId>>,
     tasks: HashMap<String, SortedSet<QueueId>>,
-    /// Namespace and task under which a queue is filed.
+    /// The namespace and task under which each queue is currently indexed.
     filed: HashMap<QueueId, (String, String)>,
 }
 
@@ -77,7 +77,8 @@ impl Slack for QueuesByLabel {
 }
 
 impl QueuesByLabel {
-    /// Files a queue anew, or forgets it. Returns its former labels if they no longer apply.
+    /// Updates the index for a queue that was created or changed, or deleted if `queue` is `None`. Returns the queue's
+    /// former labels if they no longer apply.
     pub(in crate::broker) fn note(&mut self, id: QueueId, queue: Option<&Queue>) -> Option<Labels> {
         if let (Some((namespace, task)), Some(queue)) = (self.filed.get(&id), queue)
             && *namespace == queue.namespace
@@ -115,7 +116,7 @@ impl QueuesByLabel {
         self.candidates(filter)?.range(QueueId(last.0 + 1)..).next().copied()
     }
 
-    /// The queues that match every given value, oldest first. Costs a look at each candidate.
+    /// The queues that have the given namespace and task, oldest first. The cost is linear in the number of candidates.
     pub(in crate::broker) fn queues(&self, namespace: Option<&str>, task: Option<&str>) -> Vec<QueueId> {
         let by_namespace = namespace.map(|name| self.namespaces.get(name));
         let by_task = task.map(|name| self.tasks.get(name));
@@ -129,7 +130,6 @@ impl QueuesByLabel {
         }
     }
 
-    /// Queues filed.
     #[cfg(test)]
     pub(in crate::broker) fn len(&self) -> usize {
         self.filed.len()

@@ -1,4 +1,4 @@
-//! Counts pops and acks.
+//! Updates the meters for pops and acks.
 
 use super::ack::AckSet;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget};
@@ -7,7 +7,7 @@ use crate::broker::staging::Staging;
 use crate::meters::Event;
 use crate::types::QueueId;
 
-/// An ack call was carried out. `status`: what the client said about an item.
+/// Counts a finished ack request. `status` returns the status that the client sent for the ack at a position.
 pub(super) fn count_acks(
     cx: &mut Staging<'_>,
     consumer: &str,
@@ -30,11 +30,12 @@ pub(super) fn count_acks(
             }
         }
     }
-    // What names no partition belongs to no queue.
+    // Acks that were rejected for a missing or malformed id belong to no queue, and count only in the totals.
     let addressed: usize = sets.iter().map(|set| set.items.len()).sum();
     cx.meters.all.flow.add(Event::AckRefused, (verdicts.len() - addressed) as u64);
 }
 
+/// Counts the completed, failed and rejected acks of a request for their queues. `command` is the kind of request.
 pub(in crate::broker) fn count_acked(
     cx: &mut Staging<'_>,
     sets: &[AckSet],
@@ -63,7 +64,7 @@ pub(in crate::broker) fn count_acked(
     }
 }
 
-/// A pop was answered.
+/// Counts a finished pop for the queues that it claimed from, or as an empty pop.
 pub(super) fn count_pop(cx: &mut Staging<'_>, pop: &Pop, reply: &PopReply) {
     cx.meters.begin(Event::PopRequests);
     for claim in &reply.claims {

@@ -1,4 +1,36 @@
-//! Delivery to consumer groups: ready lists, pops, long polls, leases and acks.
+//! Delivers messages to consumer groups: pops, long polls, leases and acks.
+//!
+//! A consumer group has one *cursor* in each partition. The cursor holds the offset of the next message to deliver, the
+//! retry counters and at most one lease. Nothing is stored per delivered message, so a pop or an ack normally writes
+//! one cursor record per partition. Cursors are part of the durable state. The [`Dispatcher`] holds only in-memory
+//! data, such as indexes over that state and the waiting long polls.
+//!
+//! # The path of a message
+//!
+//! 1. A push appends the message and adds its partition to `State::touched`. After each task, `Dispatcher::settle`
+//!    evaluates the touched partitions, and adds those that a group can claim to that group's *ready list* (`ready`).
+//! 2. A pop takes partitions from the front of the ready list (`pop`). For each one it makes a *claim*: it selects
+//!    consecutive messages from the cursor on, and stages a cursor record with a lease on them (`claim`). The partition
+//!    is not claimable again until that lease ends, which keeps its messages in order.
+//! 3. A long poll that finds nothing is *parked*. When a partition enters the ready list, `settle` claims it for the
+//!    oldest matching poll and wakes that poll (`parked`).
+//! 4. An ack names messages by transaction id. The ids are resolved to offsets, and the cursor moves past the completed
+//!    messages, but not past a message that the same request reports as failed, unless that message is dead-lettered or
+//!    dropped (`ack`). If the lease expires instead, a timer returns the partition to the ready list.
+//!
+//! All of this runs on the storage thread, one task at a time, so two pops cannot claim the same partition. Changes are
+//! *staged*: they are added to the open group commit and applied to the state at once, and the response is sent when
+//! that commit is durable. A task never blocks. If the commit is full, or the task needs data from disk, it returns a
+//! `Wait` and is run again later.
+//!
+//! # Terms
+//!
+//! - A *group* is a consumer group, and a *pair* is one partition together with one group.
+//! - A *pinned* pop names one partition. A *discovery* pop selects its queues by namespace or task.
+//! - *Index rows* give the locations of messages. For sealed segments they may have to be read by a *lookup*.
+//! - A *step* is one call of a task. Long work is divided into *slices*, one per step, and the task *yields* between
+//!   them so that other requests can run.
+//! - A *lane* is an internal partition that holds a message of a group's review queue.
 
 pub(crate) mod ack;
 pub(crate) mod audience;
@@ -42,7 +74,7 @@ use crate::broker::staging::feature::Feature;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::slack::Slack;
 
-/// What wakes a long poll.
+/// The result with which a parked long poll is woken.
 pub(super) type PollResult = Result<PopReply, RequestError>;
 
 /// The in-memory state of delivery. It is rebuilt from the durable state at startup.
@@ -55,7 +87,7 @@ pub(crate) struct Dispatcher {
     poison: PoisonWatch,
     controls: Controls,
     deleted: repeats::DeletedGroups,
-    /// Cursors with a pending `SkipForeign` task.
+    /// The cursors for which a `SkipForeign` task has been started and has not finished.
     skipping: HashSet<CursorKey>,
 }
 

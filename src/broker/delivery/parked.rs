@@ -1,16 +1,27 @@
-//! Long polls that wait: who waits for what, until when, and whose turn it is.
+//! Holds the long polls that found nothing to claim, and wakes them.
 //!
-//! Purpose: a partition that becomes claimable finds its waiter with a few look-ups; a waiting poll costs memory
-//! only.
+//! # How a long poll is woken
 //!
-//! Invariants:
-//! - Polls are filed under names, not ids, so they outlive the deletion of a queue and see the next one of its name.
-//! - Among those that could take a partition, pinned polls come first, then the one that came first.
-//! - Nothing is claimed for a poll in the last moments before its deadline, when its client may be giving up: it is
-//!   out of the open waiters by then, and waits for its end only.
-//! - Each parked poll has one entry among the deadlines; nothing else wakes for it.
+//! A pop that may wait and finds nothing is *parked*: its task is suspended, and its request is stored here under the
+//! queue, partition or discovery filter that it asks for and the name of its consumer group. A parked poll is never
+//! retried periodically and costs only memory. Polls are indexed by names instead of ids, so they survive the deletion
+//! of their queue and match a new queue of that name.
 //!
-//! Must not: claim.
+//! A push, an ack or an expired lease or delay can make a partition claimable. `Dispatcher::reevaluate` then adds it to
+//! the group's ready list, and to `ReadyLists::to_serve` if any poll is parked. Next, `Dispatcher::settle` calls
+//! [`Dispatcher::serve`], which finds a poll for each of these partitions with a few hash lookups. *Pinned* polls,
+//! which name the partition, come first, and otherwise the oldest poll does. `serve` makes the claim on behalf of the
+//! poll and passes the finished reply to `Staging::wake`. A woken poll thus never competes for its messages, and its
+//! lease can share a group commit with the push. If that commit is full, the partition stays in `to_serve` until the
+//! next one.
+//!
+//! No wake-up is lost, because finding nothing and parking happen in one step of the storage thread.
+//!
+//! # Timeouts
+//!
+//! Shortly before its timeout a poll is *closed*: nothing is claimed for it any more, because its client may be about
+//! to give up, and the messages would then stay leased to no worker. At the timeout the poll gets an empty response. A
+//! poll whose client disconnects is removed by the `CancelPoll` task.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,53 +45,53 @@ use crate::meters::QueueMeter;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, PartitionId, QueueId};
 
-/// Order of arrival of a parked poll.
+/// Identifies a parked poll. The numbers increase in order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Arrival(u64);
 
-/// Longest time before its deadline at which a poll is closed, in microseconds.
+/// Upper bound of [`margin_us`], in microseconds.
 const MARGIN_MAX_US: u64 = 250_000;
 
-/// Shortest such time, for polls that wait at least four times as long.
+/// Lower bound of [`margin_us`], in microseconds. It applies to polls that wait at least four times this long.
 const MARGIN_MIN_US: u64 = 50_000;
 
-/// How long before its deadline a poll that waits for `wait_us` gets nothing any more.
+/// How long before its timeout a poll stops receiving messages, if it waits for `wait_us` in total.
 fn margin_us(wait_us: u64) -> u64 {
     (wait_us / 100).clamp(MARGIN_MIN_US, MARGIN_MAX_US).min(wait_us / 4)
 }
 
-/// A poll that waits.
+/// A long poll that is waiting for messages.
 #[derive(Debug)]
 struct ParkedPoll {
-    /// Who gets its answer.
+    /// The suspended task that receives the reply.
     caller: Caller,
-    /// What it asks for.
     pop: Arc<Pop>,
-    /// From here on nothing is claimed for it.
+    /// The time from which nothing is claimed for this poll, shortly before `ends`.
     closes: LogTime,
-    /// Then it is answered.
+    /// The time at which the poll gets an empty response.
     ends: LogTime,
     open: bool,
-    /// What an empty answer says about newest messages; as things stood when it was parked.
+    /// The conflation status to report in an empty response, as it was when the poll was parked.
     conflation: Conflation,
-    /// The meters of the queue that it waits for, if there was one.
+    /// The meters of the poll's queue, if that queue existed when the poll was parked.
     meter: Option<Arc<QueueMeter>>,
 }
 
 impl ParkedPoll {
+    /// The time of this poll's single entry in `ParkedPolls::deadlines`.
     fn due(&self) -> LogTime {
         if self.open { self.closes } else { self.ends }
     }
 }
 
-/// What a discovery poll asks for.
+/// The namespace and task by which a discovery poll selects queues.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PollFilter {
     namespace: Option<String>,
     task: Option<String>,
 }
 
-/// `PollFilter`, borrowed: hashes alike.
+/// A borrowed [`PollFilter`] for map lookups. The two types must hash identically.
 #[derive(Clone, Copy, Hash)]
 struct FilterRef<'a> {
     namespace: Option<&'a str>,
@@ -99,18 +110,19 @@ impl From<&FilterRef<'_>> for PollFilter {
     }
 }
 
-/// The filters that match a queue.
+/// The three discovery filters that match a queue: by namespace, by task, and by both.
 fn filters_of(queue: &Queue) -> [FilterRef<'_>; 3] {
     let (namespace, task) = (Some(queue.namespace.as_str()), Some(queue.task.as_str()));
     [FilterRef { namespace, task: None }, FilterRef { namespace: None, task }, FilterRef { namespace, task }]
 }
 
+/// Parked polls, oldest first.
 type PollOrder = SortedSet<Arrival>;
 
 /// Discovery polls by the scope of their token, then by consumer group.
 type ByScope = SortedMap<Option<QueueScope>, HashMap<Arc<str>, PollOrder>>;
 
-/// Waiters of one queue name and group name.
+/// The parked polls of one consumer group in one queue: those for any partition, and the pinned ones by partition name.
 #[derive(Debug, Default)]
 struct QueuePolls {
     any: PollOrder,
@@ -123,14 +135,14 @@ impl QueuePolls {
     }
 }
 
-/// Polls by what they wait for.
+/// Indexes parked polls by the queues and partitions that they wait for.
 #[derive(Debug, Default)]
 struct PollIndex {
-    /// By queue name, then group name.
+    /// The polls that name a queue, by queue name and then by consumer group name.
     queues: HashMap<Arc<str>, HashMap<Arc<str>, QueuePolls>>,
-    /// Discovery, by filter, then group name.
+    /// The polls that select queues by namespace or task.
     discovery: HashMap<PollFilter, ByScope>,
-    /// Pinned polls among them.
+    /// The number of polls in `queues` that name a partition.
     pinned: usize,
 }
 
@@ -206,7 +218,7 @@ impl PollIndex {
         }
     }
 
-    /// Discovery polls that this queue matches, by group name.
+    /// The discovery polls whose filter and token scope match this queue, by consumer group name.
     fn discovering<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a HashMap<Arc<str>, PollOrder>> {
         let scopes = filters_of(queue).into_iter().filter_map(|filter| self.discovery.get(&filter)).flatten();
         scopes
@@ -214,7 +226,7 @@ impl PollIndex {
             .map(|(_, groups)| groups)
     }
 
-    /// The first poll of each group that waits for something in this queue.
+    /// Records in `first` the oldest poll of each consumer group that waits for messages of this queue.
     fn first_by_group(&self, queue: &Queue, first: &mut HashMap<Arc<str>, Arrival>) {
         let mut note = |group: &Arc<str>, arrival: Option<Arrival>| {
             let Some(arrival) = arrival else { return };
@@ -230,43 +242,41 @@ impl PollIndex {
     }
 }
 
-/// The parked polls.
+/// All parked polls, with indexes by ticket, by deadline and by what they wait for.
 #[derive(Debug, Default)]
 pub(super) struct ParkedPolls {
     polls: HashMap<Arrival, ParkedPoll>,
     tickets: HashMap<PopTicket, Arrival>,
     deadlines: SortedSet<(LogTime, Arrival)>,
-    /// Those that something can be claimed for.
+    /// The polls that can still receive messages.
     open: PollIndex,
-    /// Those about to end. They still register their groups.
+    /// The polls that are about to time out. They receive no messages, but their groups are still registered in new
+    /// queues.
     closing: PollIndex,
     last_arrival: u64,
-    /// Queues that appeared or changed since parked polls last registered their groups.
+    /// The queues that were created or changed, and in which the groups of parked polls have yet to be registered.
     pub(super) unregistered: VecDeque<QueueId>,
 }
 
 impl ParkedPolls {
-    /// Whether nobody waits.
     pub(in crate::broker) fn is_empty(&self) -> bool {
         self.polls.is_empty()
     }
 
-    /// Polls that wait.
     pub(in crate::broker) fn len(&self) -> usize {
         self.polls.len()
     }
 
-    /// Whether any open poll waits for one partition.
+    /// Whether any poll that can still receive messages names a partition.
     pub(super) fn any_pinned(&self) -> bool {
         self.open.pinned > 0
     }
 
-    /// When the first poll closes or ends.
+    /// The earliest time at which a poll must be closed or must get its empty response.
     pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
         self.deadlines.first().map(|(time, _)| *time)
     }
 
-    /// Parks a poll.
     fn park(
         &mut self,
         caller: Caller,
@@ -286,7 +296,6 @@ impl ParkedPolls {
         self.polls.insert(arrival, ParkedPoll { caller, pop, closes, ends, open: true, conflation, meter });
     }
 
-    /// Takes a poll out.
     fn remove(&mut self, arrival: Arrival) -> Option<ParkedPoll> {
         let poll = self.polls.remove(&arrival)?;
         self.deadlines.remove(&(poll.due(), arrival));
@@ -296,6 +305,7 @@ impl ParkedPolls {
         Some(poll)
     }
 
+    /// Stops claiming messages for a poll. It stays parked until its timeout.
     fn close(&mut self, arrival: Arrival) {
         let Some(poll) = self.polls.get_mut(&arrival) else { return };
         if !poll.open {
@@ -308,33 +318,33 @@ impl ParkedPolls {
         self.closing.insert(&poll.pop, arrival);
     }
 
-    /// The open poll that waits for exactly this partition and came first.
+    /// The oldest open poll of a consumer group that names this partition.
     pub(super) fn first_pinned(&self, queue: &Queue, partition: &Partition, group: &str) -> Option<Arrival> {
         let waiters = self.open.queues.get(&*queue.name)?.get(group)?;
         waiters.pinned.get(&*partition.name)?.first().copied()
     }
 
-    /// The open poll that waits for any partition of this queue, or of queues like it, and came first.
+    /// The oldest open poll of a consumer group that accepts any partition of this queue, including discovery polls.
     pub(super) fn first_unpinned(&self, queue: &Queue, group: &str) -> Option<Arrival> {
         let any = self.open.queues.get(&*queue.name).and_then(|groups| groups.get(group)?.any.first());
         let discovery = self.open.discovering(queue).filter_map(|groups| groups.get(group)?.first());
         any.into_iter().chain(discovery).min().copied()
     }
 
-    /// Open polls that wait for one partition, by its name.
+    /// The open polls of a consumer group that name a partition of this queue, by partition name.
     pub(super) fn pinned(&self, queue: &Queue, group: &str) -> impl Iterator<Item = (&Arc<str>, &PollOrder)> {
         let waiters = self.open.queues.get(&*queue.name).and_then(|groups| groups.get(group));
         waiters.into_iter().flat_map(|waiters| &waiters.pinned)
     }
 
-    /// Open polls that wait for any partition of this queue.
+    /// The number of open polls of a consumer group that accept any partition of this queue.
     pub(super) fn unpinned(&self, queue: &Queue, group: &str) -> usize {
         let any = self.open.queues.get(&*queue.name).and_then(|groups| Some(groups.get(group)?.any.len()));
         any.unwrap_or(0)
             + self.open.discovering(queue).filter_map(|groups| Some(groups.get(group)?.len())).sum::<usize>()
     }
 
-    /// The first poll of each group that waits for something in this queue, in the order of their arrival.
+    /// The oldest poll of each consumer group that waits for messages of this queue, in order of arrival.
     pub(super) fn first_by_group(&self, queue: &Queue) -> Vec<Arc<Pop>> {
         let mut first = HashMap::new();
         self.open.first_by_group(queue, &mut first);
@@ -344,7 +354,7 @@ impl ParkedPolls {
         first.iter().filter_map(|arrival| Some(Arc::clone(&self.polls.get(arrival)?.pop))).collect()
     }
 
-    /// The request of an open poll, or `None` if it is too late for it: then it is closed.
+    /// Returns the request of an open poll. If the poll is too close to its timeout, closes it and returns `None`.
     fn open_pop(&mut self, arrival: Arrival, now: LogTime) -> Option<Arc<Pop>> {
         let poll = self.polls.get(&arrival)?;
         if poll.closes <= now {
@@ -354,7 +364,7 @@ impl ParkedPolls {
         Some(Arc::clone(&poll.pop))
     }
 
-    /// Entries of every index, polls not counted: for tests of what is kept.
+    /// The total number of index entries. Tests use it to check that a removed poll leaves nothing behind.
     #[cfg(test)]
     pub(in crate::broker) fn index_entries(&self) -> usize {
         let indexes = [&self.open, &self.closing];
@@ -376,20 +386,20 @@ impl Slack for ParkedPolls {
     }
 }
 
-/// What came of looking for a waiter.
+/// The result of offering a claimable partition to the parked polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ServeOutcome {
-    /// Look again: a waiter was served or turned out to be none.
+    /// A poll was served, removed or closed. The partition should be offered again.
     Again,
-    /// Nobody waits for this pair.
+    /// No poll can take the partition now.
     NoPoll,
-    /// The next poll of the group needs index rows; their arrival wakes it.
+    /// The group's next poll needs index rows, and is tried again when they arrive.
     AwaitsRows,
     NoRoom,
 }
 
 impl Dispatcher {
-    /// Parks a poll. `conflation`: what its answer says if it stays empty.
+    /// Parks a long poll. `conflation` is reported in its response if it times out without messages.
     pub(super) fn park(&mut self, cx: &mut Staging<'_>, caller: Caller, pop: Pop, conflation: Conflation) {
         let meter = named_queue(cx, &pop).and_then(|queue| cx.meters.queue(cx.state, queue));
         if let Some(meter) = &meter {
@@ -399,7 +409,8 @@ impl Dispatcher {
         cx.meters.all.parked.set(self.parked.len() as u64);
     }
 
-    /// Gives what became claimable to those who wait for it.
+    /// Offers the partitions in `ReadyLists::to_serve` to the parked polls: first to the polls that name a partition,
+    /// and then to the others. It stops early if the open group commit is full.
     pub(super) fn serve(
         &mut self,
         cx: &mut Staging<'_>,
@@ -419,7 +430,7 @@ impl Dispatcher {
                 ServeOutcome::NoRoom => return,
             }
         }
-        // Another attempt for one of these groups would request the same rows again.
+        // These groups wait for index rows. Another attempt for one of them would request the same rows again.
         let mut awaiting_rows = SortedSet::new();
         while let Some((partition, group)) = self.ready.to_serve.front().copied() {
             let is_awaiting = awaiting_rows.contains(&group);
@@ -438,6 +449,8 @@ impl Dispatcher {
         }
     }
 
+    /// Claims for the oldest poll that could take this partition, and wakes that poll if it got messages. `pinned`
+    /// selects whether the poll is one that names the partition or one that accepts any.
     pub(super) fn serve_one(
         &mut self,
         cx: &mut Staging<'_>,
@@ -461,7 +474,7 @@ impl Dispatcher {
             self.parked.first_unpinned(queue, &known.name)
         };
         let Some(arrival) = arrival else { return ServeOutcome::NoPoll };
-        // Several waiters share what is there, so that as many as possible are served.
+        // The claimable partitions are divided among the waiting polls, so that as many polls as possible are served.
         let limit = match self.parked.unpinned(queue, &known.name) {
             0 | 1 => u32::MAX,
             others => {
@@ -474,7 +487,8 @@ impl Dispatcher {
             self.respond_empty(cx, arrival);
             return ServeOutcome::Again;
         }
-        // Once a long poll has used up a slice, the rest of its group waits for the next step as well.
+        // If a poll of this group has just used up its work budget, the group's other polls also wait for the next
+        // tick.
         let claimed = match self.ready.postponed.last() {
             Some((_, postponed)) if *postponed == group => Err(PopStop::Later(Wait::Yield)),
             _ => self
@@ -509,7 +523,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes a poll out.
+    /// Removes a parked poll and updates the gauges. The caller must wake the poll.
     fn unpark(&mut self, cx: &mut Staging<'_>, arrival: Arrival) -> Option<ParkedPoll> {
         let poll = self.parked.remove(arrival)?;
         if let Some(meter) = &poll.meter {
@@ -519,7 +533,7 @@ impl Dispatcher {
         Some(poll)
     }
 
-    /// Takes a poll out and answers it with nothing.
+    /// Removes a parked poll and wakes it with an empty reply.
     fn respond_empty(&mut self, cx: &mut Staging<'_>, arrival: Arrival) {
         if let Some(poll) = self.unpark(cx, arrival) {
             let reply = PopReply { waited: true, conflation: poll.conflation, ..PopReply::default() };
@@ -530,8 +544,8 @@ impl Dispatcher {
         }
     }
 
-    /// The client of a poll left. Whoever keeps the other end of its answer learns from an empty one that it can
-    /// let go of it; nobody reads it.
+    /// Ends the parked pop or fetch of a client that has disconnected. The pop is woken with an empty reply that no
+    /// client reads, so that its task is freed.
     pub(in crate::broker) fn cancel_poll(
         &mut self,
         cx: &mut Staging<'_>,
@@ -545,7 +559,7 @@ impl Dispatcher {
         }
     }
 
-    /// Closes and ends polls whose time has come.
+    /// Closes the polls that are about to time out, and sends an empty response to those that have timed out.
     pub(super) fn end_polls(&mut self, cx: &mut Staging<'_>) {
         while let Some((time, arrival)) = self.parked.deadlines.first().copied() {
             if time > cx.now {
@@ -560,7 +574,8 @@ impl Dispatcher {
         }
     }
 
-    /// Answers every parked poll with nothing, in the order of their arrival: the daemon stops.
+    /// Ends all parked fetches, and sends an empty response to every parked poll in order of arrival. This is used at
+    /// shutdown and before a planned change of leader.
     pub(in crate::broker) fn release_all_parked(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting) {
         fetches.end_all_fetches(cx);
         let mut arrivals: Vec<Arrival> = self.parked.polls.keys().copied().collect();
@@ -570,7 +585,7 @@ impl Dispatcher {
         }
     }
 
-    /// Polls that are parked, each entry of a fetch as one.
+    /// The number that counts against `limits.parked_polls`: one for each parked pop and each entry of a parked fetch.
     pub(in crate::broker) fn parked_polls(&self, fetches: &Waiting) -> usize {
         self.parked.len() + fetches.entries()
     }

@@ -1,10 +1,12 @@
-//! `maxDeliveries`: finds and dead-letters a message that no worker can process.
+//! Implements `maxDeliveries`: finds and dead-letters a *poison* message, which no worker can process.
 //!
-//! An expired lease does not say which message of the pop was at fault, so its messages are redelivered one per pop. A
-//! message is dead-lettered only if its last delivery contained nothing else. Groups with a contract are exempt, because
-//! the contract's terminal policy decides for them. A batch that keeps failing as a whole is isolated in the same way
-//! (`rules::retry`). Deliveries that were postponed, rejected by Comb or held back by a stream's gate are excused: they
-//! do not count (ADR 58).
+//! An expired lease does not say which message of the pop was at fault, so its messages are *isolated*: they are
+//! redelivered one per pop. A message is dead-lettered only if its last delivery contained nothing else. Groups with a
+//! contract are exempt, because the contract's terminal policy decides for them. A batch that keeps failing as a whole
+//! is isolated in the same way (`rules::retry`).
+//!
+//! Some deliveries are *excused*, which means that they do not count (ADR 58): those that the worker postponed, those
+//! whose transaction Comb rejected, and those held back by a stream's *gate*, which throttles by letting leases expire.
 
 use hashbrown::HashMap;
 
@@ -28,14 +30,15 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::meters::Event;
 use crate::types::{DeadLetterId, LeaseId, LogTime, Offset};
 
-/// This many deliveries with neither an ack nor a failure are reported, unless `maxDeliveries` counts them.
+/// A warning is logged after this many deliveries of a message that got neither an ack nor a failure, unless
+/// `maxDeliveries` limits them.
 const REPORTED_DELIVERIES: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct PoisonWatch {
     /// When each running `RetirePoison` task started.
     retiring: HashMap<CursorKey, LogTime>,
-    /// Limits warnings to one per second.
+    /// The earliest time for the next warning. At most one is logged per second.
     next_warning: LogTime,
 }
 
@@ -58,7 +61,8 @@ impl PoisonWatch {
 }
 
 impl Dispatcher {
-    /// Records whether the claim that was just staged is isolated. This fits the `DELTA_BYTES` of the claim.
+    /// Records whether the claim that was just staged delivers a suspect message on its own. The record fits in the
+    /// `DELTA_BYTES` that were checked for the claim.
     pub(super) fn note_delivery(
         &mut self,
         cx: &mut Staging<'_>,
@@ -102,8 +106,9 @@ impl Dispatcher {
         self.poison.warn(cx, key, text);
     }
 
-    /// Excuses the deliveries under a live lease, because Comb rejected its holder's transaction or cycle.
-    /// `is_temporary` says that the same request can succeed later. Call it again after `NoRoom`.
+    /// Keeps the deliveries under a live lease from counting against `maxDeliveries`, because Comb rejected the
+    /// worker's transaction or stream cycle. `is_temporary` says that the same request can succeed later. After
+    /// `NoRoom`, the caller must call this again.
     pub(in crate::broker) fn excuse_rejected(
         &mut self,
         cx: &mut Staging<'_>,
@@ -112,7 +117,7 @@ impl Dispatcher {
     ) -> Result<(), NoRoom> {
         for (key, cursor, live) in held_by(cx, lease) {
             let policy = cx.state.groups.get(&key.1).and_then(|group| cx.state.isolating_policy(group));
-            // A stream's claim has no messages.
+            // A stream can lease a partition without any messages, and then there is no delivery to excuse.
             if cursor.next <= live.end
                 && policy.is_some_and(|policy| is_temporary || policy.max_deliveries > 0)
             {
@@ -126,8 +131,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Excuses a delivery whose lease expired, if a stream's gate may have held it back. This fits the `DELTA_BYTES` of
-    /// the next claim.
+    /// Keeps an expired lease from counting against `maxDeliveries` if a stream's gate may have let it expire on
+    /// purpose. The record fits in the `DELTA_BYTES` that were checked for the next claim.
     pub(super) fn excuse_held_back(&mut self, cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
         if let Some(lease) = cursor.lease.filter(|lease| cursor.next <= lease.end)
             && cx.state.gate(key.1) != Gate::Absent
@@ -147,7 +152,7 @@ impl Dispatcher {
         }
     }
 
-    /// Starts to dead-letter the cursor's next message if its deliveries are exhausted.
+    /// Starts a task that dead-letters the cursor's next message, if that message has reached `maxDeliveries`.
     pub(super) fn watch_poison(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         let is_running = |started: &LogTime| cx.now < started.plus_seconds(RETRY_SECONDS);
         if poison_at(cx, key).is_some() && !self.poison.retiring.get(&key).is_some_and(is_running) {
@@ -157,10 +162,12 @@ impl Dispatcher {
     }
 }
 
-/// Whether the next delivery of an unleased partition should run alone in its worker's process.
+/// Whether a message is suspected of crashing its worker, so that its next delivery should be the only one that the
+/// worker's process handles at that time.
 ///
-/// A crash expires all leases of the process, and the same messages tend to meet again in the next one. One expiry is
-/// an ordinary restart, and not worth the lost concurrency, unless the message has only one delivery left.
+/// A crash lets all leases of the process expire, and the same messages tend to be delivered together again. A single
+/// expiry is usually an ordinary restart, and does not justify the lost concurrency unless the message has only one
+/// delivery left.
 pub(super) fn is_suspect(
     state: &State,
     partition: &Partition,
@@ -178,15 +185,16 @@ pub(super) fn is_suspect(
         state.max_deliveries(group).is_some_and(|limit| deliveries >= limit - 1)
     });
     match expiries {
-        // An expiry is recorded only for the first message of its batch.
+        // An expiry is recorded only for the first message of a batch, so the later messages have a count of 0.
         0 => is_last && cursor.retries_used == 0,
-        // A message in the review queue has left the history of its first crash behind.
+        // A message in the review queue has a new cursor, which does not include the expiry before its move there.
         1 => is_last || partition.lane_of().is_some(),
         _ => true,
     }
 }
 
-/// With `maxDeliveries: 1`, a first delivery that happens to be alone is also the last one.
+/// Marks a first delivery as isolated if it happens to contain only one message and `maxDeliveries` is 1. If its lease
+/// expires, the message is then dead-lettered without a second delivery.
 pub(super) fn note_single_delivery(
     cx: &mut Staging<'_>,
     lease: Option<LeaseId>,
@@ -209,7 +217,8 @@ pub(super) fn note_single_delivery(
     Some(())
 }
 
-/// The exhausted message of a cursor whose lease is over.
+/// If a cursor has no live lease and its next message has reached `maxDeliveries`, returns the cursor, the message's
+/// offset and its number of deliveries.
 fn poison_at(cx: &Staging<'_>, key: CursorKey) -> Option<(CursorState, Offset, u32)> {
     cx.state.attributes.get::<Isolation>(cursor_owner(key))?;
     let cursor = cx.state.resident_cursor(key).filter(|cursor| live_lease(cursor, cx.now).is_none())?;
@@ -217,7 +226,7 @@ fn poison_at(cx: &Staging<'_>, key: CursorKey) -> Option<(CursorState, Offset, u
     Some((cursor, offset, deliveries))
 }
 
-/// Dead-letters or drops an exhausted message. The inner error says why that is not possible now.
+/// Dead-letters or drops a message that has reached `maxDeliveries`. The inner error says why that is not possible now.
 fn retire_poison(cx: &mut Staging<'_>, key: CursorKey) -> Result<Result<(), String>, Wait> {
     let (Some((cursor, offset, deliveries)), Some(partition)) = (poison_at(cx, key), cx.state.loaded(key.0))
     else {
@@ -241,7 +250,8 @@ cx.meters.all.policies.poison_messages.add(1);
 }))
 }
 
-/// Moves a cursor past a message, and dead-letters it if there is a reason. The inner error says why that is not possible now.
+/// Moves a cursor past a message. The message is dead-lettered if `reason` is given, and dropped otherwise. The inner
+/// error says why the dead letter cannot be stored now.
 pub(super) fn remove_head(
     cx: &mut Staging<'_>,
     key: CursorKey,
@@ -271,7 +281,7 @@ pub(super) fn remove_head(
     Ok(Ok(letter))
 }
 
-/// Takes an exhausted message out of its cursor's way.
+/// A background task that dead-letters or drops a cursor's next message after it has reached `maxDeliveries`.
 pub(crate) struct RetirePoison(CursorKey);
 
 tasks! {

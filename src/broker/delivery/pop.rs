@@ -1,16 +1,24 @@
-//! Pops: register the group, claim what is ready, park for the rest.
+//! Runs a pop, and keeps the ready lists and long polls in step with the state.
 //!
-//! Purpose: hand spans of messages to clients, at once or when there are some.
+//! [`Dispatcher::pop`] proceeds as follows:
 //!
-//! Invariants:
-//! - A group is registered durably before anything is claimed for it. One that begins at new messages begins at the
-//!   instant at which its pop arrived, however long the pop waits for its queue, or at that of an earlier one
-//!   (`subscriptions`).
-//! - Nothing is claimed for a client that is known to be gone.
-//! - Who waits for room loses nothing and keeps its turn.
-//! - A pop returns nothing, or parks, only if the ready lists of its groups are up to date. Until then it yields.
+//! 1. It handles due deadlines and serves the parked long polls, so that a new pop does not overtake them.
+//! 2. It finds the pop's consumer group in each queue that the pop addresses, and registers the group if it is new
+//!    there. The registration is staged before any claim, so a lease is never durable without its group. A group that
+//!    asks for new messages only starts at the time when the pop arrived, however long the pop then waits, or at the
+//!    time of an earlier pop (see `subscriptions`).
+//! 3. It brings the ready lists of these groups up to date, within a budget of work. If the budget runs out before the
+//!    lists hold as many partitions as the pop wants, the pop yields and continues in a later step. An empty response
+//!    therefore means that nothing is claimable, and never that a list was out of date.
+//! 4. It calls `Dispatcher::claim`, which takes the partitions that have been claimable the longest and leases them
+//!    (see `claim`). Nothing is claimed for a client that is known to have disconnected.
+//! 5. It returns the claims. If there are none, it waits for the index lookups that may yield some. If there are no
+//!    such lookups either, a long poll is parked (see `parked`), and any other pop gets an empty response.
 //!
-//! Must not: decide what is claimed; `claim` does.
+//! If the open group commit is full before the first claim, the pop waits for the next commit and is run again.
+//!
+//! The storage thread calls [`Dispatcher::settle`] after each task, to apply the task's changes to the ready lists and
+//! wake long polls. It calls [`Dispatcher::tick`] in each iteration of its loop, to handle timers and deferred work.
 
 use smallvec::{SmallVec, smallvec};
 
@@ -34,19 +42,21 @@ use crate::format::delta::{Delta, GroupDef, StartPolicy};
 use crate::index::Lookup;
 use crate::types::{GroupId, LogTime, QUEUE_MODE_GROUP, QueueId, name_bytes};
 
-/// Units of deferred work that a pop does on arrival. Many pops can arrive in one step, so this is less than a slice.
+/// The units of deferred ready-list work that a pop does when it arrives. Many pops can arrive in one iteration of the
+/// storage loop, so this is less than a full `SLICE`.
 const ARRIVAL_UNITS: usize = SLICE / 2;
 
-/// Timers of any group that an arriving pop fires.
+/// Maximum number of due ready-list timers, of any consumer group, that an arriving pop fires.
 const ARRIVAL_TIMERS: usize = 16;
 
-/// Maximum number of changes since its last turn that a yielded pop evaluates in addition to its slice.
+/// A pop that resumes after yielding gets one extra unit of work for each partition change that was deferred in the
+/// meantime, up to this number.
 const EXTRA_UNITS_MAX: u64 = 4096;
 
-/// The groups that a pop claims for, one per queue.
+/// The consumer groups for which a pop claims partitions: one in each queue that it addresses.
 pub(super) type PopGroups = SmallVec<[(QueueId, GroupId); 1]>;
 
-/// Name limit of a pop: bytes that it takes.
+/// The combined size of the names in a pop, which is checked against the `name_bytes` limit.
 fn pop_name_bytes(pop: &Pop) -> u64 {
     match &pop.target {
         PopTarget::Queue(queue) => name_bytes(queue, "", &pop.group),
@@ -56,7 +66,8 @@ fn pop_name_bytes(pop: &Pop) -> u64 {
 }
 
 impl Dispatcher {
-    /// Runs a pop. A long poll parks, and is woken with a [`PollResult`].
+    /// Runs one step of a pop. A long poll that finds nothing is parked, and is later woken with a
+    /// [`PollResult`](super::PollResult).
     pub(in crate::broker) fn pop(
         &mut self,
         cx: &mut Staging<'_>,
@@ -66,7 +77,7 @@ impl Dispatcher {
         pop: &mut Pop,
     ) -> Result<PopReply, Interrupt> {
         let caller = cx.caller;
-        self.catch_up(cx, keeper, retention, fetches); // whoever waits already comes first
+        self.catch_up(cx, keeper, retention, fetches); // parked long polls are served first
         let last_turn = self.ready.yielded.remove(&caller);
         // A registration in many queues is completed even if its client has left.
         if pop.presence.left() && !self.ready.views.is_building(pop) {
@@ -85,13 +96,13 @@ impl Dispatcher {
         if let PopTarget::Partition { queue, partition } = &pop.target {
             cx.state.need_named([(&**queue, &**partition)])?;
         }
-        // Settled once: what waits for room or for its queue keeps the instant at which it arrived.
+        // The start position is fixed in the first step, so that a pop that has to wait keeps its time of arrival.
         if pop.group == QUEUE_MODE_GROUP {
             pop.start = StartRequest::All;
         } else if pop.start == StartRequest::New {
             pop.start = StartRequest::Arrived(cx.stamp());
         }
-        // The extra units let the pop catch up with producers that keep pushing.
+        // A pop that has yielded gets a larger work budget, so that it catches up with producers that keep pushing.
         let changes = self.ready.changes();
         let units =
             last_turn.map_or(ARRIVAL_UNITS, |seen| SLICE + (changes - seen).min(EXTRA_UNITS_MAX) as usize);
@@ -116,14 +127,16 @@ impl Dispatcher {
                 if self.parked_polls(fetches) as u64 >= u64::from(limit) {
                     return Err(BrokerError::TooManyPolls { limit }.into());
                 }
-                // Rows wake it one partition at a time, so it takes what is at hand.
+                // Index rows wake a parked poll one partition at a time, so it claims what is in memory and does not
+                // wait for the rows of a full batch.
                 self.park(cx, caller, Pop { looks: ROW_WAITS_MAX, ..pop.clone() }, reply.conflation);
                 Err(Interrupt::Parked)
             }
         }
     }
 
-    /// Updates the lists that a pop reads, then claims if they are current or hold as much as it wants.
+    /// Spends up to `units` of work on updating the pop's ready lists. Claims if the lists are then up to date or hold
+    /// as many partitions as the pop wants, and otherwise returns `PopStop::Later`.
     fn refresh_and_claim(
         &mut self,
         cx: &mut Staging<'_>,
@@ -171,7 +184,8 @@ impl Dispatcher {
         Ok((reply, lookups))
     }
 
-    /// Completes the view of a pop over many queues; returns whether the pop uses one.
+    /// Finishes building the index (`ready::views`) through which a discovery pop reads many queues. Returns `false` if
+    /// the pop does not use such an index.
     pub(super) fn prepare_view(
         &mut self,
         cx: &mut Staging<'_>,
@@ -188,7 +202,10 @@ impl Dispatcher {
         }
     }
 
-    /// Follows what commands changed: ready lists, timers, waiters.
+    /// Applies the changes in `State::touched` to the ready lists, and serves the long polls that can now claim.
+    ///
+    /// Serving a poll changes cursors, so this repeats until no change is left. If the open group commit fills up, it
+    /// stops early, and [`Dispatcher::wants_room`] reports that work remains.
     pub(in crate::broker) fn settle(
         &mut self,
         cx: &mut Staging<'_>,
@@ -214,7 +231,7 @@ impl Dispatcher {
         }
     }
 
-    /// Does what is due at `now`, then settles.
+    /// Runs one slice of deferred work, handles the deadlines that have passed, and then calls `settle`.
     pub(in crate::broker) fn tick(
         &mut self,
         cx: &mut Staging<'_>,
@@ -232,6 +249,8 @@ impl Dispatcher {
         self.handle_deadlines(cx, keeper, retention, fetches, SLICE);
     }
 
+    /// Ends the long polls, fetches and relay claims whose time is up, fires up to `timers` ready-list timers, and
+    /// calls `settle`.
     fn handle_deadlines(
         &mut self,
         cx: &mut Staging<'_>,
@@ -247,17 +266,17 @@ impl Dispatcher {
         self.settle(cx, keeper, retention, fetches);
     }
 
-    /// Whether a lease, a delay or a claim ended since the last step.
+    /// Whether a lease, a delivery delay or a relay's claim on an operation has expired and has not been handled yet.
     pub(in crate::broker) fn time_passed(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> bool {
         self.next_expiry(cx, keeper).is_some_and(|due| due <= cx.now)
     }
 
-    /// The earliest time at which a lease, a delay or a claim can end.
+    /// The earliest time at which a lease, a delivery delay or a relay's claim on an operation can expire.
     pub(in crate::broker) fn next_expiry(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> Option<LogTime> {
         self.ready.next_due().into_iter().chain(keeper.claims_due(cx)).min()
     }
 
-    /// When `tick` has something to do next, if nothing happens before.
+    /// The time at which `tick` next has work to do, unless the state changes before then.
     pub(in crate::broker) fn tick_due(
         &self,
         cx: View<'_>,
@@ -277,7 +296,8 @@ impl Dispatcher {
         waiting.chain(self.next_expiry(cx, keeper)).min()
     }
 
-    /// Whether waiters were left unserved for want of room in the open group; `settle` goes on with them.
+    /// Whether `settle` has unfinished work, such as long polls that it could not serve because the open group commit
+    /// was full.
     pub(in crate::broker) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
         !self.ready.to_serve.is_empty()
             || !self.parked.unregistered.is_empty()
@@ -285,6 +305,7 @@ impl Dispatcher {
             || self.controls.has_reopened()
     }
 
+    /// Handles pending changes and due deadlines before an arriving pop is served.
     fn catch_up(
         &mut self,
         cx: &mut Staging<'_>,
@@ -300,7 +321,8 @@ impl Dispatcher {
         }
     }
 
-    /// The groups that a pop claims for, registered where they are not yet.
+    /// Returns the pop's consumer group in each queue that it addresses, and registers the group where necessary. A pop
+    /// of a whole queue creates that queue if it does not exist.
     pub(super) fn groups_of(
         &mut self,
         cx: &mut Staging<'_>,
@@ -310,13 +332,15 @@ impl Dispatcher {
         let queues = match &pop.target {
             PopTarget::Queue(name) => match cx.state.queue_named(name) {
                 Some(queue) => smallvec![queue.id],
-                // A shard does not create a spread queue, and the published clients give up after an error.
+                // A pop must not create a queue that is spread over shards. It gets no error either, because the
+                // published clients give up after one.
                 None if cx.check_owner(|parts| parts.queue(name)).is_err() => {
                     subscribe_to_wanted(cx, pop)?;
                     SmallVec::new()
                 }
                 None => {
-                    // Both records at once, so that no queue is created for a pop that then waits.
+                    // Space is checked for the queue record and the group record together, so that no queue is created
+                    // for a pop that then has to wait.
                     cx.room(2 * DELTA_BYTES + 3 * name.len() as u64 + pop.group.len() as u64)?;
                     cx.admit_queue_for(name, &pop.group).map_err(PopStop::Rejected)?;
                     smallvec![queue_on_use(cx, name)]
@@ -347,7 +371,8 @@ impl Dispatcher {
         self.unless_renamed(cx, pop, groups)
     }
 
-    /// A discovery pop skips the queues in which its group was renamed. If that leaves none, it is rejected.
+    /// Returns `groups`, or rejects a discovery pop that found no group because its group was renamed in the matching
+    /// queues.
     fn unless_renamed(&self, cx: &Staging<'_>, pop: &Pop, groups: PopGroups) -> Result<PopGroups, PopStop> {
         if groups.is_empty()
             && let PopTarget::Discovery { namespace, task } = &pop.target
@@ -363,8 +388,9 @@ impl Dispatcher {
         Ok(groups)
     }
 
-    /// The pop's group in a queue; registered with the pop's start if it is new there. `None` if a discovery pop
-    /// skips the queue, because the names are too long together or the group was renamed there.
+    /// Returns the pop's consumer group in a queue. If the group is new there, it is registered with the pop's start
+    /// position. Returns `None` if the pop must skip the queue: the queue is outside the token's scope, the two names
+    /// together are too long, or the group was renamed there.
     pub(super) fn register(
         &mut self,
         cx: &mut Staging<'_>,
@@ -400,12 +426,13 @@ impl Dispatcher {
         Ok(Some(group))
     }
 
-    /// Registers the groups of parked polls in queues that appeared.
+    /// Registers the consumer groups of parked long polls in matching queues that were just created or changed.
     fn register_parked(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) -> Result<(), NoRoom> {
         while let Some(queue) = self.parked.unregistered.front().copied() {
             let pops = cx.state.queues.get(&queue).map(|queue| self.parked.first_by_group(queue));
             for pop in pops.into_iter().flatten() {
-                // Without memory the poll stays subscribed, and its next pop gets the rejection.
+                // If the registration is rejected, for example for lack of memory, the group stays subscribed, and its
+                // next pop gets the rejection.
                 if self.register(cx, keeper, queue, &pop) == Err(PopStop::NoRoom) {
                     return Err(NoRoom);
                 }

@@ -1,6 +1,8 @@
-//! Sets cursors to numeric offsets as a part of a transaction.
+//! Sets cursors to numeric offsets as part of a transaction.
 //!
-//! Invariant: under a contract, a position never moves a cursor further than the transaction's own acks do.
+//! The transaction calls [`plan`] and [`admit`], which change nothing, and then [`stage`], which cannot fail. If the
+//! consumer group has a contract, a position may not move its cursor further than the transaction's own acks do,
+//! because that would skip messages without evidence.
 
 use hashbrown::HashMap;
 
@@ -21,7 +23,7 @@ use crate::types::{GroupId, Offset, PartitionId, QueueId};
 /// Maximum size of a cursor record without a lease, plus the removal of the cursor's three attributes.
 const CURSOR_BYTES: u64 = 192;
 
-/// A requested position. A list of them names each cursor at most once.
+/// A transaction's request to set one cursor. A transaction names each cursor at most once.
 pub(crate) struct CursorPosition {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -29,7 +31,7 @@ pub(crate) struct CursorPosition {
     /// The next offset to deliver. `None` returns to the start of the group's subscription.
     pub(crate) next: Option<Offset>,
     pub(crate) metadata: Option<String>,
-    /// If this registers the group, it skips the existing messages of other partitions.
+    /// If this position registers the group, the group skips the existing messages of all other partitions.
     pub(crate) only_new: bool,
 }
 
@@ -45,12 +47,12 @@ pub(crate) enum PositionError {
     Unproven(u64),
 }
 
-/// A decided position.
+/// A validated [`CursorPosition`], with its names resolved to ids.
 pub(in crate::broker) struct Move {
     queue: QueueId,
-    /// `None` if the group is not registered.
+    /// The consumer group, or `None` if it is not registered yet.
     group: Option<GroupId>,
-    /// `None` if there is no cursor to set.
+    /// The partition and the cursor's new offset, or `None` if there is no cursor to set.
     target: Option<(PartitionId, Offset)>,
 }
 
@@ -64,7 +66,8 @@ impl Move {
 /// The moves of a list of positions, and the maximum size of their records.
 pub(in crate::broker) type PlannedMoves = (Vec<Move>, u64);
 
-/// Decides positions, given the cursors that the transaction's acks move. An error has the index of its position.
+/// Validates positions and resolves their names. `acked` holds the offsets to which the transaction's acks move
+/// cursors. An error includes the index of the invalid position.
 pub(in crate::broker) fn plan(
     cx: &Staging<'_>,
     positions: &[CursorPosition],
@@ -95,7 +98,7 @@ pub(in crate::broker) fn plan(
     if lookups.is_empty() { Ok(Ok((moves, bytes))) } else { Err(Wait::Index(lookups)) }
 }
 
-/// Admits the memory of the groups, cursors and metadata that the moves create.
+/// Checks that the memory budget allows the groups, cursors and metadata that the moves create.
 pub(in crate::broker) fn admit(
     cx: &Staging<'_>,
     positions: &[CursorPosition],

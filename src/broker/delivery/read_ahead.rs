@@ -1,22 +1,24 @@
-//! Looks up the runs that a consumer group's next pops will need, while earlier pops are served.
+//! Looks up the index rows that a consumer group's next pops will need, while earlier pops are served.
 //!
-//! Without it, concurrent pops all wait for the partitions at the front of the ready list. One of them claims these, and
-//! the others have to ask again.
+//! Without read-ahead, concurrent pops all wait for the rows of the partitions at the front of the ready list. One pop
+//! then claims those partitions, and the others have to wait again for the next ones. A *pass* walks further down the
+//! list and requests the missing rows in the background.
 //!
-//! Invariants: it starts only after a pop has missed the cache and stops when nothing is missing, so consumers that keep
-//! up pay nothing. It never changes what a pop delivers.
+//! Read-ahead starts only after a pop has missed the cache and stops when nothing is missing, so it costs nothing for
+//! consumers that keep up. It never changes what a pop delivers.
 
 use crate::index::Lookup;
 use crate::types::GroupId;
 
-/// Limits of one pass over a ready list.
+/// A pass over a ready list ends when it has covered this many pops, `PARTITIONS_MAX` partitions or `MESSAGES_MAX`
+/// messages.
 const POPS_MAX: u32 = 64;
 
 const PARTITIONS_MAX: usize = 1024;
 
 const MESSAGES_MAX: u32 = 8192;
 
-/// Groups that can read ahead at once. More would evict each other's runs from the cache.
+/// Maximum number of consumer groups that read ahead at once. More would evict each other's rows from the cache.
 const GROUPS_MAX: usize = 16;
 
 /// The groups that are reading ahead, oldest first, with the number of pops until their next pass.
@@ -24,8 +26,8 @@ const GROUPS_MAX: usize = 16;
 pub(super) struct ReadAhead(Vec<(GroupId, u32)>);
 
 impl ReadAhead {
-    /// Counts a pop, which `missed` the cache or not. Returns whether a pass is due; none is while many
-    /// lookups are `queued`.
+    /// Counts a pop and returns whether a read-ahead pass is due. `missed` says that the pop lacked index rows. No pass
+    /// is due while `queued`, the number of lookups that await submission, is high.
     pub(super) fn is_due(&mut self, group: GroupId, missed: bool, queued: usize) -> bool {
         if queued >= MESSAGES_MAX as usize {
             return false;
@@ -35,7 +37,8 @@ impl ReadAhead {
         *pops == 0
     }
 
-    /// Schedules the next pass for when half of this one has been consumed.
+    /// Schedules the group's next pass for when half of the pops that `pass` covers have been served. If `pass` found
+    /// no missing rows, the group stops reading ahead.
     pub(in crate::broker) fn finish(&mut self, group: GroupId, pass: &ReadAheadPass) {
         self.0.retain(|(other, _)| *other != group);
         if !pass.lookups.is_empty() {
@@ -49,13 +52,13 @@ impl ReadAhead {
 #[derive(Debug, Default)]
 pub(super) struct ReadAheadPass {
     pub(super) lookups: Vec<Lookup>,
-    /// Pops that it covers.
+    /// The number of future pops whose messages the pass examined.
     pops: u32,
 }
 
 impl ReadAheadPass {
-    /// Walks ready partitions as pops of this size would. `missing` appends the lookups for up to `batch` messages of a
-    /// partition and returns how many messages that are.
+    /// Walks the ready partitions as successive pops of this size would. `missing` appends the lookups for up to
+    /// `batch` messages of a partition, and returns the number of those messages.
     pub(in crate::broker) fn over<T>(
         ready: impl Iterator<Item = T>,
         (partitions, batch): (u32, u32),

@@ -1,4 +1,4 @@
-//! Registers a consumer group without a pop, so that a client can give it one start on several shards.
+//! Registers a consumer group without a pop, so that a client can give it the same start position on several shards.
 
 use super::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
@@ -10,7 +10,7 @@ use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::StartPolicy;
 use crate::types::WallTime;
 
-/// Where a new group starts.
+/// The start position of a new consumer group: the oldest message, the next new message, or a point in time.
 #[derive(Clone, Copy)]
 pub(crate) enum GroupStart {
     All,
@@ -18,11 +18,11 @@ pub(crate) enum GroupStart {
     At(WallTime),
 }
 
-/// Returns the start of the group, if it is registered.
+/// Registers a consumer group unless it exists. Returns the group's start position, or `None` if it is not registered.
 pub(crate) struct RegisterGroup {
     pub(crate) queue: String,
     pub(crate) group: String,
-    /// `None` only reads.
+    /// The start position for a new group. With `None`, the task only reads and registers nothing.
     pub(crate) start: Option<GroupStart>,
 }
 
@@ -45,7 +45,8 @@ impl RegisterGroup {
         let known = cx.state.queue_named(queue);
         let stored = known.and_then(|queue| cx.state.groups.get(queue.groups.get(group.as_str())?));
         let (None, Some(start)) = (stored, *start) else { return Ok(stored.map(|group| group.start)) };
-        // The group of a deleted queue is still subscribed, and must not miss what was pushed since.
+        // If the queue was deleted and created again, the group is still subscribed to it, and must not miss what was
+        // pushed since.
         let subscribed = known.and_then(|queue| cx.state.subscribed_since(group, queue));
         match known {
             Some(known) => cx.admit_group(known.id, group, true)?,

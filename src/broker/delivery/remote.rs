@@ -1,10 +1,11 @@
-//! Claims of offloaded messages.
+//! Claims messages whose segments tiering has offloaded to the archive.
 //!
-//! Invariants:
-//! - A message is claimed only when it is in the local cache, where it stays until it is read. An outage therefore costs
-//!   no delivery attempt, and loses nothing that is acknowledged on delivery.
-//! - A claim ends with a window of segments that fits in the cache. All partitions pass one window before the next, so a
-//!   group fetches each segment about once. The exception is a claim whose remainder `windowBuffer` would hold back.
+//! A message is claimed only when it is in the local cache, where it stays until it has been read. An outage of the
+//! archive therefore costs no delivery attempt, and loses no message of an auto-ack pop.
+//!
+//! Offloaded segments are divided into *windows* that fit in the cache, and a claim does not cross the end of a window.
+//! All partitions finish one window before the next is fetched, so a consumer group fetches each segment about once. A
+//! claim crosses the boundary only if `windowBuffer` would otherwise delay its remaining messages again.
 
 use crate::broker::protocol::pop::{Claim, Piece, Source};
 use crate::broker::staging::Staging;
@@ -17,10 +18,10 @@ use crate::index::runs::Run;
 use crate::sorted::SortedMap;
 use crate::types::{Offset, PartitionId};
 
-/// How often a pop waits for the rest of a batch before it takes the cached part.
+/// Maximum number of times that a pop waits for the rest of a batch to be fetched before it claims the cached part.
 const WAITS_MAX: u32 = 16;
 
-/// The maximum number of partitions that a pop passes over to find a cached one, while the store works.
+/// Maximum number of partitions that a pop passes over to find a cached one. It does not apply while fetches fail.
 const PASSED_MAX: usize = 64;
 
 /// Whether `windowBuffer` may hold back the message at `offset` if a claim ends before it. `windowBufferMax` releases a
@@ -36,7 +37,8 @@ pub(super) fn would_wait_again(cx: &Staging<'_>, partition: &Partition, offset: 
         })
 }
 
-/// Reduces a batch to the messages in the window of the first one. Local messages form a window of their own.
+/// Reduces `batch` to the messages that are in the same window of offloaded segments as the message at `from`. All
+/// local segments count as one window.
 pub(super) fn within_window(cx: &Staging<'_>, partition: &Partition, from: Offset, batch: u32) -> u32 {
     if cx.tier.is_unused() {
         return batch;
@@ -59,8 +61,9 @@ pub(super) fn within_window(cx: &Staging<'_>, partition: &Partition, from: Offse
     beyond.map_or(batch, |span| (span.base.0 - start) as u32)
 }
 
-/// The partitions that have more messages in their window after a claim. They keep their positions in the ready list,
-/// because the window would leave the cache before their next turn. Each has the number of turns that it has had.
+/// The ready-list positions of claimed partitions that have more messages in the cached window of segments. These
+/// partitions return to the same position, because the window would be evicted before their next regular turn. Each
+/// entry also counts the partition's consecutive turns.
 #[derive(Debug, Default)]
 pub(super) struct KeptPositions(SortedMap<CursorKey, (Option<u64>, u32)>);
 
@@ -71,7 +74,7 @@ impl KeptPositions {
 
     pub(super) fn keep(&mut self, key: CursorKey, position: u64) {
         let turns = self.0.remove(&key).map_or(0, |(_, turns)| turns) + 1;
-        // Entries of deleted groups and partitions are never taken.
+        // Nothing else removes the entries of deleted groups and partitions, so the map is cleared when it is full.
         if self.0.len() >= Self::ENTRIES_MAX {
             self.0.clear();
         }
@@ -89,7 +92,7 @@ impl KeptPositions {
     }
 }
 
-/// What a partition lacks. Asking `lookup` waits for the fetch of the first of `runs`.
+/// The runs of a partition that are not in the local cache. Waiting for `lookup` waits until the first is fetched.
 pub(super) struct MissingRuns {
     lookup: Lookup,
     runs: Vec<Run>,
@@ -101,7 +104,8 @@ impl From<Lookup> for MissingRuns {
     }
 }
 
-/// Keeps the messages of a span in the cache, and shortens it if the pop should not wait for the rest.
+/// Pins the offloaded messages of a span in the cache. If some are not cached, it either returns them as missing or, if
+/// the pop should not wait any longer, truncates the span to the cached part.
 pub(super) fn hold(
     tier: &Tier,
     partition: PartitionId,
@@ -125,7 +129,7 @@ pub(super) fn hold(
     Ok(held)
 }
 
-/// Ties cached chunks to the pieces of a claim.
+/// Attaches the cache pins to the pieces of a claim, so that the data stays cached until the pieces are dropped.
 pub(super) fn attach(held: HeldChunks, pieces: &mut [Piece]) {
     if !held.is_empty()
         && let Some(Source::File { file, .. }) = pieces
@@ -137,27 +141,29 @@ pub(super) fn attach(held: HeldChunks, pieces: &mut [Piece]) {
     }
 }
 
-/// The partitions that one attempt of a pop has passed over.
+/// The partitions that one attempt of a pop has passed over because their messages are not cached.
 #[derive(Default)]
 pub(super) struct PassedOver {
     first: Option<PartitionId>,
     count: usize,
-    /// The one that is furthest behind in the log.
+    /// The missing runs that are oldest in the log. Segments whose fetch is failing rank last.
     oldest: Option<MissingRuns>,
-    /// Offloaded messages were claimed instead.
+    /// Whether the pop claimed other offloaded messages, which were cached.
     pub(super) has_alternative: bool,
 }
 
 impl PassedOver {
-    /// Notes a partition. Returns whether the pop should move it to the end of the list and try the next one.
+    /// Records a partition whose messages are not cached. Returns whether the pop should move it to the end of the
+    /// ready list and try the next one.
     pub(super) fn add(&mut self, tier: &Tier, missing: MissingRuns, claims: &[Claim]) -> bool {
         let (segment, partition) = (missing.lookup.segment(), missing.lookup.partition());
         let is_repeated = self.first == Some(partition);
         self.first.get_or_insert(partition);
         self.count += 1;
-        // At the end of the list, its turn could come after the data has left the cache again.
+        // A partition whose data is being fetched keeps its position. At the end of the list, its turn could come after
+        // the data has been evicted again.
         let is_coming = missing.runs.first().is_none_or(|run| tier.is_coming(run));
-        // A missing object must not keep the other partitions from being fetched.
+        // Failing segments rank last, so that an object missing from the archive does not block other fetches.
         let rank = |segment| (tier.fetcher.is_failing(segment), segment);
         if self.oldest.as_ref().is_none_or(|oldest| rank(segment) < rank(oldest.lookup.segment())) {
             self.oldest = Some(missing);
@@ -167,12 +173,13 @@ impl PassedOver {
                 || tier.fetcher.is_failing(segment))
     }
 
-    /// Starts the fetches for the oldest one, unless the cache still has work for the group. Returns what to wait for.
+    /// Starts to fetch the oldest missing runs, unless the pop found other cached messages to claim. Returns the lookup
+    /// that the pop should wait for.
     pub(super) fn fetch(self, tier: &Tier) -> Option<Lookup> {
         let MissingRuns { lookup, runs } = self.oldest.filter(|_| !self.has_alternative)?;
         let mut held = HeldChunks::default();
         for (index, run) in runs.iter().enumerate() {
-            // The lookup reports the outcome.
+            // An error can be ignored here, because the returned lookup reports it.
             let _ = tier.hold(run, if index == 0 { Need::Now } else { Need::Soon }, &mut held);
         }
         Some(lookup)

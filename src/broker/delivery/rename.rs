@@ -1,8 +1,9 @@
 //! Renames a consumer group.
 //!
-//! The group keeps its id, so its cursors, dead letters, review queue, contract and operations need no change. What refers to
-//! it by name moves in the same commit, one queue at a time. After a crash, the same request renames the remaining queues.
-//! The old name is reserved in the commit that gives it up, so no consumer can register it in between.
+//! The group keeps its id, so its cursors, dead letters, review queue, contract and operations need no change. Records
+//! that refer to the group by name are rewritten in the same commit as the group, one queue at a time. After a crash,
+//! repeating the request renames the remaining queues. The old name is reserved in the commit that gives it up, so no
+//! consumer can register it in between.
 
 use super::controls::change::{rename_bytes, rename_controls};
 use super::former_names::reserve;
@@ -26,13 +27,13 @@ use crate::format::subscription::{Subscription, group_hash};
 use crate::sorted::SortedMap;
 use crate::types::{Offset, QueueId, WallTime, name_bytes};
 
-/// Queues that one step searches for the group.
+/// Maximum number of queues that one step searches for the group.
 const SEARCHED_PER_STEP: usize = 4096;
 
-/// Queues or subscriptions that one step renames.
+/// Maximum number of queues or subscriptions in which one step renames the group.
 const RENAMED_PER_STEP: usize = 64;
 
-/// Renames a group in one queue, or in all that the caller sees.
+/// Renames a consumer group in one queue, or in all queues that the caller may see.
 pub(crate) struct RenameGroup {
     from: String,
     to: String,
@@ -46,13 +47,13 @@ pub(crate) struct RenameGroup {
     renamed: Renamed,
 }
 
-/// What has the new name.
+/// The numbers of queues, contracts and subscriptions in which the group was renamed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Renamed {
     pub(crate) queues: u64,
     pub(crate) contracts: u64,
     pub(crate) subscriptions: u64,
-    /// The old name is not reserved, because an older member of the cluster could not read that.
+    /// Whether the old name was left unreserved, because an older node of the cluster could not read the reservation.
     pub(crate) is_unreserved: bool,
 }
 
@@ -61,7 +62,7 @@ pub(crate) struct Renamed {
 pub(crate) enum RenameRejection {
     /// The queue has a group with the new name.
     NameTaken { queue: String },
-    /// The marks of the messages that were replayed to this group alone do not fit one commit.
+    /// The `Audience` records of the messages that were replayed only to this group do not fit in one commit.
     TooManyReplays { queue: String },
 }
 
@@ -107,7 +108,8 @@ impl Task for RenameGroup {
                 }
                 self.queues.pop();
             } else if !self.move_next_subscription(cx)? {
-                // A group that takes an earlier name back frees it only now, when it holds the name in every queue.
+                // If the group returns to one of its former names, the reservation of that name is removed only now,
+                // when the group has the name in every queue.
                 if self.moves_subscriptions(cx)
                     && cx.state.renamed_to(FormerName::ALL_QUEUES, &self.from) == Some(&self.to)
                     && self.check_new_name(cx.state, FormerName::ALL_QUEUES).is_ok()
@@ -128,13 +130,13 @@ impl RenameGroup {
         RenameGroup { from, to, queue, unsearched: usize::MAX, queues, subscriptions, renamed }
     }
 
-    /// The next queues in which the group may be registered.
+    /// Returns the next slice of queues to search for the group.
     fn search(&mut self, cx: &Staging<'_>) -> Vec<QueueId> {
         if let Some(queue) = &self.queue {
             self.unsearched = 0;
             return Vec::from_iter(cx.state.queue_named(queue).map(|queue| queue.id));
         }
-        // A downward walk meets every queue at least once while the table changes (`state::Table`).
+        // Walking from the end visits every queue at least once, even if the table changes (see `state::Table`).
         let end = self.unsearched.min(cx.state.queues.len());
         self.unsearched = end.saturating_sub(SEARCHED_PER_STEP);
         let slice = (self.unsearched..end).rev().filter_map(|position| cx.state.queues.get_index(position));
@@ -154,7 +156,8 @@ impl RenameGroup {
             return Err(BrokerError::NameTooLong { bytes, limit }.into());
         }
         cx.recheck_contract_owner(*group)?;
-        // After a rename on only some shards, workers with the new name would repeat the effects of the others.
+        // If only some shards had renamed the group, workers with the new name would repeat effects that were performed
+        // under the old name.
         if cx.state.ledger.contract(*group).is_some() {
             cx.check_owner(|parts| parts.pinned(&queue.name, "renaming a group with a contract"))?;
         }
@@ -165,7 +168,7 @@ impl RenameGroup {
         Ok(Ok(cx.state.groups.get(group).cloned()))
     }
 
-    /// Only the group that gave a reserved name up may take it.
+    /// Rejects the new name if it is reserved, unless it is a former name of this same group.
     fn check_new_name(&self, state: &State, queue: &str) -> Result<(), RequestError> {
         let is_its_own = state.later_names(queue, &self.to).any(|name| name == self.from);
         if is_its_own { Ok(()) } else { state.check_group_name(queue, &self.to) }
@@ -181,7 +184,7 @@ impl RenameGroup {
             Ok(Some(group)) => group,
             other => return Ok(other.map(drop)),
         };
-        // A group that was reset leaves its dead letters with a retired predecessor.
+        // When a group is reset, its dead letters stay with a retired group of the same name, which is renamed too.
         let retired =
             cx.state.retired.values().filter(|known| known.queue == queue && known.name == group.name);
         let retired: Vec<Group> = retired.cloned().collect();
@@ -217,7 +220,7 @@ impl RenameGroup {
             cx.set_attribute(LostInterval::key(queue, &self.to), LostInterval(since));
         }
         if let Some(version) = version {
-            // A later contract finds the origin of its ids under either name.
+            // The origin of the operation ids is stored under both names, so that a later contract keeps the same ids.
             let (origin, now) = (cx.state.id_origin(&version), cx.stamp());
             catalog::store_origin(cx, (queue, version.def.changed), origin);
             catalog::store(cx, &version.def, version.schema_pointer, now);
@@ -235,7 +238,7 @@ impl RenameGroup {
         self.queue.is_none() && cx.scope().is_none()
     }
 
-    /// Returns whether there was one.
+    /// Moves one subscription to the new group name. Returns `false` if none is left to move.
     fn move_next_subscription(&mut self, cx: &mut Staging<'_>) -> Result<bool, Interrupt> {
         if !self.moves_subscriptions(cx) {
             return Ok(false);

@@ -17,26 +17,31 @@ use crate::format::delta::StartPolicy;
 use crate::problems::Code;
 use crate::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId};
 
-/// How many of a queue's newest partitions are examined, and how many of its oldest.
+/// The check examines at most this many of a queue's newest partitions, and as many of its oldest.
 const EXAMINED_MAX: usize = 512;
 
 const DELETED_MAX: usize = 1024;
 
 /// Shows that a group has finished messages that its queue still retains.
 #[derive(Clone, Copy)]
-enum Progress {
-    /// Its cursor in one partition.
+enum GroupProgress {
+    /// The group's cursor in this partition has reached this offset.
     Cursor(PartitionId, Offset),
-    /// It is known only from the summary of the partitions on disk, which has no times.
+    /// The progress is known only from the summary of the partitions on disk, which has no timestamps.
     Summarized,
 }
 
-impl Progress {
+impl GroupProgress {
     /// Looks for progress of `group` that a group with this start would repeat.
-    fn find(cx: &mut Staging<'_>, queue: QueueId, group: GroupId, start: StartPolicy) -> Option<Progress> {
+    fn find(
+        cx: &mut Staging<'_>,
+        queue: QueueId,
+        group: GroupId,
+        start: StartPolicy,
+    ) -> Option<GroupProgress> {
         let ids = cx.state.queues.get(&queue)?.partitions.ids();
         let cursor =
-            |id: PartitionId| Some(Progress::Cursor(id, cx.state.resident_cursor((id, group))?.next));
+            |id: PartitionId| Some(GroupProgress::Cursor(id, cx.state.resident_cursor((id, group))?.next));
         let examined = ids.iter().rev().take(EXAMINED_MAX).chain(ids.iter().take(EXAMINED_MAX));
         let found = examined
             .filter(|id| cx.state.resident(*id).is_some())
@@ -47,13 +52,13 @@ impl Progress {
         }
         let unread = cx.state.stored_sum(queue, Position::Of(Consumer::Registered(group)));
         let retained = cx.state.stored_sum(queue, Position::Start);
-        (unread.advanced > 0 && unread.messages < retained.messages).then_some(Progress::Summarized)
+        (unread.advanced > 0 && unread.messages < retained.messages).then_some(GroupProgress::Summarized)
     }
 
     fn is_repeated(self, cx: &Staging<'_>, start: StartPolicy) -> bool {
         let resident = match self {
-            Progress::Cursor(id, next) => cx.state.resident(id).map(|partition| (partition, next)),
-            Progress::Summarized => None,
+            GroupProgress::Cursor(id, next) => cx.state.resident(id).map(|partition| (partition, next)),
+            GroupProgress::Summarized => None,
         };
         match (resident, start) {
             (None, _) => start == StartPolicy::All,
@@ -68,15 +73,15 @@ impl Progress {
 
 /// The most recently deleted groups that had finished messages, oldest first.
 #[derive(Default)]
-pub(super) struct DeletedGroups(VecDeque<(QueueId, Arc<str>, Progress)>);
+pub(super) struct DeletedGroups(VecDeque<(QueueId, Arc<str>, GroupProgress)>);
 
 impl DeletedGroups {
-    /// Call this while the group still has its cursors.
+    /// Records the progress of a group that is being deleted. Call this while the group still has its cursors.
     pub(super) fn remember(&mut self, cx: &mut Staging<'_>, id: GroupId) {
         let Some((queue, name)) = cx.state.groups.get(&id).map(|it| (it.queue, Arc::clone(&it.name))) else {
             return;
         };
-        if let Some(progress) = Progress::find(cx, queue, id, StartPolicy::All) {
+        if let Some(progress) = GroupProgress::find(cx, queue, id, StartPolicy::All) {
             if self.0.len() == DELETED_MAX {
                 self.0.pop_front();
             }
@@ -84,7 +89,7 @@ impl DeletedGroups {
         }
     }
 
-    fn take(&mut self, queue: QueueId, name: &str) -> Option<Progress> {
+    fn take(&mut self, queue: QueueId, name: &str) -> Option<GroupProgress> {
         let position =
             self.0.iter().rposition(|(known, deleted, _)| *known == queue && **deleted == *name)?;
         self.0.remove(position).map(|(.., progress)| progress)
@@ -92,7 +97,8 @@ impl DeletedGroups {
 }
 
 impl Dispatcher {
-    /// Reports a group that a client has just registered if it will repeat finished messages, and returns whether it will.
+    /// Reports a problem if a newly registered consumer group will receive messages that were already finished. Returns
+    /// whether it will.
     #[cold]
     pub(super) fn report_repeats(&mut self, cx: &mut Staging<'_>, id: GroupId) -> bool {
         let Some(group) = cx.state.groups.get(&id).cloned() else { return false };
@@ -101,7 +107,9 @@ impl Dispatcher {
         let deleted = self.deleted.take(group.queue, &group.name);
         let finisher = if deleted.is_some_and(|progress| progress.is_repeated(cx, group.start)) {
             "it had finished before it was deleted"
-        } else if default.and_then(|default| Progress::find(cx, group.queue, default, group.start)).is_some()
+        } else if default
+            .and_then(|default| GroupProgress::find(cx, group.queue, default, group.start))
+            .is_some()
         {
             "the default group has finished"
         } else {
@@ -111,7 +119,7 @@ impl Dispatcher {
         let cause = format!("the new group {name:?} of queue {queue:?} receives messages that {finisher}");
         let problem = Code::MessagesRepeated.because(cause).queue(queue).group(name);
         let message = problem.message();
-        // The board holds a bounded number of rows, which also limits the log.
+        // The list of problems has a bounded size, which also limits how often this warning is logged.
         if cx.meters.all.problems.note_harm(problem) {
             tracing::warn!(code = Code::MessagesRepeated.name(), "{message}");
         }

@@ -1,4 +1,5 @@
-//! The tasks of consumers. A pop is in `runtime::handle::polls`, because its result holds a handle.
+//! The storage-thread tasks for consumer requests, such as acks, lease extensions and fetches. The pop task is in
+//! `runtime::handle::polls`, because its result holds a `Handle`.
 
 use super::Dispatcher;
 use super::ack::AckWork;
@@ -17,16 +18,17 @@ use crate::types::{LeaseId, PartitionId};
 /// Extends a lease to this many seconds from now.
 pub(crate) struct ExtendLease(pub(crate) Reference<LeaseId>, pub(crate) u32);
 
-/// Returns undelivered claims without counting an attempt: those in these partitions, or all.
+/// Returns the claims of a lease that did not reach their worker, without counting an attempt. It applies to the listed
+/// partitions, or to all if there is no list.
 pub(crate) struct ReturnLease(pub(crate) LeaseId, pub(crate) Option<Vec<PartitionId>>);
 
-/// Ends the parked pop or fetch of a client that has left.
+/// Ends the parked pop or fetch of a client that has disconnected.
 pub(crate) struct CancelPoll(pub(crate) PopTicket);
 
 /// Ends all long polls before a planned change of leader.
 pub(crate) struct EndPolls;
 
-/// Whether a consumer group is registered in a queue.
+/// Checks whether a consumer group is registered in a queue.
 pub(crate) struct IsRegistered {
     pub(crate) queue: String,
     pub(crate) group: String,

@@ -1,4 +1,5 @@
-//! Tasks that let a consumer group advance to an unreadable message, and an operator move it past that message.
+//! Tasks for a partition with an unreadable message. `ShortenLease` lets a consumer group process the messages before
+//! it, and `SeekOffset` lets an operator move the group past it.
 
 use std::ops::RangeInclusive;
 
@@ -51,12 +52,12 @@ pub(crate) struct SeekOffset {
     pub(crate) partition: String,
     /// The next message to deliver.
     pub(crate) offset: Offset,
-    /// Allows a group with a contract to pass unproven messages.
+    /// Allows a consumer group with a contract to skip messages for which it has no evidence.
     pub(crate) skip: bool,
 }
 
 impl Task for SeekOffset {
-    /// The error lists the valid offsets.
+    /// If the offset is out of range, the error is the range of valid offsets.
     type Output = Result<GroupReply, RangeInclusive<Offset>>;
     type Uses<'a> = (&'a mut Dispatcher, &'a mut EvidenceKeeper);
 

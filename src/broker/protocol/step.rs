@@ -1,8 +1,8 @@
-//! Why a step ends without a result.
+//! The reasons why a step of a task ends without a result.
 //!
-//! The storage thread never blocks. A step that lacks something returns a [`Wait`] with the whole request, and the
-//! scheduler runs the step again when that has been served. Creating a wait has no effect, so code may drop one and ask
-//! again later. The released [`Block`] cannot gain variants, and is used only by `Core::execute`.
+//! The storage thread never blocks. A step that lacks something returns a [`Wait`] that describes all of it, and the
+//! scheduler runs the step again when it is available. Creating a `Wait` has no side effect, so code may drop one and
+//! ask again later. The released [`Block`] cannot gain variants, and is used only by `Core::execute`.
 
 use std::sync::Arc;
 
@@ -11,24 +11,24 @@ use crate::engine::reasons::read::ReasonRead;
 use crate::index::Lookup;
 use crate::types::{Offset, PartitionId};
 
-/// Names who waits for an answer.
+/// Identifies a running task or command, so that its result or wake-up can be routed to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Caller(pub u64);
 
 /// What a command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Block {
-    /// Room in the next group.
+    /// The open group commit is full, so the command waits for the next one.
     Room,
-    /// Nothing: it did a bounded part of its work and lets others go first.
+    /// The command has done a bounded part of its work, and lets other commands run before it continues.
     Yield,
-    /// What the index files say; the answers go to `Core::answer_lookup`.
+    /// The command needs these index lookups. Pass their results to `Core::answer_lookup`.
     Index(Vec<Lookup>),
-    /// The bytes of the run that holds this message; they are to be found in `Core::loaded` afterwards.
+    /// The command needs the stored run that contains a message. It expects the bytes in `Core::loaded`.
     Load {
-        /// The partition.
+        /// The partition of the message.
         partition: PartitionId,
-        /// The message.
+        /// The offset of the message.
         offset: Offset,
     },
 }
@@ -43,9 +43,10 @@ pub(crate) enum Wait {
         partition: PartitionId,
         offset: Offset,
     },
-    /// Rows of tables. An empty request waits until memory has capacity for more partitions.
+    /// The task needs partitions or dead letters from tables on disk. With an empty request, it waits until memory has
+    /// capacity for more partitions.
     Tables(Box<Wanted>),
-    /// The long reasons of dead letters.
+    /// The task needs the reason texts of dead letters that are too long to be kept in memory.
     Reasons(Arc<ReasonRead>),
 }
 
@@ -53,11 +54,11 @@ pub(crate) enum Wait {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(in crate::broker) ids: Vec<PartitionId>,
-    /// Hashes of names.
+    /// The hashes of the names of partitions that are requested by name.
     pub(in crate::broker) names: Vec<u64>,
-    /// Those that a walk needs only briefly.
+    /// The partitions that a task visits in passing, and that need to stay in memory only briefly.
     pub(in crate::broker) walked: Vec<PartitionId>,
-    /// The task continues even if some cannot be read.
+    /// Whether the task continues even if some of the partitions cannot be read.
     pub(in crate::broker) is_optional: bool,
 }
 
@@ -87,11 +88,12 @@ impl Wanted {
     }
 }
 
-/// The rows of a listing whose index lookups are requested together.
+/// The number of further rows of a listing whose index lookups are requested together with the current one.
 const LOOKED_AHEAD: usize = 64;
 
 impl Wait {
-    /// A core that a program drives itself keeps everything in memory, so it never reads tables or reasons.
+    /// Converts this wait to the released [`Block`]. A `Core` that a program drives itself keeps everything in memory,
+    /// so it never waits for tables or reasons.
     pub(crate) fn released(self) -> Block {
         match self {
             Wait::Room => Block::Room,
@@ -101,7 +103,7 @@ impl Wait {
         }
     }
 
-    /// Like `Result::and`, but one load serves two requests for tables.
+    /// Like `Result::and`, but two waits for tables are merged, so that one load serves both.
     #[inline]
     pub(crate) fn both(mut one: Result<(), Wait>, other: Result<(), Wait>) -> Result<(), Wait> {
         if let (Err(Wait::Tables(one)), Err(Wait::Tables(other))) = (&mut one, &other) {
@@ -110,7 +112,8 @@ impl Wait {
         one.and(other)
     }
 
-    /// Lets the task continue even if partitions cannot be read. A pop that named none of them must get the others.
+    /// Lets the task continue even if some partitions cannot be read. A pop that did not name an unreadable partition
+    /// must still get the readable ones.
     pub(crate) fn optional(mut self) -> Wait {
         if let Wait::Tables(wanted) = &mut self {
             wanted.is_optional = true;
@@ -121,12 +124,12 @@ impl Wait {
     /// Waits for a lookup, and for those that the following rows of a listing need.
     pub(crate) fn look_ahead<T>(needed: Lookup, following: impl Iterator<Item = Result<T, Lookup>>) -> Wait {
         let ahead = following.take(LOOKED_AHEAD).filter_map(Result::err).filter(|lookup| *lookup != needed);
-        // The needed one comes last, so that the others cannot push its result out of the cache.
+        // The needed lookup comes last, so that the others cannot evict its result from the cache.
         Wait::Index(ahead.chain([needed]).collect())
     }
 }
 
-/// The open group has no room for a record.
+/// The error for a record that does not fit in the open group commit. The caller tries again in the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoRoom;
 

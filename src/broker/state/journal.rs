@@ -1,4 +1,5 @@
-//! What the broker asks of the engine while it decides: staging, room, and where bytes are.
+//! The interface through which the broker uses the engine: checking for space, staging records and messages in the open
+//! group commit, and locating the bytes of messages.
 
 use crate::broker::protocol::pop::Source;
 use crate::engine::commit::Engine;
@@ -14,37 +15,39 @@ use crate::types::PartitionId;
 
 pub use crate::engine::staging::Room as Fit;
 
-/// The engine, as the broker sees it. What is staged is never taken back.
+/// The operations of the engine that the broker uses. Staging cannot fail or be undone, so callers check `fits` first.
 pub trait Journal {
-    /// Whether runs of `run_bytes` bytes in all (headers included) in `runs` runs, and `delta_bytes` bytes of
-    /// records, can be staged now, in one group.
+    /// Whether `run_bytes` bytes of runs, including their headers, and `delta_bytes` bytes of records can be staged now
+    /// in one group commit.
     fn fits(&self, run_bytes: u64, delta_bytes: u64) -> Fit;
 
-    /// Stages one record into the open group.
+    /// Stages one record in the open group commit.
     fn stage(&mut self, delta: &Delta<'_>);
 
-    /// Stages the record of a batch of operations into the open group.
+    /// Stages the record of a batch of ledger operations in the open group commit.
     fn stage_batch(&mut self, batch: &Batch) {
         self.stage(&Delta::Ledger(batch.record()));
     }
 
-    /// Stages an attribute record into the open group. The default does not persist it.
+    /// Stages an attribute record in the open group commit. The default implementation does not persist it.
     fn stage_attribute(&mut self, _record: &AttributeRecord) {}
 
-    /// Stages a row record into the open group. The default does not persist it.
+    /// Stages a row record in the open group commit. The default implementation does not persist it.
     fn stage_row(&mut self, _record: &RowRecord<'_>) {}
 
-    /// Stages one run into the open group; `entries` are its encoded entries, `run.bytes` in all.
+    /// Stages one run in the open group commit and returns its location. `entries` are its encoded messages, which
+    /// total `run.bytes` bytes.
     fn stage_run(&mut self, run: &RunHeader, entries: &[&[u8]]) -> Place;
 
     /// Says that the last staged run is unlikely to be read soon, and so need not be cached.
     fn note_cold_run(&mut self) {}
 
-    /// Where the entries of a staged or stored run are to be had. The bytes of a staged run are in memory.
+    /// Returns the memory or file range that holds the messages of a staged or stored run. A staged run is always in
+    /// memory.
     fn source(&self, partition: PartitionId, run: &Run) -> Source;
 }
 
-/// Upper bound of the bytes that records of fixed size take, for `Journal::fits`.
+/// An upper bound of the encoded size of a record without its variable-length fields, for use with `Journal::fits`.
 pub const DELTA_BYTES: u64 = 256;
 
 impl<R: Ring> Journal for Engine<R> {
@@ -101,12 +104,12 @@ pub(crate) mod memory {
     use crate::index::{Found, Lookup};
     use crate::types::{FileNumber, IdHash, MessageId, PartitionId};
 
-    /// Runs of a segment, so that nearly everything a test does meets messages in sealed segments.
+    /// The number of runs per segment. It is small, so that nearly every test reads messages from sealed segments.
     const RUNS_PER_SEGMENT: usize = 2;
-    /// Sealed segments at most, so that tests with very many messages stay quick.
+    /// Maximum number of sealed segments, so that tests with very many messages stay quick.
     const SEGMENTS_MAX: usize = 32;
 
-    /// Index files in memory: drops rows of sealed segments from the state, and answers from them.
+    /// Simulates index files: it takes the rows of sealed segments out of the state, and serves lookups from them.
     #[derive(Default)]
     pub(crate) struct MemoryIndex {
         rows: BTreeMap<FileNumber, Arc<SegmentRows>>,
@@ -131,7 +134,7 @@ pub(crate) mod memory {
             }) {}
         }
 
-        /// Answers lookups.
+        /// Runs the lookups and passes their results to the core.
         pub(crate) fn answer<J: Journal>(&self, core: &mut Core<J>, lookups: &[Lookup]) {
             for lookup in lookups {
                 let segment = lookup.segment();
@@ -157,11 +160,11 @@ pub(crate) mod memory {
         }
     }
 
-    /// What was staged.
+    /// A record or run that was staged in a `MemoryJournal`.
     pub(crate) enum Staged {
         /// A record, encoded.
         Record(Vec<u8>),
-        /// A run: hash and id of each message, and where it is.
+        /// A run: its header, the transaction id hash and message id of each message, and its location.
         Run(RunHeader, Vec<(IdHash, MessageId)>, Place),
     }
 
@@ -173,16 +176,16 @@ pub(crate) mod memory {
         pub(crate) log: Vec<Staged>,
         /// Debug text of every staged record, in order.
         pub(crate) records: Vec<String>,
-        /// Runs of more bytes than this find the disk full.
+        /// If set, `fits` reports a full disk for runs of more than this many bytes.
         pub(crate) full_above: Option<u64>,
-        /// Answer of `fits`, if not `Now`.
+        /// If set, `fits` returns this instead of `Fit::Now`.
         pub(crate) fit: Option<Fit>,
-        /// Hand out files that cannot be read instead of bytes, to reach the path that loads.
+        /// If set, `source` returns unreadable files instead of bytes, so that tests reach the code that loads runs.
         pub(crate) cold: bool,
     }
 
     impl MemoryJournal {
-        /// The state that a start makes of what was staged.
+        /// The state that recovery would build from everything that was staged.
         pub(crate) fn replay(&self) -> State {
             let mut state = State::default();
             for staged in &self.log {

@@ -13,13 +13,13 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::controls::{GroupControls, Limits, Pause, RateUsed, SINCE_FORMAT};
 use crate::types::{QueueId, WallTime};
 
-/// Maximum length of a pause's reason and subject.
+/// Maximum length, in bytes, of a pause's reason and of the name of the user who paused the group.
 pub(crate) const TEXT_BYTES: usize = 256;
 
 /// The size of a change's records, without the group's name.
 const RECORD_BYTES: u64 = DELTA_BYTES + 2 * TEXT_BYTES as u64;
 
-/// A queue has controls for at most this many more names than it has groups.
+/// Limits the controls of unregistered groups: a queue may have this many more entries than it has consumer groups.
 const UNREGISTERED_MAX: usize = 1000;
 
 pub(crate) enum ControlChange {
@@ -28,7 +28,7 @@ pub(crate) enum ControlChange {
     Limits(Limits),
 }
 
-/// Changes the controls of a group, which need not be registered. It works on a full disk.
+/// Pauses, resumes or limits a consumer group, which need not be registered. This also works when the disk is full.
 pub(crate) struct ChangeControls {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -88,7 +88,7 @@ impl Task for ChangeControls {
     }
 }
 
-/// The size of the records of `rename_controls`.
+/// An upper bound of the bytes that `rename_controls` stages.
 pub(in crate::broker::delivery) fn rename_bytes(state: &State, queue: QueueId, from: &str, to: &str) -> u64 {
     state
         .attributes

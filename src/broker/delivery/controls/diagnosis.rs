@@ -20,25 +20,26 @@ use crate::format::delta::CursorState;
 use crate::index::Lookup;
 use crate::types::{DEFAULT_PARTITION, LeaseId, Offset, OperationId, PartitionId, WallTime};
 
-/// A message that has failed or expired this often is stuck.
+/// A partition is stuck if this many deliveries of its next message have failed or expired.
 const STUCK_DELIVERIES: u32 = 5;
 
-/// So is one that first failed this long ago, or whose retry is this far away.
+/// A partition is also stuck if its next message first failed this long ago, or if its retry is this far in the future.
 const STUCK_SECONDS: u64 = 300;
 
-/// A group has no worker if nothing waits and it has not popped for this long.
+/// A consumer group is reported to have no worker if it has no parked long poll and has not popped for this long.
 const ABSENT_SECONDS: u64 = 60;
 
 /// A group counts as rate-limited for this long after a claim was denied.
 const LIMITED_SECONDS: u64 = 2;
 
-/// The backlog of `Default` from which idle workers are reported.
+/// The minimum backlog of the default partition at which `serialized_backlog` reports idle workers.
 const SERIALIZED_MESSAGES: u64 = 10;
 
-/// A pop this close to the start of a lease may be the one that took it.
+/// A pop within this many microseconds of the start of a lease may be the pop that took the lease, so it does not
+/// indicate an idle worker.
 const SAME_POP_US: u64 = 10_000;
 
-/// What a partition is waiting for. `docs/features/CONTROLS.md` describes each.
+/// What a consumer group is waiting for in a partition. `docs/features/CONTROLS.md` describes each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -71,7 +72,7 @@ pub(crate) struct Diagnosis {
     pub(crate) reason: Reason,
     pub(crate) head: Option<Offset>,
     pub(crate) attempts: u32,
-    /// Its times are 0 if nothing was recorded.
+    /// The failures of the next message. The times in it are 0 if no failure was recorded.
     pub(crate) history: FailureHistory,
     pub(crate) next_retry: Option<WallTime>,
     pub(crate) lease: Option<(LeaseId, WallTime)>,
@@ -155,7 +156,7 @@ impl Dispatcher {
                 }
             }
         };
-        // An expiry is recorded with the next delivery.
+        // An expired lease is not recorded until the next delivery, so it is added here.
         if cursor.lease.is_some_and(|ended| lease.is_none() && cursor.next <= ended.end)
             && state.gate(group.id) != Gate::Present
         {
@@ -179,7 +180,7 @@ impl Dispatcher {
             Visibility::Now if history.failures > 0 => (Reason::Retrying, None),
             Visibility::Now => (self.why_unclaimed(cx, queue, group), None),
         };
-        // The cursor restarts its count after a partial ack.
+        // The cursor's attempt count restarts after a partial ack, so the failure history may have a higher count.
         let counted =
             history.failures.saturating_add(history.expired_leases).saturating_add(lease.is_some().into());
         Ok(Diagnosis {
@@ -194,7 +195,8 @@ impl Dispatcher {
         })
     }
 
-    /// The messages that wait in `Default` while one worker holds it and others are idle, if `autoPartitions` would help.
+    /// Returns the backlog of the default partition if one worker holds that partition while other workers are idle,
+    /// and `autoPartitions` would help.
     pub(in crate::broker) fn serialized_backlog(
         &self,
         cx: &Staging<'_>,
@@ -205,7 +207,7 @@ impl Dispatcher {
         let id = cx.state.resident_named(queue, DEFAULT_PARTITION)?;
         let lease = live_lease(&cx.state.cursor((id, group.id))?, cx.now)?;
         let backlog = cx.state.loaded(id)?.next.0.saturating_sub(lease.end.next().0);
-        // Workers that do not use long polls show themselves by a later pop that leased nothing.
+        // Without long polls, an idle worker is recognized by a pop that came after the lease began and leased nothing.
         let recent_us = cx.view().age_us(taken_at(lease.id)).min(ABSENT_SECONDS * 1_000_000);
         let has_empty_pop = group.holders == 1
             && self
@@ -240,7 +242,7 @@ impl Dispatcher {
 }
 
 pub(crate) struct Diagnose {
-    /// Partitions with the name of a group.
+    /// The cursors to diagnose, each as a partition and the name of a consumer group.
     cursors: Vec<(PartitionId, Arc<str>)>,
     results: Vec<Diagnosis>,
 }

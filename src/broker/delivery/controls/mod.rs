@@ -1,9 +1,10 @@
-//! The operator's view of delivery, and its controls: pauses, limits and actions on one partition (ADR 72).
+//! An operator's *controls* over a consumer group: pauses, rate and concurrency limits, and actions on one partition
+//! (ADR 72). The submodules also report why a group is not making progress.
 //!
-//! Invariants:
-//! - Every claim asks `Dispatcher::allowance` first, whichever kind of pop makes it.
-//! - If that denies a claim, the group's ready list is closed: it appears empty, and is still kept up to date.
-//! - A closed list has exactly one time at which it is checked again.
+//! Every claim first calls `Dispatcher::allowance`, whichever kind of pop makes it. If the controls deny the claim, the
+//! group's ready list is *closed*: it appears empty to pops, but is still kept up to date. Each closed list has exactly
+//! one time at which it is checked again. If the controls allow a claim by then, the list is reopened and the group's
+//! long polls are served.
 
 pub(crate) mod change;
 pub(crate) mod diagnosis;
@@ -35,16 +36,17 @@ use crate::format::attribute::controls::GroupControls;
 use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, PartitionId};
 
-/// If a poll needs index rows or another slice, the polls after it are tried again this much later.
+/// If a long poll of a reopened list has to wait for index rows or yield, the remaining polls are tried again after
+/// this many microseconds.
 const RETRY_US: u64 = 20_000;
 
-/// What is known about a group that has popped since this node started or became the leader.
+/// The recent pops and the throttle of a consumer group that has popped since this node started or became the leader.
 #[derive(Debug, Default)]
 struct GroupActivity {
     last_pop: Option<LogTime>,
-    /// The last pop that named no partition.
+    /// The time of the last pop that did not name a partition.
     last_open_pop: Option<LogTime>,
-    /// The last claim that was denied.
+    /// The cause and time of the last claim that the controls denied.
     last_denial: Option<(Denial, LogTime)>,
     throttle: Option<Box<Throttle>>,
 }
@@ -132,7 +134,8 @@ impl Controls {
         }
     }
 
-    /// Follows the start, extension or end of a lease.
+    /// Updates the group's count of leases after a cursor has changed. If the list was closed by the concurrency limit,
+    /// it is checked again at once.
     pub(super) fn cursor_changed(&mut self, cx: &Staging<'_>, (partition, group): CursorKey) {
         if has_controls(cx.state)
             && let Some(GroupActivity { throttle: Some(throttle), last_denial, .. }) =
@@ -145,7 +148,7 @@ impl Controls {
         }
     }
 
-    /// Counts a claim that was just staged. It stages at most one small record.
+    /// Counts a claim that was just staged against the group's limits. This stages at most one small record.
     pub(super) fn spend(&mut self, cx: &mut Staging<'_>, (partition, group): CursorKey, messages: u32) {
         if let Some(throttle) = self.throttle(cx, group) {
             throttle.follow(cx.state, partition, group);
@@ -173,7 +176,8 @@ impl Dispatcher {
         }
     }
 
-    /// Calls `stage` if the controls allow a lease without messages. The error says when to ask again.
+    /// Calls `stage` if the group's pause and concurrency limit allow another lease. Streams use this for leases
+    /// without messages. The error is the time at which to try again.
     pub(in crate::broker) fn lease_if_allowed(
         &mut self,
         cx: &mut Staging<'_>,
@@ -202,6 +206,8 @@ impl Dispatcher {
         }
     }
 
+    /// Serves the long polls of the groups whose ready lists were reopened. The polls compete for the group's limits,
+    /// so they are served in order of arrival, whether or not they name a partition.
     pub(super) fn serve_reopened(
         &mut self,
         cx: &mut Staging<'_>,
@@ -238,7 +244,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// The claimable partitions that polls wait for by name, the earliest poll last.
+    /// The claimable partitions that long polls name, each with its oldest poll. The oldest poll of all comes last.
     fn pinned_polls(&self, state: &State, group: GroupId) -> Vec<(Arrival, PartitionId)> {
         let Some((queue, name)) = names(state, group) else { return Vec::new() };
         let polls = self.parked.pinned(queue, name).flat_map(|(partition, turn)| {

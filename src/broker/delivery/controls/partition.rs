@@ -1,4 +1,5 @@
-//! An operator's actions on one partition of a consumer group: retry now, release the lease, dead-letter the first message.
+//! An operator's actions on one partition of a consumer group: retrying at once, releasing the lease, and
+//! dead-lettering the first message.
 
 use super::diagnosis::head_of;
 use crate::broker::delivery::audience::skip_foreign;
@@ -15,9 +16,10 @@ use crate::format::attribute::controls::FailureHistory;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, Lease};
 use crate::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId};
 
-/// The lease and the offset are those that the operator saw. If given, they must still be current.
+/// An operator's action on one partition. `lease` and `offset` are the values that the operator last saw. If they are
+/// given and have changed since, the action is rejected.
 pub(crate) enum PartitionAction {
-    /// Only resolves the names.
+    /// Changes nothing, and only looks up the partition by its name.
     Find,
     Retry,
     Release {
@@ -40,7 +42,7 @@ pub(crate) struct ControlPartition {
 pub(crate) struct ActionOutcome {
     pub(crate) partition: PartitionId,
     pub(crate) changed: bool,
-    /// The message that was first.
+    /// The offset of the first unconsumed message before the action.
     pub(crate) offset: Option<Offset>,
     pub(crate) dead_letter: Option<DeadLetterId>,
 }
@@ -52,9 +54,10 @@ pub(crate) enum ActionRejection {
     Empty,
     Changed,
     Leased,
-    /// Only a decision about the message's operation can move it. It has none before its first delivery.
+    /// The group has a contract, so only a decision about the message's operation can move the cursor. A message has no
+    /// operation before its first delivery.
     Contract(Option<OperationId>),
-    /// Why the dead letter cannot be stored.
+    /// The dead letter cannot be stored, for the given reason.
     Unstorable(String),
 }
 

@@ -10,16 +10,18 @@ use crate::types::LogTime;
 
 const MS: i128 = 1_000_000;
 
-/// A second with a margin, because responses take varying times to reach their workers.
+/// The period to which a rate refers: one second plus a margin, because responses take varying times to reach their
+/// workers.
 const SECOND: i128 = 1030 * MS;
 
 /// Deliveries are counted in slots of this length, which bounds the window's memory.
 const SLOT: i128 = 4 * MS;
 
-/// The tokens that remain after the window was full. Keeping all of them would repeat a burst every second.
+/// After the window was full, only the tokens for this much time are kept. Keeping all of them would repeat a burst
+/// every second.
 const CATCH_UP: i128 = 50 * MS;
 
-/// How far a `RateUsed` record is ahead, so that at most about ten are written per second.
+/// A `RateUsed` record covers this much time in advance, so that at most about ten are written per second.
 const RESERVED: i128 = 100 * MS;
 
 fn nanos(time: LogTime) -> i128 {
@@ -34,20 +36,21 @@ fn log_time(nanos: i128) -> LogTime {
 pub(super) struct RateLimit {
     /// Maximum messages in the window.
     capacity: u32,
-    /// The time per message.
+    /// The time in which one token accrues. Each delivered message takes one token.
     interval: i128,
     /// Tokens have accrued since this time.
     empty_at: i128,
-    /// The end of each slot in the window, and its messages.
+    /// The end time of each slot in the sliding window, and the number of messages delivered in it.
     slots: VecDeque<(i128, u32)>,
     delivered: u32,
-    /// When all deliveries would be over if each had taken `interval`.
+    /// The time at which the deliveries so far are paid for, at one `interval` per message.
     used_until: i128,
     recorded_until: i128,
 }
 
 impl RateLimit {
-    /// `used` is the group's `RateUsed` record.
+    /// Creates a limit of `millirate` messages per 1,000 seconds. `used` is the time in the group's `RateUsed` record,
+    /// which keeps a restart from allowing an extra burst.
     pub(super) fn new(millirate: NonZeroU32, used: Option<LogTime>, now: LogTime) -> RateLimit {
         let mut limit = RateLimit::default();
         limit.set_rate(millirate, now);
@@ -56,7 +59,7 @@ impl RateLimit {
         limit
     }
 
-    /// Earlier deliveries count against the new rate.
+    /// Changes the rate. Earlier deliveries count against the new rate.
     pub(super) fn set_rate(&mut self, millirate: NonZeroU32, now: LogTime) {
         self.capacity = millirate.get().div_ceil(1000);
         self.interval = SECOND * 1000 / i128::from(millirate.get());
@@ -89,7 +92,8 @@ impl RateLimit {
         }
     }
 
-    /// Counts available messages as delivered. Returns a `RateUsed` time if one must be committed with them.
+    /// Counts messages as delivered; `available` must have allowed them. Returns a time if it must be committed with
+    /// them as the new `RateUsed` record.
     pub(super) fn spend(&mut self, messages: u32, now: LogTime) -> Option<LogTime> {
         let (now, cost) = (nanos(now), self.interval * i128::from(messages));
         match self.slots.back_mut() {

@@ -1,4 +1,5 @@
-//! Applies a group's pause and rate limit to work that starts after its delivery (ADR 89).
+//! Applies a consumer group's pause and rate limit when a worker starts on a message that was delivered earlier (ADR
+//! 89).
 
 use hashbrown::HashSet;
 
@@ -17,10 +18,11 @@ use crate::broker::staging::task::tasks;
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LeaseId, OperationId};
 
-/// Takes steps, and rejects the attempts that the controls do not allow. It returns the steps for another try.
+/// Applies steps to ledger operations, and rejects the attempts that the group's pause or rate limit does not allow.
+/// The result includes the steps, so that the caller can retry them.
 pub(crate) struct ControlledSteps(pub(crate) TakeSteps);
 
-/// Asks whether the holder of a lease may start one message.
+/// Asks whether the group's pause and rate limit allow the holder of a lease to start processing one message.
 pub(crate) struct TakePermit(pub(crate) LeaseId);
 
 tasks! {
@@ -38,7 +40,8 @@ impl Dispatcher {
         self.controls.throttle(cx, group).map_or(Ok(false), |throttle| throttle.start(cx))
     }
 
-    /// Returns whether a rate limit applies. A lease that spans several queues needs the permit of each.
+    /// Counts the start of one message in every consumer group that the lease covers, or rejects it. Returns whether
+    /// any of these groups has a rate limit.
     fn take_permit(&mut self, cx: &Staging<'_>, lease: LeaseId) -> Result<bool, Rejection> {
         let mut groups: Vec<GroupId> = held_by(cx, lease).iter().map(|(key, ..)| key.1).collect();
         if groups.is_empty() {
@@ -49,8 +52,11 @@ impl Dispatcher {
         groups.into_iter().try_fold(false, |is_limited, group| Ok(self.start(cx, group)? || is_limited))
     }
 
-    /// Two kinds of attempt are exempt. One that arrives with its outcome has already been made, so a rejection would
-    /// lose evidence. A relay has no message to return, and the expiry of its claim would count as a failure.
+    /// Applies the steps, and checks each new attempt against its group's pause and rate limit.
+    ///
+    /// Two kinds of attempt are exempt. An attempt that arrives together with its outcome has already been made, so a
+    /// rejection would lose evidence. An attempt by a relay has no message to return, and the expiry of the relay's
+    /// claim would count as a failure.
     fn take_controlled(
         &mut self,
         cx: &mut Staging<'_>,

@@ -14,7 +14,7 @@ use crate::format::attribute::{Attribute, Key, Owner};
 use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, QueueId, WallTime};
 
-/// Groups or cursors per step.
+/// Maximum number of consumer groups or cursors that one step visits.
 pub(super) const ROWS_PER_STEP: usize = 256;
 
 /// The names of a queue and of a group.
@@ -23,10 +23,10 @@ pub(crate) type GroupName = (Arc<str>, Arc<str>);
 #[derive(Debug, Default)]
 pub(crate) struct GroupStatus {
     pub(crate) is_registered: bool,
-    /// An age limit removes messages even if the group has not read them.
+    /// Whether an age limit of the queue removes messages even if the group has not read them.
     pub(crate) expires_unread: bool,
     pub(crate) controls: GroupControls,
-    /// Long polls.
+    /// The number of the group's parked long polls.
     pub(crate) waiting: usize,
     pub(crate) last_pop: Option<WallTime>,
 }
@@ -38,7 +38,7 @@ pub(super) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> 
 }
 
 impl Dispatcher {
-    /// The last pop that could have taken any partition of the group.
+    /// The time of the group's last pop that did not name a partition.
     pub(super) fn last_open_pop(&self, group: GroupId) -> Option<LogTime> {
         let own = self.controls.groups.get(&group).and_then(|activity| activity.last_open_pop);
         own.max(self.ready.views.last_pop(group))
@@ -94,7 +94,7 @@ impl Task for ReadStatuses {
     }
 }
 
-/// What holds a group up.
+/// The conditions that keep a consumer group from making progress.
 #[derive(Default)]
 pub(crate) struct Holdups {
     pub(crate) is_paused: bool,
@@ -114,7 +114,7 @@ pub(crate) struct ListControlled {
     groups: SortedMap<GroupName, Holdups>,
 }
 
-/// The next slice of a kind of attribute.
+/// Returns the next `ROWS_PER_STEP` attributes of type `A` after the key `last`, and advances `last`.
 fn slice_after<'a, A: Attribute>(state: &'a State, last: &mut Option<Key>) -> Vec<(Key, &'a A)> {
     let keys = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
     let slice: Vec<_> = state.attributes.range::<A>(keys).take(ROWS_PER_STEP).collect();
@@ -140,7 +140,8 @@ impl Task for ListControlled {
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
-        // Without these, the problem would clear as soon as the partitions in memory were dealt with.
+        // Some failing partitions are loaded from disk. Otherwise the problem about stuck partitions would clear as
+        // soon as those in memory were repaired.
         cx.state.need(cx.state.stored_failing())?;
         let controls = slice_after::<GroupControls>(cx.state, &mut self.last_controls);
         for (key, controls) in &controls {

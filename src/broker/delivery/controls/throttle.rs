@@ -24,9 +24,10 @@ pub(super) enum Denial {
 pub(super) struct Throttle {
     controls: GroupControls,
     rate: Option<RateLimit>,
-    /// The same rate for attempts and permits. It is not stored: a new leader continues from the deliveries.
+    /// A second limiter with the same rate, for workers that start on delivered messages. Its state is not stored: a
+    /// new leader initializes it from the record of the delivery limiter.
     start_rate: Option<RateLimit>,
-    /// The group's leases, only while it has a concurrency limit.
+    /// The expiry time of each leased partition. It is maintained only while the group has a concurrency limit.
     leases: SortedMap<PartitionId, LogTime>,
     lease_ends: SortedSet<(LogTime, PartitionId)>,
 }
@@ -53,7 +54,7 @@ impl Throttle {
         }
     }
 
-    /// Takes over the lease of a cursor that has changed.
+    /// Updates `leases` from the current lease of a cursor that has changed.
     pub(super) fn follow(&mut self, state: &State, partition: PartitionId, group: GroupId) {
         if self.controls.limits.concurrency.is_none() {
             return;

@@ -1,11 +1,13 @@
-//! The part of a ready list whose partitions are not in memory.
+//! The *cold* part of a ready list: the ids of partitions that are on disk and may be claimable.
 //!
-//! Such partitions are served in rounds, each in the order of their ids, which is also their order on disk. A round has
-//! the position of its oldest member, so no partition waits for more than two rounds.
+//! A *refill* loads the next cold partitions, evaluates them and lists the claimable ones, shortly ahead of the pops
+//! that need them. Cold partitions are refilled in *rounds*. Each round goes in the order of partition ids, which is
+//! also their order on disk, while newly added partitions collect in the next round. A round has the list position of
+//! its oldest member, and no partition waits for more than two rounds.
 //!
-//! Membership in a round means "evaluate this again". When an option changes what is ready, all stored partitions with
-//! unread messages join a round, including those that are in memory and have a timer. Only an evaluation takes a
-//! partition out of the rounds, so a timer that was set under the old option cannot delay it.
+//! Membership in a round means that the partition must be evaluated again. When an option changes what is claimable,
+//! all stored partitions with unread messages join a round, including those that are in memory and have a timer. Only
+//! an evaluation takes a partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
 use smallvec::SmallVec;
 
@@ -24,18 +26,18 @@ use crate::format::table::ids::IdSet;
 use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, PartitionId};
 
-/// Stands for `ColdList::later` among the timers of a list.
+/// A placeholder partition id. A timer with this id stands for the earliest entry of `ColdList::later`.
 pub(super) const LATER: PartitionId = PartitionId(0);
-/// The partitions that are kept listed for a group that is not popping.
+/// The number of cold partitions that are kept loaded and listed for a consumer group that is not popping.
 pub(super) const IDLE_AHEAD: usize = 4;
-/// The pops for which partitions are listed ahead.
+/// A refill loads enough cold partitions for this many future pops.
 const POPS_AHEAD: usize = 32;
-/// Maximum partitions that one refill evaluates.
+/// Maximum number of partitions that one refill evaluates.
 const REFILL_MAX: usize = 1024;
-/// A partition that becomes claimable within this time stays in memory, in microseconds.
+/// A partition stays in memory if it becomes claimable within this many microseconds.
 const SOON_US: u64 = 1_000_000;
 
-/// Partitions that share a position.
+/// A set of cold partitions that are evaluated in id order and share one position in the ready list.
 #[derive(Debug, Default)]
 struct ColdRound {
     position: u64,
@@ -47,11 +49,11 @@ struct ColdRound {
 pub(super) struct ColdList {
     current: ColdRound,
     next: ColdRound,
-    /// Partitions that are not claimable before a time.
+    /// The cold partitions that are not claimable yet, by the time at which to evaluate them again.
     later: SortedMap<LogTime, IdSet>,
     /// Partitions that were loaded for the next pops and are listed. They are not evicted.
     ahead: IdSet,
-    /// Loads were requested for the current round up to this partition.
+    /// The last partition of the current round whose load has been requested.
     requested: PartitionId,
 }
 
@@ -60,7 +62,7 @@ impl ColdList {
         self.current.ids.len() + self.next.ids.len()
     }
 
-    /// Whether the list lacks its oldest partition.
+    /// Whether cold partitions are waiting and none has been loaded and listed for the next pop.
     pub(super) fn needs_refill(&self) -> bool {
         self.ahead.is_empty() && self.len() > 0
     }
@@ -69,7 +71,8 @@ impl ColdList {
         self.later.keys().next().map(|time| (*time, LATER))
     }
 
-    /// A partition was evaluated. Returns the position that it has waited at.
+    /// Removes a partition that has been evaluated from the rounds. Returns the list position of its round, if it was
+    /// in one.
     pub(super) fn take(&mut self, id: PartitionId, visibility: Visibility) -> Option<u64> {
         if visibility != Visibility::Now {
             self.ahead.remove(id);
@@ -79,21 +82,24 @@ impl ColdList {
         current.or(next)
     }
 
-    /// A partition turned out to be claimable after a lookup. Evicting it would repeat the load and the lookup.
+    /// Keeps a partition in memory that an index lookup has shown to be claimable. Evicting it would repeat the load
+    /// and the lookup.
     pub(super) fn keep_looked_up(&mut self, id: PartitionId) {
         if self.ahead.len() < IDLE_AHEAD as u64 {
             self.ahead.insert(id);
         }
     }
 
-    /// The next round, after moving it forward to `position` if that is earlier.
+    /// Returns the partitions of the next round, after lowering the round's list position to `position` if that is
+    /// earlier.
     pub(super) fn next_round(&mut self, position: u64) -> &mut IdSet {
         self.next.position =
             if self.next.ids.is_empty() { position } else { self.next.position.min(position) };
         &mut self.next.ids
     }
 
-    /// Times are rounded down, the more the further away they are, so that there are few sets.
+    /// Schedules the evaluation of a cold partition for `until` or slightly earlier. More distant times are rounded
+    /// down more coarsely, so that many partitions share one timer.
     fn postpone(&mut self, id: PartitionId, until: LogTime, now: LogTime) {
         let step = 1 << (until.0.saturating_sub(now.0) / 16).max(1).ilog2();
         self.later.entry(LogTime(until.0 / step * step)).or_default().insert(id);
@@ -107,7 +113,7 @@ impl ColdList {
 }
 
 impl ReadyLists {
-    /// Changes the cold part of a list. `change` also gets a position at the end of all lists.
+    /// Applies `change` to the cold part of a group's list. `change` also receives the next free list position.
     pub(super) fn change_cold(&mut self, group: GroupId, change: impl FnOnce(&mut ColdList, u64)) {
         self.change(group, |list, position| {
             change(list.cold.get_or_insert_default(), position);
@@ -126,7 +132,8 @@ impl ReadyLists {
 }
 
 impl Dispatcher {
-    /// Moves a partition to the cold part of its lists, unless a pop is about to need it.
+    /// Prepares the eviction of a partition by moving it to the cold part of its ready lists. Returns `false`, and
+    /// changes nothing, if a pop is about to need the partition.
     pub(in crate::broker) fn release_partition(
         &mut self,
         state: &State,
@@ -154,7 +161,8 @@ impl Dispatcher {
         }
         for (group, slot) in slots {
             self.ready.change(group, |list, position| {
-                // The slot of a partition that awaits its evaluation is out of date.
+                // If the partition is already in a round, its slot is out of date, and the position of that round is
+                // used.
                 let awaited = list.cold.as_mut().and_then(|cold| cold.take(id, Visibility::Never));
                 list.set(id, Visibility::Never, position);
                 let cold = list.cold.get_or_insert_default();
@@ -169,8 +177,8 @@ impl Dispatcher {
         true
     }
 
-    /// Lists cold partitions until `target` of them are ahead, and has the following ones loaded. Returns how many are
-    /// ahead and the next partition, if there is one.
+    /// Evaluates a group's cold partitions until `target` of them are listed. At the first one that is not in memory,
+    /// it requests a load and stops. Returns the number listed and the next cold partition, or `None` if none remains.
     pub(super) fn refill(
         &mut self,
         cx: &mut Staging<'_>,
@@ -197,7 +205,7 @@ impl Dispatcher {
                 });
             } else {
                 if id > cold.requested || !cx.state.store.is_loading() {
-                    // More are loaded while the evaluated ones turn out not to be claimable.
+                    // The load grows with the number of evaluated partitions, in case many of them are not claimable.
                     let wanted = target.max(2 * evaluated).min(cx.state.store.batch());
                     cx.state
                         .prefetch(cold.current.ids.iter().take(wanted).inspect(|id| cold.requested = *id));
@@ -208,7 +216,8 @@ impl Dispatcher {
         None
     }
 
-    /// Lists the cold partitions that a pop would claim. It waits for them once, so that it gets the oldest.
+    /// Lists the cold partitions that a pop would claim. The pop waits once for them to load, so that it gets the
+    /// oldest partitions and not just those in memory.
     pub(in crate::broker::delivery) fn refill_for(
         &mut self,
         cx: &mut Staging<'_>,

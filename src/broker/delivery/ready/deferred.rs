@@ -1,12 +1,14 @@
-//! Ready-list updates that are too large for one storage step.
+//! Ready-list updates that are too large for one step of the storage thread.
 //!
-//! - A *scan* evaluates every partition of a queue for one group, in partition-id order.
+//! - A *scan* evaluates every partition of a queue for one consumer group, in partition-id order.
 //! - A *fan-out* evaluates the recently changed partitions of a queue for each of its many groups.
 //!
-//! Both advance by one slice per step. A pop also advances the work of its own group, so it never waits for other
-//! groups, and it reports "empty" only if `Dispatcher::refresh` returns `Freshness::Current`.
+//! Both advance by one *slice*, a fixed budget of evaluations, per step. A pop also advances the work of its own group,
+//! so it never waits for other groups, and it returns an empty response only if `Dispatcher::refresh` returns
+//! `Freshness::Current`.
 //!
-//! Memory: one scan per group, and at most two fan-out entries per partition regardless of the number of groups.
+//! There is at most one scan per group, and there are at most two fan-out entries per partition, regardless of the
+//! number of groups.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -37,11 +39,11 @@ const UNKNOWN_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::broker::delivery) enum Freshness {
     Current,
-    /// Updates remain, and index lookups have to come first.
+    /// The list is out of date, and index lookups must finish before it can be updated.
     NeedsLookups,
-    /// Updates remain.
+    /// The list is out of date, and the work budget is used up.
     Behind,
-    /// Updates remain, and this partition has to be loaded first.
+    /// The list is out of date, and this partition must be loaded before it can be updated.
     NeedsLoad(PartitionId),
 }
 
@@ -58,32 +60,36 @@ struct GroupScan {
     queue: QueueId,
     /// The last partition that was evaluated.
     after: PartitionId,
-    /// Partitions from this id on are newer than the scan; the push that creates them evaluates them.
+    /// Partitions from this id on were created after the scan began. They are evaluated when they are pushed to.
     end: PartitionId,
-    /// If the queue has stored partitions, the others.
+    /// If partitions are stored on disk, the scan visits only these, which have changed since they were stored. The
+    /// cold part of the ready list covers the rest.
     changed: Option<IdSet>,
-    /// The group's review partitions, which are evaluated last.
+    /// The partitions of the group's review queue, which are evaluated last.
     lanes: std::vec::IntoIter<PartitionId>,
-    /// Another scan was requested meanwhile. Restarting instead could starve the last partitions.
+    /// Whether another scan was requested during this one. It runs afterwards, because restarting could starve the last
+    /// partitions.
     repeat: bool,
 }
 
-/// The change log of one queue. A round brings every group up to `round_end` and then discards those entries.
+/// A numbered log of the changed partitions of one queue. In each round, every consumer group evaluates the entries up
+/// to `round_end`, and those entries are then discarded.
 #[derive(Debug, Default)]
 struct FanOut {
     changes: SortedMap<u64, PartitionId>,
-    /// The newest entry of each partition.
+    /// The number of each partition's newest entry in `changes`.
     newest: SortedMap<PartitionId, u64>,
-    /// The last entry that each group has evaluated.
+    /// The number of the last entry in `changes` that each consumer group has evaluated.
     seen: SortedMap<GroupId, u64>,
     round_end: u64,
-    /// Groups that remain in this round, the next one last.
+    /// The consumer groups that remain in this round. They are taken from the end.
     round: Vec<GroupId>,
 }
 
 impl FanOut {
     fn append(&mut self, number: u64, partition: PartitionId) {
-        // Entries of the current round stay, or a partition that changes constantly would never be reached.
+        // An older entry for this partition is dropped, unless it is in the current round. Otherwise a partition that
+        // changes constantly would never be evaluated.
         if let Some(previous) = self.newest.insert(partition, number)
             && previous > self.round_end
         {
@@ -107,14 +113,14 @@ impl FanOut {
     }
 }
 
-/// All deferred work.
+/// The scans, fan-outs and list deletions that are in progress.
 #[derive(Debug, Default)]
 pub(super) struct DeferredWork {
     scans: SortedMap<GroupId, GroupScan>,
     fan_outs: SortedMap<QueueId, FanOut>,
     /// Lists of deleted groups that are being freed.
     discarded: Vec<ReadyList>,
-    /// Round-robin positions.
+    /// This field and the next two record what was advanced last, so that groups and queues take turns.
     last_scan: GroupId,
     last_refill: GroupId,
     last_fan_out: QueueId,
@@ -133,7 +139,7 @@ impl DeferredWork {
         self.fan_outs.entry(queue).or_default().append(self.changes, partition);
     }
 
-    /// Number of changes recorded since the start.
+    /// The number of fan-out entries that were recorded since startup.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
@@ -165,12 +171,12 @@ impl DeferredWork {
     }
 }
 
-/// Takes one unit; returns `false` if none is left.
+/// Takes one unit from a work budget. Returns `false` if the budget is used up.
 pub(super) fn spend(units: &mut usize) -> bool {
     units.checked_sub(1).map(|left| *units = left).is_some()
 }
 
-/// The key after `last`, wrapping around.
+/// Advances `last` to the next key of the map, wrapping around at the end, and returns that key.
 fn rotate<K: Ord + Copy, V>(map: &SortedMap<K, V>, last: &mut K) -> Option<K> {
     let first = map.first_key_value()?;
     *last = *map.range((Excluded(*last), Unbounded)).next().unwrap_or(first).0;
@@ -178,7 +184,7 @@ fn rotate<K: Ord + Copy, V>(map: &SortedMap<K, V>, last: &mut K) -> Option<K> {
 }
 
 impl Dispatcher {
-    /// Whether a lease may still lack its timer.
+    /// Whether a scan is in progress. Until it ends, some leases may have no expiry timer.
     pub(in crate::broker) fn has_scans(&self) -> bool {
         !self.ready.deferred.scans.is_empty()
     }
@@ -195,7 +201,8 @@ impl Dispatcher {
         }
         let changed = state.store.is_used().then(|| {
             let mut ids = state.changed_in(queue);
-            // A long poll for one partition keeps it in memory, and cannot wait for a round that only pops advance.
+            // A partition that a long poll names is in memory and is scanned directly. The poll cannot wait for the
+            // cold part of the list, which only pops advance.
             if let Some((queue, group)) = state.queues.get(&queue).zip(state.groups.get(&group)) {
                 let polled = self.parked.pinned(queue, &group.name);
                 polled
@@ -216,7 +223,7 @@ impl Dispatcher {
         self.ready.views.mark_behind(group);
     }
 
-    /// Advances the scan of a group; returns whether none remains.
+    /// Advances the scan of a consumer group as far as `units` allow. Returns whether the scan is finished.
     pub(super) fn advance_scan(
         &mut self,
         cx: &mut Staging<'_>,
@@ -248,7 +255,8 @@ impl Dispatcher {
         is_finished && !repeat
     }
 
-    /// Evaluates the queue's changes up to entry `end` for a group; returns whether none remains.
+    /// Evaluates the queue's fan-out entries up to number `end` for one consumer group, as far as `units` allow.
+    /// Returns whether it reached `end`.
     fn apply_changes(
         &mut self,
         cx: &mut Staging<'_>,
@@ -344,7 +352,8 @@ impl Dispatcher {
         }
     }
 
-    /// Lists the oldest cold partition. If it has to be loaded, a pop that yields waits for that.
+    /// Lists the group's oldest partitions that are on disk. Returns `Freshness::NeedsLoad` if the first one has to be
+    /// loaded.
     fn refresh_cold(
         &mut self,
         cx: &mut Staging<'_>,
@@ -390,7 +399,7 @@ impl Dispatcher {
             let (groups, last) = (&self.ready.unfilled, self.ready.deferred.last_refill);
             let in_order = groups.range((Excluded(last), Unbounded)).chain(groups.range(..=last));
             for group in in_order.take(INLINE_PARTITIONS).copied().collect::<Vec<_>>() {
-                // The same groups come first until their partitions are loaded.
+                // The round-robin position does not pass a group that waits for a load, so that it is retried first.
                 if !matches!(self.refill(cx, keeper, group, IDLE_AHEAD), Some((0, _))) {
                     self.ready.deferred.last_refill = group;
                 }

@@ -10,19 +10,19 @@ use crate::broker::state::cursors::sharded::ShardedTable;
 use crate::index::Lookup;
 use crate::types::{LogTime, PartitionId};
 
-/// Which collection holds a partition.
+/// Says which collection of a [`ReadyList`] holds a partition, and under which key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListSlot {
-    /// Claimable, at this position.
+    /// The partition is claimable, and has this position in the list.
     Listed(u64),
-    /// Waiting for this time.
+    /// The partition has a timer for this time.
     Timed(LogTime),
-    /// Waiting for an index lookup.
+    /// The partition waits for an index lookup.
     Unknown,
 }
 
 impl ListSlot {
-    /// Positions and log times stay far below this bit.
+    /// The bit that marks a packed slot as a timer. Positions and log times are always far smaller.
     const TIMED: u64 = 1 << 63;
 
     fn pack(self) -> u64 {
@@ -46,14 +46,15 @@ fn hash(partition: PartitionId) -> u64 {
     xxh3_64(&partition.0.to_le_bytes())
 }
 
-/// A partition is in at most one of `order`, `timers` and `unknown`; `slots` says which.
+/// The ready list of one consumer group. A partition is in at most one of `order`, `timers` and `unknown`, and `slots`
+/// records which.
 #[derive(Debug, Default)]
 pub(super) struct ReadyList {
     order: BTreeSet<(u64, PartitionId)>,
     timers: BTreeSet<(LogTime, PartitionId)>,
     unknown: BTreeMap<PartitionId, Lookup>,
     slots: ShardedTable<(PartitionId, u64)>,
-    /// While the group is paused or at a limit, `order()` is empty.
+    /// Set while the consumer group is paused or has reached a limit. `order()` then returns an empty set.
     pub(super) is_closed: bool,
     pub(super) cold: Option<Box<ColdList>>,
 }
@@ -64,8 +65,8 @@ impl ReadyList {
         Some(ListSlot::unpack(*bits))
     }
 
-    /// Files a partition by its visibility and returns whether it moved. `position`, which is above 0, is used if the
-    /// partition becomes claimable.
+    /// Moves a partition to the collection for its visibility, and returns whether it moved. `position`, which must be
+    /// above 0, is used if the partition becomes claimable.
     pub(super) fn set(&mut self, partition: PartitionId, visibility: Visibility, position: u64) -> bool {
         let position =
             self.cold.as_mut().and_then(|cold| cold.take(partition, visibility)).unwrap_or(position);
@@ -110,7 +111,7 @@ impl ReadyList {
         true
     }
 
-    /// Claimable partitions by position.
+    /// The claimable partitions, ordered by position.
     pub(super) fn order(&self) -> &BTreeSet<(u64, PartitionId)> {
         static NONE: BTreeSet<(u64, PartitionId)> = BTreeSet::new();
         if self.is_closed { &NONE } else { &self.order }

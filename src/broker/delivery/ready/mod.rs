@@ -1,17 +1,17 @@
-//! What can be claimed now, and when the rest can: one list per group, one timer per (partition, group) at most.
+//! Tracks which partitions each consumer group can claim now, and when the others become claimable.
 //!
-//! Purpose: a pop takes the front of a list and never scans; nothing is looked at again before it can have changed.
+//! Each group has a *ready list*, so a pop takes partitions from the front and never scans a queue. [`evaluate`]
+//! computes the [`Visibility`] of a *pair*, which is one partition for one group. The pair is then in the list, has one
+//! timer, waits for an index lookup, or is not tracked because it has nothing to deliver. It is evaluated again when
+//! `State::touched` reports a change or its timer fires.
 //!
-//! Invariants:
-//! - A pair of partition and group is in its group's list, or has one timer, or waits for a lookup, or is nowhere. Memory is bounded by the
-//!   pairs that exist, and goes when the group goes.
-//! - Lists are first in, first out; what was claimed comes back at the end, so no partition starves another.
-//! - A timer is never later than the moment at which its pair becomes visible. It may be earlier: then it is set
-//!   anew when it fires, which spares moving it at every push.
-//! - A list may lag behind the state while `deferred` has work for its group or one of its timers is overdue.
-//! - All of it follows from the state and the time; it is rebuilt at start and never stored.
+//! - Lists are first in, first out. A claimed partition returns at the end, so no partition starves another.
+//! - A timer is never later than the moment at which its pair becomes claimable. It may be earlier, and is then set
+//!   again when it fires. This avoids moving the timer on every push.
+//! - A list can lag behind the state while `deferred` has work for its group or one of its timers is overdue.
+//! - Memory is bounded by the number of pairs, and is freed when a group is deleted.
 //!
-//! Must not: change the state, know who waits.
+//! Lists and timers are derived from the state and the time. They are never stored, and are rebuilt at startup.
 
 mod cold;
 pub(super) mod deferred;
@@ -41,16 +41,16 @@ use crate::index::Lookup;
 use crate::sorted::SortedSet;
 use crate::types::{GroupId, LogTime, PartitionId, QueueId};
 
-/// When a group can claim a partition, as things stand.
+/// When a consumer group can claim a partition, if the state does not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::broker) enum Visibility {
-    /// Now.
+    /// The partition is claimable now.
     Now,
-    /// Not before this.
+    /// The partition is not claimable before this time, for example because it is leased or delayed.
     At(LogTime),
-    /// Not before something is pushed or changed.
+    /// The partition is not claimable until the state changes, for example by a push.
     Never,
-    /// Something has to be looked up first. The partition is touched again when the answer is there.
+    /// This index lookup is needed to decide. The partition is evaluated again when the result arrives.
     Unknown(Lookup),
 }
 
@@ -60,13 +60,14 @@ const INLINE_PARTITIONS: usize = 16;
 /// In a queue with at most this many groups, a changed partition is always evaluated immediately.
 const INLINE_GROUPS: usize = 4;
 
-/// Positions refer to at most this many partitions at the end of the list.
+/// `promote_probe` applies its percentage to at most this many partitions at the end of the ready list.
 const PROBE_RANGE: usize = 8192;
 
-/// Maximum number of partitions whose history is checked.
+/// Maximum number of partitions whose delivery history `promote_probe` checks.
 const PROBE_CANDIDATES: usize = 256;
 
-/// When a group can claim a partition.
+/// Computes when a consumer group can claim a partition, from its cursor and lease, its retry backoff, its contract and
+/// the queue's delays.
 #[must_use]
 pub(in crate::broker) fn evaluate(
     state: &State,
@@ -97,7 +98,7 @@ pub(in crate::broker) fn evaluate(
     if let Some(until) = state.withheld_until(partition.id, group, &cursor, now) {
         return Visibility::At(until);
     }
-    // What was given up stays in its lane, also when its contract is gone.
+    // A message whose operation was given up stays in the review queue, even after the contract is removed.
     let is_held = partition.lane_of().is_some() || state.ledger.contract(group.id).is_some();
     if is_held && state.ledger.holds_up(group.id, partition, cursor.next) {
         return Visibility::Never;
@@ -124,27 +125,27 @@ pub(in crate::broker) fn evaluate(
     if state.age.has_passed(from, now) { Visibility::Now } else { Visibility::At(from) }
 }
 
-/// Ready lists and timers.
+/// The ready lists and timers of all consumer groups.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct ReadyLists {
     lists: HashMap<GroupId, ReadyList>,
-    /// The first timer of each list.
+    /// The earliest timer of each group's list.
     timers: SortedSet<(LogTime, GroupId)>,
     deferred: DeferredWork,
-    /// Groups whose oldest partition has to be loaded.
+    /// The groups whose oldest waiting partition must be loaded from disk before it can be listed.
     unfilled: SortedSet<GroupId>,
     last_position: u64,
     kept: super::remote::KeptPositions,
-    /// Entries of all lists.
+    /// The total number of entries in all lists, including timers and pending lookups.
     listed: usize,
-    /// Pairs that became claimable while polls were parked and that no waiter was looked for yet.
+    /// The partitions that became claimable for a group while long polls were parked, and that `Dispatcher::serve` has
+    /// yet to offer to those polls.
     pub(super) to_serve: VecDeque<(PartitionId, GroupId)>,
-    /// Queues by namespace and task.
     pub(super) matching: QueuesByLabel,
     pub(super) views: DiscoveryViews,
-    /// Entries of `to_serve` whose long poll used up its slice; the next tick retries them.
+    /// The entries of `to_serve` whose long poll used up its work budget. The next `tick` retries them.
     pub(super) postponed: Vec<(PartitionId, GroupId)>,
-    /// Pops that yielded, with the value of `ReadyLists::changes` at that moment.
+    /// The pops that have yielded, each with the value of `ReadyLists::changes` at that moment.
     pub(super) yielded: HashMap<Caller, u64>,
     /// Evaluations recorded so far, for tests that bound the work per step.
     #[cfg(test)]
@@ -161,7 +162,7 @@ impl Slack for ReadyLists {
 }
 
 impl ReadyLists {
-    /// Records what `evaluate` said; whether the pair became claimable by this.
+    /// Records a result of `evaluate` in the group's list. Returns whether the partition has just become claimable.
     pub(in crate::broker) fn set(
         &mut self,
         partition: PartitionId,
@@ -188,10 +189,12 @@ impl ReadyLists {
         }
     }
 
-    /// Moves the partition that is `percent` of the way through the list to its front.
+    /// Moves the partition that is `percent` of the way through the ready list to its front. A worker uses such a probe
+    /// to test whether its handler fails on every message (ADR 89).
     ///
-    /// Bad messages come in runs, so the front of the list says little about the rest. Those that have failed rejoin at
-    /// the end, so the search continues towards the front for a message that was never delivered, or else never failed.
+    /// Bad messages tend to be adjacent, so the front of the list says little about the rest. Partitions that have
+    /// failed rejoin at the end, so the search continues towards the front until it finds a message that was never
+    /// delivered, or else one that never failed.
     pub(super) fn promote_probe(&mut self, state: &State, group: GroupId, percent: u8) {
         let Some(order) = self.lists.get(&group).map(|list| list.order()) else { return };
         let skipped = order.len().min(PROBE_RANGE) * usize::from(100_u8.saturating_sub(percent)) / 100;
@@ -208,7 +211,8 @@ impl ReadyLists {
         }
     }
 
-    /// Changes a list. `change` gets the next position, and returns whether an entry has moved.
+    /// Applies `change` to a group's list, and updates the indexes that depend on the list. `change` receives the next
+    /// free position at the end of the list, and returns whether it moved an entry.
     #[inline]
     fn change(&mut self, group: GroupId, change: impl FnOnce(&mut ReadyList, u64) -> bool) -> bool {
         let list = self.lists.entry(group).or_default();
@@ -241,17 +245,19 @@ impl ReadyLists {
         }
     }
 
-    /// Number of partition changes that were deferred since the start.
+    /// The number of partition changes whose evaluation was deferred since startup.
     pub(in crate::broker) fn changes(&self) -> u64 {
         self.deferred.changes()
     }
 
-    /// The partition that has been claimable for longest, with its place; places are ordered over all groups.
+    /// The partition that has been claimable the longest, with its position. Positions of different groups are
+    /// comparable.
     pub(in crate::broker) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
         self.lists.get(&group)?.order().first().copied()
     }
 
-    /// What these groups can claim, whatever has been claimable for longest first.
+    /// Iterates over the claimable partitions of these groups, starting with the one that has been claimable the
+    /// longest.
     pub(super) fn in_order(
         &self,
         groups: impl Iterator<Item = GroupId>,
@@ -269,22 +275,22 @@ impl ReadyLists {
         })
     }
 
-    /// What has to be looked up before all of a group's partitions can be judged.
+    /// The index lookups that are needed to evaluate the remaining partitions of a consumer group.
     pub(in crate::broker) fn unknown(&self, group: GroupId) -> impl Iterator<Item = Lookup> {
         self.lists.get(&group).into_iter().flat_map(|list| list.unknown().values().copied())
     }
 
-    /// Partitions that can be claimed.
+    /// The number of partitions that a consumer group can claim now.
     pub(in crate::broker) fn claimable(&self, group: GroupId) -> usize {
         self.lists.get(&group).map_or(0, |list| list.order().len())
     }
 
-    /// Whether a pair is in its group's list.
+    /// Whether a partition is listed as claimable for a consumer group.
     pub(in crate::broker) fn is_listed(&self, partition: PartitionId, group: GroupId) -> bool {
         self.lists.get(&group).is_some_and(|list| list.is_listed(partition))
     }
 
-    /// Forgets a group.
+    /// Removes the list and timers of a deleted consumer group.
     fn drop_group(&mut self, group: GroupId) {
         let list = self.lists.remove(&group);
         self.listed -= list.as_ref().map_or(0, ReadyList::len);
@@ -302,12 +308,12 @@ impl ReadyLists {
         (time <= now).then_some(partition)
     }
 
-    /// When the first timer fires.
+    /// The time of the earliest timer of any consumer group.
     pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
         self.timers.first().map(|(time, ..)| *time)
     }
 
-    /// Pairs in lists or under timers, groups with a list, timers: for tests of what is kept.
+    /// The numbers of list entries, lists and timers. Tests use them to check that memory is freed.
     #[cfg(test)]
     pub(in crate::broker) fn kept(&self) -> (usize, usize, usize) {
         let timers = self.lists.values().map(|list| list.len() - list.order().len() - list.unknown().len());
@@ -315,7 +321,8 @@ impl ReadyLists {
     }
 }
 
-/// Pairs of a partition and a group that have work, and will therefore need a cursor.
+/// Counts the pairs of a partition and a consumer group that have messages to deliver. Each will need memory for a
+/// cursor.
 pub(in crate::broker) struct PendingPairs {
     pub(in crate::broker) listed: u64,
     /// Pairs that deferred work has yet to evaluate.
@@ -340,14 +347,16 @@ impl Dispatcher {
     pub(in crate::broker) fn rebuild_ready(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) {
         self.ready = ReadyLists::default();
         let mut queues: Vec<QueueId> = cx.state.queues.keys().copied().collect();
-        queues.sort_unstable(); // one order of partitions at every start from the same log
+        queues.sort_unstable(); // the same log must give the same list order at every start
         for queue in queues {
             self.ready.matching.note(queue, cx.state.queues.get(&queue));
             self.scan_queue(cx, keeper, queue, &mut { SLICE });
         }
     }
 
-    /// Looks at one pair again.
+    /// Evaluates a partition for one consumer group and updates the group's ready list. If the partition has become
+    /// claimable, it is queued for the parked long polls. A partition that is on disk is only marked for a later
+    /// evaluation.
     pub(super) fn reevaluate(
         &mut self,
         cx: &mut Staging<'_>,
@@ -374,7 +383,8 @@ impl Dispatcher {
         }
     }
 
-    /// Rows of a partition arrived: whoever waits for it may be served now.
+    /// Handles the arrival of a partition's index rows: the partition is evaluated again, and long polls that waited
+    /// for the rows are retried.
     pub(in crate::broker) fn rows_arrived(
         &mut self,
         cx: &mut Staging<'_>,
@@ -441,7 +451,7 @@ impl Dispatcher {
         }
     }
 
-    /// Looks again at whatever the state says was touched.
+    /// Drains `State::touched`, and updates the ready lists, waiting fetches and indexes that each change affects.
     pub(super) fn follow_touched(
         &mut self,
         cx: &mut Staging<'_>,
@@ -484,14 +494,14 @@ impl Dispatcher {
                 }
             }
         }
-        cx.state.touched = touched; // empty; keeps its buffer
+        cx.state.touched = touched; // reuses the allocation of the drained vector
         for queue in fanned_out.iter().filter_map(|queue| cx.state.queues.get(queue)) {
             self.ready.views.mark_queue_behind(queue);
         }
     }
 
-    /// Messages were appended: each group of the queue may see them. If that is deferred, the queue is added to
-    /// `fanned_out`.
+    /// Evaluates a partition for every consumer group of its queue, after messages were appended. If the queue has too
+    /// many groups for `units`, the work is deferred and the queue is added to `fanned_out`.
     fn follow_append(
         &mut self,
         cx: &mut Staging<'_>,
@@ -523,7 +533,8 @@ impl Dispatcher {
             if has_many {
                 self.reevaluate_change(cx, keeper, partition, group);
             } else if window || !self.ready.is_listed(partition, group) {
-                // A push takes visibility away from nobody, except where the partition must be quiet.
+                // A listed partition stays claimable after a push, unless `windowBuffer` makes it wait for a pause in
+                // pushes.
                 self.reevaluate(cx, keeper, partition, group);
             }
         }

@@ -1,10 +1,11 @@
 //! Indexes for pops by namespace or task that match many queues.
 //!
-//! A *view* belongs to one filter and one group name. Its members are the groups of that name in the matching queues.
-//! It mirrors the head of each member's ready list, so a pop costs as much as the partitions it claims, regardless of
-//! the number of queues.
+//! A *view* belongs to one filter and one consumer group name. Its *members* are the groups of that name in the
+//! matching queues. The view keeps the members sorted by the first entry of their ready lists, so the cost of a pop
+//! depends on the number of partitions that it claims, and not on the number of queues.
 //!
-//! Views are derived state. The first pop builds one in slices, and it is dropped with its last member.
+//! Views are derived from the state and are never stored. The first pop builds a view over several steps, and the view
+//! is dropped with its last member.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ const UNKNOWN_MEMBERS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ViewId(u64);
 
-/// What a view mirrors of a member.
+/// The summary of a member group's ready list that a view keeps: its first position and timer, and its totals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ListHead {
     front: Option<u64>,
@@ -59,21 +60,21 @@ impl ListHead {
 #[derive(Debug)]
 struct ViewMember {
     summary: ListHead,
-    /// By namespace, by task and by both: three at most.
+    /// The views that contain this group. They can select its queue by namespace, by task or by both.
     views: SmallVec<[ViewId; 2]>,
 }
 
 #[derive(Debug, Default)]
 struct DiscoveryView {
     key: (Labels, Arc<str>),
-    /// While the view is being built: the pop that started it and the last queue visited. That pop's start position
-    /// applies to every queue, even if a later pop continues the work.
+    /// While the view is being built, this holds the pop that started it and the last queue visited. That pop's start
+    /// position applies to every queue, even if a later pop continues the work.
     building: Option<(Arc<Pop>, QueueId)>,
     /// Matching queues that were created or changed since the last pop.
     changed: SortedSet<QueueId>,
-    /// Members, the conflating ones last.
+    /// The member groups, each with its conflation flag, so that the conflating ones sort last.
     members: SortedSet<(bool, GroupId)>,
-    /// Members that may have deferred updates.
+    /// The member groups whose ready lists may be out of date because of deferred work.
     behind: SortedSet<GroupId>,
     fronts: SortedSet<(u64, GroupId)>,
     timers: SortedSet<(LogTime, GroupId)>,
@@ -104,7 +105,7 @@ impl DiscoveryView {
     }
 }
 
-/// All views.
+/// All views of discovery pops, indexed by id, by filter and by member group.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct DiscoveryViews {
     by_id: SortedMap<ViewId, DiscoveryView>,
@@ -213,7 +214,8 @@ impl DiscoveryViews {
         }
     }
 
-    /// A queue was created, changed or deleted. `former` are the labels that it no longer has.
+    /// Updates the views after a queue was created, changed or deleted. `former` holds the namespace and task that the
+    /// queue no longer has.
     pub(super) fn queue_changed(&mut self, id: QueueId, former: Option<&Labels>, queue: Option<&Queue>) {
         for view in former.map(|labels| self.matching(labels)).unwrap_or_default() {
             let Some(view) = self.by_id.get_mut(&view) else { continue };
@@ -234,7 +236,7 @@ impl DiscoveryViews {
         self.id_of(pop).and_then(|id| self.by_id.get(&id)).is_some_and(|view| view.building.is_some())
     }
 
-    /// Totals over all members, if the pop has a view.
+    /// The totals over all member groups of the pop's view, if it has one.
     pub(in crate::broker) fn load(&self, pop: &Pop, now: LogTime) -> Option<GroupLoad> {
         let view = self.by_id.get(&self.id_of(pop)?)?;
         Some(GroupLoad {
@@ -244,7 +246,7 @@ impl DiscoveryViews {
         })
     }
 
-    /// The last pop through any view of this group.
+    /// The time of the last pop through any view that contains this consumer group.
     pub(in crate::broker::delivery) fn last_pop(&self, group: GroupId) -> Option<LogTime> {
         self.members.get(&group)?.views.iter().filter_map(|id| self.by_id.get(id)?.last_pop).max()
     }
@@ -339,8 +341,9 @@ impl Dispatcher {
         Freshness::Current
     }
 
-    /// The members that determine the response to a pop: those with the oldest claimable partitions, those that wait
-    /// for lookups, and one example of each policy (conflating or not, under a contract).
+    /// Selects the member groups that determine the response to a pop: those with the oldest claimable partitions, and
+    /// those that wait for lookups. It adds one example of each kind of group (conflating, not conflating, with a
+    /// contract), because the kinds affect the conflation status and whether auto-ack is allowed.
     pub(in crate::broker::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> PopGroups {
         let views = &self.ready.views;
         let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else {

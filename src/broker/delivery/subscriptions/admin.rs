@@ -14,7 +14,7 @@ use crate::format::attribute::delivery::Subscriber;
 use crate::sorted::SortedMap;
 use crate::types::WallTime;
 
-/// Selects subscriptions, and remembers how far a task has come.
+/// A filter for subscriptions, with the position up to which a task has searched the table.
 #[derive(Default)]
 pub(crate) struct Selection {
     group: Option<String>,

@@ -1,4 +1,4 @@
-//! Ends abandoned subscriptions, so that temporary queues and groups do not fill their tables for good.
+//! Ends abandoned subscriptions, so that temporary queues and groups do not fill their tables permanently.
 //!
 //! A subscription is abandoned if no pop has used it for a fixed time and no existing queue keeps messages for it.
 
@@ -22,10 +22,11 @@ const DAY_US: u64 = 86_400_000_000;
 /// Minimum lifetime of a subscription after its last pop. The extra day covers `REFRESH_US`.
 const UNUSED_US: u64 = 31 * DAY_US;
 
-/// Minimum time for which a group waits for its deleted queue.
+/// Minimum time for which a consumer group stays subscribed to the name of its deleted queue, in microseconds.
 const DELETED_US: u64 = 7 * DAY_US;
 
-/// Time between passes. The first also waits this long, so that running consumers have popped since the start.
+/// The time between two searches for abandoned subscriptions. The first search also waits this long after startup, so
+/// that running consumers have had time to pop.
 const INTERVAL_SECONDS: u64 = 600;
 
 pub(crate) struct SubscriptionExpiry {
@@ -43,14 +44,16 @@ struct ExpiryPass {
     after: Bound<Key>,
 }
 
-/// Nothing expires while both tables are at most half full.
+/// Whether the subscriptions, or the remembered groups of deleted queues, have filled half of their limit. Nothing
+/// expires before then.
 fn is_crowded(state: &State) -> bool {
     let usage = TableUsage::of(state);
     usage.subscriptions > SUBSCRIPTIONS_MAX / 2 || usage.deleted_queues >= DELETED_QUEUE_GROUPS_MAX / 2
 }
 
 impl ExpiryPass {
-    /// Returns whether all queues have been visited.
+    /// Adds the subscriptions that apply to the next slice of queues to `in_effect`. Returns whether all queues have
+    /// been visited.
     fn visit_queues(&mut self, state: &State) -> bool {
         self.below = self.below.min(state.queues.len());
         for _ in 0..RECORDS_PER_STEP {

@@ -1,19 +1,19 @@
-//! Subscriptions: a group gets what is pushed from its first pop on, also to queues that are born between two of its pops.
+//! Subscriptions, which let a consumer group receive everything that is pushed after its first pop, even to queues that
+//! do not exist yet.
 //!
-//! Purpose: remember since when a group asks for queues that are not there, so that it begins then where it meets them.
+//! A group can be registered only in an existing queue. But a pop by namespace or task also covers future queues, and a
+//! pop of one partition may arrive before its queue exists and must not create it. While such a pop is parked,
+//! `Dispatcher::register_parked` registers its group in each new queue. If the queue appears between two pops, however,
+//! the group would start at the second pop and miss the messages before it. A *subscription* prevents this: it stores
+//! what the group asked for and since when, and that time becomes the group's start position in the new queue.
 //!
-//! A group is registered in queues that exist. A pop by namespace or task means those to come as well, and a pop of one
-//! partition may be there before its queue, which it must not create. While such a pop is parked, `register_parked`
-//! registers its group in whatever appears. Between two pops nobody is there, and the next one would begin with itself.
+//! A group is registered when it next pops, and not as soon as a queue is created, because groups that never return
+//! would slow down every queue and every push.
 //!
-//! Groups are registered when they come, not in each new queue at once: groups that never come again would make every queue
-//! and every push slower.
-//!
-//! Invariants:
 //! - Every such pop leaves a subscription, whatever its start position, because retention has to wait for its group.
 //! - Deleting a queue subscribes its groups to the next queue of that name.
-//! - What a pop asks for is written once, and its last use once a day.
-//! - A full table rejects new entries. Only `expiry` and `admin` remove entries of other groups.
+//! - A subscription is written once, and its time of last use is updated at most once a day.
+//! - A full table rejects new entries. Only `expiry` and `admin` remove the entries of other groups.
 
 pub(crate) mod admin;
 pub(in crate::broker) mod expiry;
@@ -40,20 +40,21 @@ const SUBSCRIPTION_BYTES: u64 = 250;
 /// Maximum number of subscriptions.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 100_000;
 
-/// Pops of absent queues are rejected from this number on, which leaves capacity for pops by namespace or task.
+/// With this many subscriptions, a pop that names a missing queue can no longer add one. The remaining capacity is left
+/// for pops by namespace or task.
 const BY_NAME_MAX: usize = 90_000;
 
 /// Maximum number of remembered groups of deleted queues. Groups that start at the first message get only half of it:
 /// they miss nothing by registering late, and most temporary queues have only such groups.
 pub(crate) const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
 
-/// A pop records the use of a subscription if the last record is older than this.
+/// A pop updates a subscription's time of last use if the stored time is older than this, in microseconds.
 const REFRESH_US: u64 = 86_400_000_000;
 
-/// Records that one step stages or examines.
+/// Maximum number of records that one step stages or examines.
 const RECORDS_PER_STEP: usize = 512;
 
-/// Numbers of subscriptions, by the limit that they count against.
+/// The numbers of entries that count against `SUBSCRIPTIONS_MAX` and against `DELETED_QUEUE_GROUPS_MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableUsage {
     pub(crate) subscriptions: usize,
@@ -100,7 +101,8 @@ impl Dispatcher {
     }
 }
 
-/// Remembers what a pop asks for that may not be there yet.
+/// Subscribes the pop's consumer group to the queue name or filter that the pop asks for, or updates the time of last
+/// use of that subscription.
 pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(), PopStop> {
     let wanted = match &pop.target {
         PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => Wanted::Queue(queue),
@@ -143,7 +145,8 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(),
     Ok(())
 }
 
-/// Subscribes a group to a queue that it does not read yet, so that a message replayed to it alone is kept and delivered.
+/// Subscribes a consumer group to a queue that it does not read yet, so that a message that is replayed only to this
+/// group is retained and delivered.
 pub(in crate::broker) fn subscribe_recipient(cx: &mut Staging<'_>, group: &str, queue: &str) {
     let subscription = Subscription::new(cx.state.log(), group, Wanted::Queue(queue));
     let is_consumer = match cx.state.queue_named(queue) {
@@ -164,7 +167,8 @@ fn stage_subscription(cx: &mut Staging<'_>, subscription: Subscription, group: &
     );
 }
 
-/// Gives a subscription to another group, unless that has it already. At most three records.
+/// Moves a subscription to another consumer group. If that group already has it, the old one is only removed. This
+/// stages at most three records.
 pub(super) fn move_subscription(cx: &mut Staging<'_>, old: Subscription, group: &str) {
     let Some(last_used) =
         cx.state.attributes.get::<Subscriber>(Subscriber::key(old)).map(|known| known.last_used)
@@ -181,8 +185,8 @@ pub(super) fn move_subscription(cx: &mut Staging<'_>, old: Subscription, group: 
     cx.remove_attribute::<Subscriber>(Subscriber::key(old));
 }
 
-/// Subscribes the groups of a queue that is about to be deleted to its name. Continues where an earlier call stopped.
-/// A deletion must always succeed, so groups that exceed the limit are not subscribed.
+/// Before a queue is deleted, subscribes its consumer groups to the queue's name. After a wait, it resumes where the
+/// earlier call stopped. A deletion must always succeed, so groups that exceed the limit are not subscribed.
 pub(in crate::broker) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<(), Wait> {
     let Some(queue) = cx.state.queues.get(&queue) else { return Ok(()) };
     let key =
@@ -219,7 +223,8 @@ pub(in crate::broker) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -
     Ok(())
 }
 
-/// Where the group of a pop begins in a queue that it is registered in now.
+/// The start position for the pop's consumer group in a queue in which it is being registered. A pop for new messages
+/// starts at the time of its subscription, if that is earlier than its arrival.
 pub(super) fn start_in(cx: &mut Staging<'_>, queue: QueueId, pop: &Pop) -> StartPolicy {
     match pop.start {
         StartRequest::All => StartPolicy::All,
@@ -237,7 +242,8 @@ pub(super) fn start_in(cx: &mut Staging<'_>, queue: QueueId, pop: &Pop) -> Start
     }
 }
 
-/// A group is forgotten in every queue, and so is what it asked for. At most one record.
+/// Removes all subscriptions of a consumer group that is being deleted from every queue. This stages at most one
+/// record.
 pub(super) fn unsubscribe(cx: &mut Staging<'_>, group: &str) {
     let group = group_hash(cx.state.log(), group);
     if cx.state.is_subscribed(group) {
@@ -246,7 +252,8 @@ pub(super) fn unsubscribe(cx: &mut Staging<'_>, group: &str) {
     }
 }
 
-/// A group was forgotten in one queue. It begins anew there, whatever it asked for before. At most two records.
+/// Restarts a group's subscription to one queue at the current time, after the group was deleted from that queue.
+/// Otherwise an older subscription would deliver the old messages again. This stages at most two records.
 pub(super) fn resubscribe(cx: &mut Staging<'_>, group: &str, queue: QueueId) {
     let Some(queue) = cx.state.queues.get(&queue) else { return };
     if cx.state.subscribed_since(group, queue).is_some() {
