@@ -221,7 +221,6 @@ impl Dispatcher {
         if !was_covered {
             waiting::mark_new_contract(cx, id, held_until);
         }
-        // Requests to delete data check this gauge for contracts, so it must be current before the response is sent.
         cx.meters.all.contracts.set(cx.state.ledger.contracts.len() as u64);
         if before.is_some() {
             self.scan_group(cx, keeper, queue, id); // blocking messages may now go to the review queue
