@@ -232,6 +232,7 @@ impl From<RequestError> for Error {
             RequestError::RemoteUnavailable(_) => (ErrorKind::Unavailable, "remote_unavailable", Some(1)),
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
+            RequestError::MissedLoad(_) => (ErrorKind::Internal, "internal", None),
             RequestError::Ambiguous(_) => (ErrorKind::InvalidInput, "ambiguous", None),
             RequestError::PayloadDiffers(_) => (ErrorKind::Conflict, "payload_differs", None),
             RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),

@@ -62,7 +62,14 @@ pub(crate) enum RequestError {
     /// The caller's token may not change or end a contract.
     #[error("the token may not decide for the contract's owner, {owner:?}")]
     NotContractOwner { owner: String, has_reconcile_claim: bool },
+    #[error(transparent)]
+    MissedLoad(MissedLoad),
 }
+
+/// The place in the source that expected a partition in memory while it was on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} read a partition that is on disk without loading it; this is a bug in Comb, so please report it")]
+pub(crate) struct MissedLoad(pub(in crate::broker) &'static std::panic::Location<'static>);
 
 impl RequestError {
     /// Rejects `what` if it needs a newer format `version` than the cluster has `committed`.
@@ -89,10 +96,11 @@ impl RequestError {
         }
     }
 
-    /// The nearest released error, for callers of released functions only. Both substitutes mean that nothing was done.
+    /// The nearest released error, for callers of released functions only. `Overloaded` and `Starting` mean that nothing was done.
     pub(crate) fn released(self) -> BrokerError {
         let awaited = match self {
             RequestError::Broker(error) => return error,
+            RequestError::MissedLoad(missed) => return BrokerError::IndexUnreadable(missed.to_string()),
             RequestError::BacklogFull(_)
             | RequestError::QuotaExceeded(_)
             | RequestError::NotContractOwner { .. } => {

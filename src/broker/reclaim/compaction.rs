@@ -336,7 +336,7 @@ impl Source {
         if kept == Kept::Ids && item.header.form != RunForm::Bare {
             ids.iter().for_each(|(hash, id)| put_bare(*hash, *id, &mut bare));
         }
-        let place = cx.journal.stage_run(&run, &[if bare.is_empty() { item.entries } else { &bare }]);
+        let place = cx.writer().stage_run(&run, &[if bare.is_empty() { item.entries } else { &bare }]);
         cx.journal.note_cold_run();
         cx.state.index.prefetch_ids(run.partition, ids);
         if let Err(error) = cx.state.apply_run(&run, ids, place) {

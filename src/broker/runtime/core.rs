@@ -9,6 +9,7 @@ use super::compat::command::Reply;
 use super::compat::work::Work;
 use super::features::Features;
 use crate::broker::evidence::catalog;
+use crate::broker::protocol::RequestError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::Caller;
 use crate::broker::rules::policy::set_queue_defaults;
@@ -207,9 +208,18 @@ impl<J: Journal> Core<J> {
         self.shared.spawned.pop_front()
     }
 
-    /// Runs one step of a task.
+    /// Runs one step of a task. If the step took a partition on disk for a deleted one, its result becomes an error.
     pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Progress {
-        self.with(|cx, features| task.step(cx, &mut features.slots()))
+        self.with(|cx, features| {
+            let progress = task.step(cx, &mut features.slots());
+            match (cx.state.store.missed_load.get(), progress) {
+                // A suspended task has no result yet, and decides again.
+                (Some(missed), Progress::Done(_) | Progress::Failed(_)) => {
+                    task.fail(RequestError::MissedLoad(*missed))
+                }
+                (_, progress) => progress,
+            }
+        })
     }
 
     pub(in crate::broker) fn view(&self) -> View<'_> {
@@ -238,10 +248,22 @@ impl<J: Journal> Core<J> {
         wrap: impl FnOnce(&mut J) -> StepJournal<'_>,
         step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T,
     ) -> T {
+        // A load that was missed outside a step is no reason to stop this one.
+        self.report_missed_load();
         let Core { state, journal, settings, now, loaded, finds, wanted, shared, features, .. } = self;
         let reads = DiskReads { loaded, finds, wanted };
         let result = step(&mut Staging::new(state, wrap(journal), settings, *now, reads, shared), features);
+        self.report_missed_load();
         self.publish_signals();
         result
+    }
+
+    #[inline]
+    fn report_missed_load(&mut self) {
+        if let Some(missed) = self.state.store.missed_load.take() {
+            #[cfg(feature = "sim")]
+            assert!(super::sim::RESIDENT.get().is_none(), "{missed}");
+            tracing::error!("{missed}");
+        }
     }
 }

@@ -171,10 +171,6 @@ impl Pager {
 
     fn tend(&mut self, state: &mut State, engine: &mut Engine<impl Ring>, now: LogTime) {
         let (store, news) = (&mut state.store, engine.take_table_news());
-        #[cfg(feature = "sim")]
-        if let Some((caller, _)) = store.missed_load.get().zip(super::sim::RESIDENT.get()) {
-            panic!("{caller} treated a partition on disk as absent");
-        }
         store.pass_time(now);
         self.is_tending_due = news.is_empty() && self.tended.is_some_and(|time| now < time.plus_us(TEND_US));
         news.into_iter().for_each(|news| store.take_news(news, now));

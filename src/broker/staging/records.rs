@@ -7,7 +7,7 @@ use crate::broker::operation::steps;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
+use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
@@ -20,6 +20,13 @@ use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId};
 
 impl Staging<'_> {
+    /// The journal, for staging. A step that has missed a load does not get it.
+    #[inline]
+    pub(in crate::broker) fn writer(&mut self) -> &mut dyn Journal {
+        self.state.assert_loads();
+        &mut *self.journal
+    }
+
     /// Stages a record and applies it. Under a contract a cursor does not move alone.
     pub(in crate::broker) fn stage(&mut self, delta: &Delta<'_>) {
         match delta {
@@ -41,7 +48,7 @@ impl Staging<'_> {
         invariants::check_record(self.state, delta);
         self.follow_policies(delta);
         let usage = self.policies.before(self.state, delta);
-        self.journal.stage(delta);
+        self.writer().stage(delta);
         if let Err(error) = self.state.apply(delta) {
             unreachable!("invariant violated: {error}: {delta:?}");
         }
@@ -53,7 +60,7 @@ impl Staging<'_> {
     /// Stages the record of a batch and applies it. Its operations must not be in a state that raises an alert.
     pub(in crate::broker) fn stage_batch(&mut self, batch: Batch) {
         invariants::check_fence(self.state, &batch.first);
-        self.journal.stage_batch(&batch);
+        self.writer().stage_batch(&batch);
         self.state.apply_batch(batch);
     }
 
@@ -86,7 +93,7 @@ impl Staging<'_> {
         };
         self.policies.count_run(known.queue, (RUN_HEADER_BYTES + bytes) as u64);
         self.backlogs.touch(self.state, partition);
-        let place = self.journal.stage_run(&run, parts);
+        let place = self.writer().stage_run(&run, parts);
         if let Err(error) = self.state.apply_run(&run, ids, place) {
             unreachable!("invariant violated: {error}: {run:?}");
         }
@@ -204,7 +211,7 @@ impl Staging<'_> {
 
     fn stage_attribute(&mut self, record: &AttributeRecord) {
         self.assert_format(record.format_version(), record.name());
-        self.journal.stage_attribute(record);
+        self.writer().stage_attribute(record);
         if let Err(error) = self.state.store_attribute(record) {
             unreachable!("invariant violated: {error}");
         }

@@ -76,7 +76,7 @@ impl Staging<'_> {
                 row.version()
             );
         }
-        self.journal.stage_row(&row.record(space));
+        self.writer().stage_row(&row.record(space));
         self.policies.count_row(self.state, space, row.key(), row.memory_bytes());
         self.state.store_row(space, row);
         self.table_meters(space).writes.add(1);
@@ -89,7 +89,7 @@ impl Staging<'_> {
         self.policies.count_row(self.state, space, key, 0);
         self.state.apply_row(&record);
         if self.state.rows(space).len() < rows {
-            self.journal.stage_row(&record);
+            self.writer().stage_row(&record);
             self.publish_table_size(space);
         }
     }

@@ -94,7 +94,7 @@ impl Staging<'_> {
                 created,
                 logged: self.now,
             };
-            let place = self.journal.stage_run(&run, &[&body]);
+            let place = self.writer().stage_run(&run, &[&body]);
             if let Err(error) = self.state.apply_run(&run, &ids, place) {
                 unreachable!("invariant violated: {error}: {run:?}");
             }

@@ -3,4 +3,5 @@
 mod access;
 mod clocks;
 mod dispatch;
+mod missed_loads;
 mod steps;

@@ -30,7 +30,6 @@ mod summary;
 pub(in crate::broker) mod walk;
 
 use std::collections::VecDeque;
-use std::panic::Location;
 use std::sync::{Arc, OnceLock, Weak};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -38,6 +37,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) use self::flush::QUEUE_PARTITIONS_MIN;
 use self::summary::Stored;
 use super::memory::PLAIN_BYTES;
+use crate::broker::protocol::error::MissedLoad;
 use crate::engine::tables::Directory;
 use crate::engine::tables::read::Table;
 use crate::engine::tables::work::TableJob;
@@ -181,8 +181,8 @@ pub(in crate::broker) struct Store {
     pub(in crate::broker) stores_unindexed: bool,
     /// An offline command needs only the messages of one partition.
     pub(in crate::broker) focus: Option<Box<focus::Focus>>,
-    /// The first code that expected a partition in memory while it was on disk.
-    pub(in crate::broker) missed_load: OnceLock<&'static Location<'static>>,
+    /// The first missed load that `Core` has not reported yet.
+    pub(in crate::broker) missed_load: OnceLock<MissedLoad>,
 }
 
 /// Numbers for operators.

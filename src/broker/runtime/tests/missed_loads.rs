@@ -1,0 +1,58 @@
+//! A task that forgets to load a partition must not take it for deleted.
+
+use tokio::sync::oneshot;
+
+use crate::broker::protocol::RequestError;
+use crate::broker::staging::task::{Call, tasks};
+use crate::broker::tests::bench::Bench;
+use crate::format::attribute::Owner;
+use crate::format::attribute::tests::Label;
+use crate::types::PartitionId;
+
+const ON_DISK: PartitionId = PartitionId(7);
+
+/// Says whether a partition exists, without waiting for it.
+struct Exists {
+    id: PartitionId,
+    stages: bool,
+}
+
+tasks! {
+    impl Task for Exists => bool {
+        |task, cx| {
+            let exists = cx.state.loaded(task.id).is_some();
+            if task.stages {
+                cx.set_attribute(Owner::Log, Label(exists.into()));
+            }
+            Ok(exists)
+        };
+    }
+}
+
+fn run(bench: &mut Bench, task: Exists) -> Result<bool, RequestError> {
+    let (sender, mut result) = oneshot::channel();
+    let mut call = Call::boxed(task, Some(sender));
+    bench.core.step_task(&mut call);
+    call.complete();
+    result.try_recv().unwrap()
+}
+
+fn with_a_partition_on_disk() -> Bench {
+    let mut bench = Bench::new();
+    bench.core.state.pretend_stored(ON_DISK);
+    bench
+}
+
+#[test]
+fn a_missed_load_fails_its_request_and_no_other() {
+    let mut bench = with_a_partition_on_disk();
+    let error = run(&mut bench, Exists { id: ON_DISK, stages: false }).unwrap_err().to_string();
+    assert!(error.contains("missed_loads.rs") && error.contains("without loading it"), "{error}");
+    assert_eq!(run(&mut bench, Exists { id: PartitionId(8), stages: true }), Ok(false));
+}
+
+#[test]
+#[should_panic(expected = "without loading it")]
+fn nothing_is_staged_after_a_missed_load() {
+    run(&mut with_a_partition_on_disk(), Exists { id: ON_DISK, stages: true }).ok();
+}
