@@ -75,6 +75,20 @@ impl Layout {
         }
     }
 
+    /// An empty file which says that a cluster node wrote the data, even if the Raft log is gone.
+    pub(crate) fn member_mark(&self) -> PathBuf {
+        self.root.join("MEMBER")
+    }
+
+    /// Whether the directory has a Raft log, or has data that was written with one.
+    pub(crate) fn is_member<F: Fs>(&self, fs: &F) -> io::Result<bool> {
+        let exists = |path: PathBuf| match fs.open(&path, OpenMode::Read) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            opened => opened.map(|_| true),
+        };
+        Ok(!self.raft_files(fs)?.is_empty() || (exists(self.member_mark())? && exists(self.superblock())?))
+    }
+
     /// Returns the path of a segment, cursor file or checkpoint.
     #[must_use]
     pub fn path(&self, kind: FileKind, number: FileNumber) -> PathBuf {

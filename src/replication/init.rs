@@ -14,10 +14,10 @@ use crate::format::FORMAT_VERSION;
 use crate::io::{Clock, Fs, IdSource, LockGuard, OpenMode, OsFs, create_data_dir};
 use crate::types::LogId;
 
-/// Whether a data directory has a Raft log. Only a cluster node may write to it then.
+/// Whether a data directory has a Raft log, or has lost one. Only a cluster node may write to it then.
 #[must_use]
 pub fn is_member(data: &Path) -> bool {
-    Layout::new(data).raft_files(&OsFs::buffered()).is_ok_and(|files| !files.is_empty())
+    Layout::new(data).is_member(&OsFs::buffered()).unwrap_or(false)
 }
 
 /// Checks that `init` can use a directory, and changes nothing. A node that only waited to be added passes.
@@ -87,7 +87,19 @@ pub(super) fn init_at<F: Fs>(
         members: Members(vec![Member { id, address: address.into(), is_voter: true }]),
         geometry: None,
     })?;
+    mark_member(log.place());
     Ok((cluster, log.node()))
+}
+
+/// Records outside `raft/` that the data depends on a Raft log. A failure only delays this until the next start.
+fn mark_member<F: Fs>(Place { fs, layout, .. }: &Place<F>) {
+    let marked = match fs.open(&layout.member_mark(), OpenMode::Create) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|_| fs.sync_dir(layout.root())),
+    };
+    if let Err(error) = marked {
+        tracing::warn!("cannot create {}: {error}", layout.member_mark().display());
+    }
 }
 
 pub(super) fn has_data<F: Fs>(fs: &F, layout: &Layout) -> io::Result<bool> {
@@ -125,6 +137,13 @@ pub(super) fn open_log<F: Fs>(
     let root = place.layout.root().display().to_string();
     let mut log = match RaftLog::open(place.clone()) {
         Ok(Some(log)) => log,
+        Ok(None) if place.layout.is_member(&place.fs).map_err(refused)? => {
+            return Err(Exit::Refused(format!(
+                "{root} is a cluster member that has lost its Raft log, and may lack the last writes. If raft/ is on \
+                 another volume, mount it. If the cluster still runs, move the directory away, start with an empty one \
+                 and run `combctl cluster add {address}`. Run `combctl cluster init` only if no other member is left"
+            )));
+        }
         Ok(None) if has_data(&place.fs, &place.layout).map_err(refused)? => {
             return Err(Exit::Refused(format!(
                 "{root} has data but no Raft log. If it was a member and its cluster still runs, move the directory away, \
@@ -140,6 +159,7 @@ pub(super) fn open_log<F: Fs>(
         }
         Err(error) => return Err(Exit::Refused(error.to_string())),
     };
+    mark_member(log.place());
     let base = log.entries.base_at(log.entries.last_index());
     if base.is_blank() {
         tracing::info!(id = %log.node(), "waiting to be added to a cluster: run `combctl cluster add {address}`. If there is no \

@@ -457,9 +457,9 @@ pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Res
     Ok(ring)
 }
 
-/// Only a cluster node may write to a directory that has a Raft log.
+/// Only a cluster node may write to a directory that has a Raft log, or has lost one.
 pub(crate) fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()> {
-    if Layout::new(root).raft_files(fs)?.is_empty() {
+    if !Layout::new(root).is_member(fs)? {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -492,6 +492,8 @@ impl Start {
         let _lock = LockGuard::acquire(root)?;
         let fs = OsFs::for_serving(root)?;
         reject_member(&fs, root)?;
+        // A node that never joined a cluster leaves the mark without any data.
+        crate::io::remove_if_there(&fs, &Layout::new(root).member_mark())?;
         let ring = open_ring(&fs, settings.backend, &status)?;
         let waker = ring.waker();
         let seams = Seams { fs, ring, clock, ids };

@@ -71,7 +71,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         let mut found = Findings { vouched: self.durable_seq, ..Findings::default() };
         // A cluster member writes both files in batches, so more commits can be in flight. Raft reapplies any that are
         // lost.
-        let is_member = !self.layout.raft_files(self.fs)?.is_empty();
+        let is_member = self.layout.is_member(self.fs)?;
         let batched = if is_member { UNWRITTEN_COMMITS_MAX } else { 0 };
         let mut depth = self.settings.pipeline_depth.max(batched);
         let mut dirty = Vec::new();

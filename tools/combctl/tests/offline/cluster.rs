@@ -209,6 +209,18 @@ async fn init_works_after_an_early_start_and_after_the_only_member_lost_its_raft
     run(home, &format!("{init} --yes"), 0);
     node.rejoin().await;
     assert!(run(home, &format!("peek orders --url {url}"), 0).out.contains("4711"));
+
+    // Without raft/, the data must not pass for that of a single node, which has all its commits.
+    node.daemon.kill();
+    fs::remove_dir_all(data.join("raft")).unwrap();
+    let offline = format!("--data {}", data.display());
+    assert!(run(home, &format!("{offline} verify"), 1).out.contains("no file of the Raft log"));
+    run(home, &format!("{offline} salvage salvaged"), 1);
+    assert!(run(home, &format!("{offline} restore restored"), 0).err.contains("may be missing"));
+    fs::write(home.join("line"), r#"{"queue":"orders","transactionId":"a","payload":1}"#).unwrap();
+    fails(home, &format!("import line --to-data {}", data.display()), 2, "belongs to a cluster");
+    run(home, "import line --to-data restored", 0);
+    fails(home, &init, 2, "lost its Raft log");
 }
 
 #[test]
