@@ -161,9 +161,8 @@ impl Store {
                     }
                 }
                 result => {
-                    // A bucket whose versioning is suspended gives the id "null".
-                    let version = result.map_err(failure)?.version;
-                    self.is_versioned.store(version.is_some_and(|id| id != "null"), Relaxed);
+                    // A bucket whose versioning is suspended gives the id "null", and still has its earlier versions.
+                    self.is_versioned.fetch_or(result.map_err(failure)?.version.is_some(), Relaxed);
                     return Ok(());
                 }
             }

@@ -139,7 +139,7 @@ impl Compact {
             {
                 if let skipped @ 1.. = number(&if self.erase { erasure } else { &now }["skippedSegments"]) {
                     missing.push(format!(
-                        "{} could not be compacted; check the daemon's log, the free disk space and the archive",
+                        "{} could not be compacted; the daemon's log has the cause, such as a full disk, an unreachable archive or a corrupt message",
                         count(skipped, "segment")
                     ));
                 }
@@ -155,7 +155,9 @@ impl Compact {
 
 fn remaining_copies(erasure: &Value) -> String {
     let mut lines = Vec::new();
-    lines.extend(erasure["archiveUntil"].as_str().map(|time| format!("The archive keeps it until {time}.")));
+    // Not every store says that versioning was suspended.
+    let until = |time| format!("The archive keeps it until {time}, or longer if its storage has ever kept versions.");
+    lines.extend(erasure["archiveUntil"].as_str().map(until));
     let held = |hold| format!("The hold {} keeps offloaded segments until it is released.", plain(hold));
     lines.extend(rows(&erasure["holds"]).iter().map(held));
     if erasure["archiveKeepsVersions"] == true {

@@ -287,9 +287,20 @@ fn configure(
 
 fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Result<bool, Failure> {
     let client = &session.client;
-    let current = get(client, queue)?;
-    let groups = groups::matching(client, Some(queue), None)?;
-    let contracts = contracts::matching(client, Some(queue), None)?;
+    let contracts = contracts::matching(client, Some(queue), None);
+    // Deleting a queue is the remedy for its lost partitions, so the preview must not depend on reading them.
+    let (current, groups) = match get(client, queue).and_then(|it| Ok((it, groups::matching(client, Some(queue), None)?))) {
+        Err(Failure::Unavailable(cause)) if contracts.is_ok() => {
+            warn(&format!("cannot count what the queue holds: {cause}"));
+            (Value::Null, Vec::new())
+        }
+        read => read?,
+    };
+    let contracts = contracts?;
+    let counted = |total: &str, noun: &str| match current.is_null() {
+        true => format!("an unknown number of {noun}s"),
+        false => count(number(&current["totals"][total]), noun),
+    };
     let mut recurring = Vec::new();
     schedules::each(session, Some(queue), |schedule| recurring.push(schedule))?;
     let with_schedules = match recurring.len() as u64 {
@@ -303,12 +314,12 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     let plan = Plan {
         action: format!(
             "delete queue {queue:?} with {}{with_schedules} and {}{}",
-            count(number(&current["totals"]["total"]), "message"),
-            count(number(&current["totals"]["deadLetter"]), "dead letter"),
+            counted("total", "message"),
+            counted("deadLetter", "dead letter"),
             contracts::effect_of_deletion(&contracts, force)?
         ),
         details: print::sections(&[
-            print::summary(SUMMARY, &current),
+            if current.is_null() { String::new() } else { print::summary(SUMMARY, &current) },
             preview(groups::LIST, &groups, groups.len()),
             preview(schedules::LIST, &recurring, recurring.len()),
         ]),

@@ -99,7 +99,8 @@ async fn deleting_the_queue_of_lost_rows_lets_checkpoints_continue() {
     lose_block(&data, 100);
     daemon.restart();
     let (before, other) = (checkpoints(&data), Lane::on(daemon.clone(), "other"));
-    assert_eq!(lane.api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await.status, 200);
+    let said = crate::live::Cli::of(&lane).text(&format!("queues delete {} --yes", lane.queue));
+    assert!(said.contains("Deleted queue"), "{said}");
     for _ in 0..45 {
         lane.api.push_items(hundred(&other)).await;
     }

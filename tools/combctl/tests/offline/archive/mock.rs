@@ -31,7 +31,8 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<String, Vec<u8>>,
     /// Each as `PUT key`, `GET key`, `HEAD key`, `LIST prefix` or `DELETE first-key`.
     pub(super) requests: Vec<String>,
-    pub(super) is_versioned: bool,
+    /// The version id of every object.
+    pub(super) version: Option<&'static str>,
     fault: Option<Fault>,
 }
 
@@ -98,8 +99,8 @@ impl Bucket {
             Reply::Whole(status, body) => (status, body.len() as u64, body),
             Reply::Stalled(length) => (200, length, vec![0]),
         };
-        if self.state().is_versioned {
-            extra += "x-amz-version-id: v1\r\n";
+        if let Some(version) = self.state().version {
+            extra = format!("{extra}x-amz-version-id: {version}\r\n");
         }
         let head = format!(
             "HTTP/1.1 {status} -\r\nContent-Length: {length}\r\n{extra}ETag: \"1\"\r\nConnection: close\r\n\r\n"
