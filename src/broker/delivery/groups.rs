@@ -407,7 +407,7 @@ fn count_cursors(state: &mut State, id: GroupId, work: &mut GroupWork) -> Result
     for _ in 0..if is_first && walk.len() > INLINE_PARTITIONS { 0 } else { CURSORS_PER_STEP } {
         let Some(partition) = walk.try_load(state)? else { return Ok(()) };
         work.reply.changed =
-            work.reply.changed.saturating_add(state.cursor((partition, id)).is_some().into());
+            work.reply.changed.saturating_add(state.resident_cursor((partition, id)).is_some().into());
         walk.advance();
     }
     Err(Wait::Yield)

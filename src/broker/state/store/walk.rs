@@ -53,7 +53,8 @@ impl PartitionWalk {
         state.need_next(self.upcoming.iter().rev().copied()).map(|()| next)
     }
 
-    /// Like `load`, for background work: a partition that cannot be read is returned although it is cold.
+    /// Like `load`, for background work: a partition that cannot be read is returned although it is cold, so
+    /// read it with `State::resident`.
     pub(in crate::broker) fn try_load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
         match self.peek() {
             Some(id) if state.store.is_unreadable(id) => Ok(Some(id)),
