@@ -7,4 +7,5 @@ pub(crate) mod decide;
 pub(super) mod failures;
 pub(crate) mod own_options;
 pub(super) mod policy;
+pub(super) mod repeated_ids;
 pub(super) mod retry;

@@ -9,11 +9,11 @@ use super::timer_of;
 use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
+use crate::broker::rules::repeated_ids::{data_differs, has_contract};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::rows::Row;
 use crate::format::entry::{self, Entry};
-use crate::format::headers::split_headers;
 use crate::format::row::Space;
 use crate::format::timer::{Timer, row_key};
 use crate::index::{IdHit, Lookup};
@@ -83,19 +83,9 @@ pub(super) fn repeats_id(
 
 /// Under a contract, rejects a delayed push whose id is pending with other data, in the table or earlier in `ops`.
 pub(super) fn check_payloads(cx: &Staging<'_>, ops: &[TimerOp]) -> Result<(), RequestError> {
-    let has_contract = |op: &&TimerOp| {
-        let mut groups = cx.state.queue_named(&op.queue).into_iter().flat_map(|queue| queue.groups.values());
-        op.by_id && groups.any(|group| cx.state.ledger.contract(*group).is_some())
-    };
-    let data = |entry: &[u8]| {
-        let (entry, _) = Entry::decode(entry).ok()?;
-        Some(
-            split_headers(cx.encryption.keys().decryptor().payload(entry.id, entry.payload).ok()?).1.to_vec(),
-        )
-    };
     // By queue and the key's prefix, which has only the transaction id.
     let (mut earlier, mut withdrawn) = (HashMap::new(), HashSet::new());
-    for op in ops.iter().filter(has_contract) {
+    for op in ops.iter().filter(|op| op.by_id && has_contract(cx, &op.queue)) {
         let id = (&op.queue, op.key.rsplit_once(':').unwrap_or_default().0);
         let Some(Schedule { message, .. }) = &op.schedule else {
             withdrawn.insert(id);
@@ -104,10 +94,7 @@ pub(super) fn check_payloads(cx: &Staging<'_>, ops: &[TimerOp]) -> Result<(), Re
         let pending = cx.state.rows(Space::Timers).get(&row_key(&op.queue, &op.key)).and_then(timer_of);
         let first =
             *earlier.entry((&op.queue, &op.key)).or_insert(pending.map_or(&*message.entries, |it| it.entry));
-        if first != message.entries
-            && !withdrawn.contains(&id)
-            && data(first).is_some_and(|it| Some(it) != data(&message.entries))
-        {
+        if !withdrawn.contains(&id) && data_differs(cx, first, &message.entries) {
             let id = Entry::decode(first).map(|(entry, _)| entry.transaction_id.to_string());
             return Err(RequestError::PayloadDiffers(id.unwrap_or_default()));
         }

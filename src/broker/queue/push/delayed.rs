@@ -5,6 +5,7 @@
 use super::routing::auto_partitions;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::auto_partitions::destination;
+use crate::broker::rules::repeated_ids::{data_differs, has_contract};
 use crate::broker::staging::Staging;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::entry::peek_transaction_text;
@@ -32,11 +33,12 @@ fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<
         let Some(id) = peek_transaction_text(entry).filter(|_| !item.minted && !verdict.duplicate) else {
             continue;
         };
-        // A redelivery is exempt from deduplication.
+        // A redelivery is exempt from deduplication. Under a contract, other data is a conflict, not a duplicate.
         let is_same = |timer: Timer<'_>| {
             !timer.repeats_id
                 && peek_transaction_text(timer.entry).is_some_and(|pending| *pending == *id)
                 && destination(timer.partition, timer.entry, count) == batch.partition
+                && !(has_contract(cx, &batch.queue) && data_differs(cx, timer.entry, entry))
         };
         // Besides its own partition, only `Default` can lead a timer here.
         let own = Some(batch.partition.as_str());

@@ -1,0 +1,20 @@
+//! Under a contract, a repeated transaction id counts as a duplicate only if its data is the same.
+
+use crate::broker::staging::Staging;
+use crate::format::entry::Entry;
+use crate::format::headers::split_headers;
+
+/// Whether any consumer group of the queue has a contract.
+pub(in crate::broker) fn has_contract(cx: &Staging<'_>, queue: &str) -> bool {
+    let mut groups = cx.state.queue_named(queue).into_iter().flat_map(|queue| queue.groups.values());
+    groups.any(|group| cx.state.ledger.contract(*group).is_some())
+}
+
+/// Compares the decrypted payloads of two encoded messages, without their headers. It is false if `first` cannot be read.
+pub(in crate::broker) fn data_differs(cx: &Staging<'_>, first: &[u8], second: &[u8]) -> bool {
+    let data = |entry: &[u8]| {
+        let (entry, _) = Entry::decode(entry).ok()?;
+        Some(split_headers(cx.encryption.keys().decryptor().payload(entry.id, entry.payload).ok()?).1.to_vec())
+    };
+    first != second && data(first).is_some_and(|it| Some(it) != data(second))
+}
