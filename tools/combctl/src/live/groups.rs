@@ -156,7 +156,7 @@ Example:
         /// Delete it only from this queue, instead of all queues.
         #[arg(short, long, value_parser = name)]
         queue: Option<String>,
-        /// Delete it although workers are waiting for messages, and terminate its open operations.
+        /// Terminate open operations instead of failing.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -509,11 +509,11 @@ fn delete(
 ) -> Result<bool, Failure> {
     let client = &session.client;
     let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
-    if !force && groups.iter().any(|row| number(&row["waitingWorkers"]) > 0) {
-        return Err(Failure::Plain(format!(
-            "group {group:?} has running workers, which would register it again and could repeat all retained \
-             messages; stop them first, or pass --force"
-        )));
+    if groups.iter().any(|row| number(&row["waitingWorkers"]) > 0) {
+        crate::output::warn(&format!(
+            "group {group:?} has running workers, which register it again at once and can repeat all retained \
+             messages; stop them before deleting it"
+        ));
     }
     let plan = Plan {
         action: format!(

@@ -70,14 +70,15 @@ fn deleting_a_group_warns_that_its_workers_start_again() {
 }
 
 #[tokio::test]
-async fn a_group_with_a_waiting_worker_is_deleted_only_by_force() {
+async fn deleting_a_group_names_its_running_workers() {
     let lane = Lane::new("running");
     let cli = Cli::of(&lane);
     lane.push(&["a"]).await;
     lane.complete(&lane.pop(1).await).await;
     let poll = lane.park().await;
-    cli.fails("groups delete G -q Q --yes", 2, "has running workers");
-    cli.text("groups delete G -q Q --yes --force");
+    cli.fails("groups delete G -q Q", 2, "has running workers");
+    // A released script still succeeds.
+    cli.fails("groups delete G -q Q --yes", 0, "has running workers");
     poll.abort();
 }
 
