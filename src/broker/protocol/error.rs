@@ -68,7 +68,9 @@ pub(crate) enum RequestError {
 
 /// The place in the source that expected a partition in memory while it was on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} read a partition that is on disk without loading it; this is a bug in Comb, so please report it")]
+#[error(
+    "{0} read a partition that is on disk without loading it; this is a bug in Comb, so please report it"
+)]
 pub(crate) struct MissedLoad(pub(in crate::broker) &'static std::panic::Location<'static>);
 
 impl RequestError {

@@ -14,7 +14,9 @@ pub(in crate::broker) fn has_contract(cx: &Staging<'_>, queue: &str) -> bool {
 pub(in crate::broker) fn data_differs(cx: &Staging<'_>, first: &[u8], second: &[u8]) -> bool {
     let data = |entry: &[u8]| {
         let (entry, _) = Entry::decode(entry).ok()?;
-        Some(split_headers(cx.encryption.keys().decryptor().payload(entry.id, entry.payload).ok()?).1.to_vec())
+        Some(
+            split_headers(cx.encryption.keys().decryptor().payload(entry.id, entry.payload).ok()?).1.to_vec(),
+        )
     };
     first != second && data(first).is_some_and(|it| Some(it) != data(second))
 }

@@ -90,8 +90,12 @@ impl State {
     pub(in crate::broker) fn pretend_stored(&mut self, id: PartitionId) {
         use crate::engine::tables::{Directory, read::Table};
 
-        let directory = Directory::new(&crate::io::OsFs::buffered(), &crate::engine::Layout::new("".as_ref()));
-        let table = Table::new(&directory, crate::format::table::manifest::TableFile { number: 1, bytes: 0, rows: 1 });
+        let directory =
+            Directory::new(&crate::io::OsFs::buffered(), &crate::engine::Layout::new("".as_ref()));
+        let table = Table::new(
+            &directory,
+            crate::format::table::manifest::TableFile { number: 1, bytes: 0, rows: 1 },
+        );
         let mut open = super::OpenTable { table, live: Default::default(), filter: None };
         open.live.insert(id);
         self.store.tables.push(open);

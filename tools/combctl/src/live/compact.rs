@@ -156,7 +156,8 @@ impl Compact {
 fn remaining_copies(erasure: &Value) -> String {
     let mut lines = Vec::new();
     // Not every store says that versioning was suspended.
-    let until = |time| format!("The archive keeps it until {time}, or longer if its storage has ever kept versions.");
+    let until =
+        |time| format!("The archive keeps it until {time}, or longer if its storage has ever kept versions.");
     lines.extend(erasure["archiveUntil"].as_str().map(until));
     let held = |hold| format!("The hold {} keeps offloaded segments until it is released.", plain(hold));
     lines.extend(rows(&erasure["holds"]).iter().map(held));

@@ -289,13 +289,14 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
     let client = &session.client;
     let contracts = contracts::matching(client, Some(queue), None);
     // Deleting a queue is the remedy for its lost partitions, so the preview must not depend on reading them.
-    let (current, groups) = match get(client, queue).and_then(|it| Ok((it, groups::matching(client, Some(queue), None)?))) {
-        Err(Failure::Unavailable(cause)) if contracts.is_ok() => {
-            warn(&format!("cannot count what the queue holds: {cause}"));
-            (Value::Null, Vec::new())
-        }
-        read => read?,
-    };
+    let (current, groups) =
+        match get(client, queue).and_then(|it| Ok((it, groups::matching(client, Some(queue), None)?))) {
+            Err(Failure::Unavailable(cause)) if contracts.is_ok() => {
+                warn(&format!("cannot count what the queue holds: {cause}"));
+                (Value::Null, Vec::new())
+            }
+            read => read?,
+        };
     let contracts = contracts?;
     let counted = |total: &str, noun: &str| match current.is_null() {
         true => format!("an unknown number of {noun}s"),

@@ -133,12 +133,12 @@ async fn an_expiry_does_not_list_the_log_that_it_keeps() {
 async fn erasure_promises_no_date_for_a_bucket_that_keeps_versions() {
     // The second is the id that a bucket gives while its versioning is suspended.
     for version in ["v1", "null"] {
-    let (archive, bucket) = Archive::in_bucket(&[]);
-    bucket.state().version = Some(version);
-    let (_daemon, lane) = archive.start().await;
-    lane.push(&["a"]).await;
-    archived(&lane).await;
-    let said = crate::live::Cli::of(&lane).text("compact --erase");
-    assert!(said.contains("keeps versions") && !said.contains("The archive keeps it until"), "{said}");
-}
+        let (archive, bucket) = Archive::in_bucket(&[]);
+        bucket.state().version = Some(version);
+        let (_daemon, lane) = archive.start().await;
+        lane.push(&["a"]).await;
+        archived(&lane).await;
+        let said = crate::live::Cli::of(&lane).text("compact --erase");
+        assert!(said.contains("keeps versions") && !said.contains("The archive keeps it until"), "{said}");
+    }
 }
