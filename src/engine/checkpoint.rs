@@ -19,8 +19,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::engine::commit::{AGAIN_US, Engine, Parts};
+use crate::engine::commit::{RETRY_US, Engine, Parts};
 use crate::engine::headroom::Headroom;
+use crate::engine::lane::Lane;
 use crate::engine::machine::{Machine, Snapshot};
 use crate::engine::maintenance::{Job, Maintenance};
 use crate::engine::reasons::Reasons;
@@ -68,7 +69,7 @@ pub(super) struct Checkpointing {
     /// The long reasons in the checkpoint that is being ended.
     copied: Copied,
     /// One failed: until then nothing hurries another.
-    pub(super) hurries_at_us: u64,
+    pub(super) retry_at_us: u64,
     pub(super) headroom: Arc<Headroom>,
     /// The first records of the checkpoint that begins next.
     manifest: EncodedManifest,
@@ -140,7 +141,7 @@ impl Checkpointing {
     }
 
     /// Whether the next step can take a slice right away.
-    pub(super) fn can_go_on(&self) -> bool {
+    pub(super) fn can_take_slice(&self) -> bool {
         matches!(&self.stage, Stage::Scanning(scanning) if !scanning.copier.is_reading())
             && self.chunks_in_flight < CHUNKS_IN_FLIGHT
     }
@@ -161,7 +162,41 @@ impl Checkpointing {
         self.stage = Stage::Idle;
         self.copied = Copied::default();
         self.has_failed = true;
-        self.hurries_at_us = now_us + AGAIN_US;
+        self.retry_at_us = now_us + RETRY_US;
+    }
+}
+
+/// Replaces all cursor files and checkpoints with new ones from the state in memory, for a repair or an erasure. The
+/// engine begins a new cursor file and takes two checkpoints, which makes all earlier files obsolete.
+#[derive(Debug, Default)]
+pub(super) struct Renewal {
+    step: RenewalStep,
+    /// The last commit before the cursor file that the current renewal began.
+    rolled: Seq,
+    /// The value of `rolled` in the last renewal that was completed.
+    completed: Option<Seq>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum RenewalStep {
+    #[default]
+    Idle,
+    /// The next frame begins a new cursor file.
+    Rolling,
+    /// The renewal needs `left` more checkpoints that begin after the commit `after`.
+    Checkpointing { after: Seq, left: u8 },
+}
+
+impl Renewal {
+    /// Returns whether the next frame must begin a new cursor file, and if so, advances to the checkpoints.
+    pub(super) fn rolls_now<File>(&mut self, cursors: &Lane<File>, submitted: Seq) -> bool {
+        let is_due = self.step == RenewalStep::Rolling
+            && cursors.has_next()
+            && cursors.active.position() > BLOCK_BYTES as u64;
+        if is_due {
+            (self.rolled, self.step) = (submitted, RenewalStep::Checkpointing { after: submitted, left: 2 });
+        }
+        is_due
     }
 }
 
@@ -193,11 +228,6 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.file_bytes
     }
 
-    /// Where the newest checkpoint began.
-    pub(super) fn newest_checkpoint(&self) -> Seq {
-        self.checkpointing.newest
-    }
-
     /// Whether nothing was staged since the newest checkpoint began.
     pub(crate) fn is_checkpoint_current(&self) -> bool {
         self.staged() == self.checkpointing.newest
@@ -210,7 +240,7 @@ impl<R: Ring> Engine<R> {
 
     /// Whether the next call of `checkpoint` begins one.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
-        self.awaits_checkpoint() && self.can_begin_checkpoint() && !self.reasons.is_moving()
+        self.awaits_checkpoint() && self.pipeline.allows_checkpoint() && !self.reasons.is_moving()
     }
 
     pub(crate) fn is_taking_records(&self) -> bool {
@@ -235,12 +265,12 @@ impl<R: Ring> Engine<R> {
     fn wants_checkpoint(&self) -> bool {
         let this = &self.checkpointing;
         // On a full disk everything but messages lives on what is kept free, so nothing superfluous may stay in it.
-        let cursor_bytes = match self.full_free_bytes {
-            Some(_) => self.settings.cursor_file_bytes,
-            None if this.headroom.is_low(self.settings.reserve_bytes) => {
+        let cursor_bytes = match self.space.is_short() {
+            true => self.settings.cursor_file_bytes,
+            false if this.headroom.is_low(self.settings.reserve_bytes) => {
                 self.settings.cursor_file_bytes.max(this.headroom.checkpoint_bytes() / 8)
             }
-            None => self.settings.checkpoint_cursor_bytes.max(4 * this.file_bytes),
+            false => self.settings.checkpoint_cursor_bytes.max(4 * this.file_bytes),
         };
         let is_due = this.requested
             || this.cursor_bytes > cursor_bytes
@@ -271,7 +301,7 @@ impl<R: Ring> Engine<R> {
     }
 
     fn begin_checkpoint(&mut self) {
-        if !self.wants_checkpoint() || !self.can_begin_checkpoint() || self.reasons.is_moving() {
+        if !self.wants_checkpoint() || !self.pipeline.allows_checkpoint() || self.reasons.is_moving() {
             return;
         }
         self.checkpointing.requested = false;
@@ -358,7 +388,7 @@ impl<R: Ring> Engine<R> {
         let Scanning { info, encoder, copier, .. } = *scanning;
         self.checkpointing.copied = copier.finish();
         let until = self.staged();
-        self.behind.hurry(until);
+        self.write_behind.hurry(until);
         let info = CheckpointInfo { until, last_stamp, ..info };
         let ending = Box::new(encoder.finish(info, self.epoch()));
         Stage::Scanned { until, info, ending }
@@ -368,6 +398,71 @@ impl<R: Ring> Engine<R> {
     fn send_checkpoint(&mut self, job: Job<R::File>) {
         if self.jobs.send(job).is_err() {
             self.checkpointing.stage = Stage::Idle;
+        }
+    }
+
+    /// Requests a checkpoint if that frees enough disk space: if the dropped segments that wait for one, or the reasons
+    /// of removed dead letters, are twice as large as a checkpoint, if tiering wants one, or if the disk is full. Returns
+    /// whether the caller must stage a record first, because nothing was committed since the last checkpoint.
+    pub fn hurry_removal(&mut self) -> bool {
+        let is_wasteful =
+            self.reasons.is_wasteful(self.settings.cursor_file_bytes) || self.tier().wants_checkpoint();
+        let is_soon = self.clock.boot_us() < self.checkpointing.retry_at_us;
+        let segments = self.space.pending_removals();
+        if (segments == 0 && !is_wasteful) || self.is_checkpointing() || self.has_open() || is_soon {
+            return false;
+        }
+        let pays = is_wasteful || segments * self.settings.segment_bytes >= 2 * self.checkpoint_bytes();
+        if !pays && !self.is_full() {
+            return false;
+        }
+        self.tier().note_checkpoint();
+        self.request_checkpoint();
+        self.is_checkpoint_current()
+    }
+
+    /// Begins or continues a [`Renewal`]. Returns whether it is complete.
+    pub(crate) fn renew_state_files(&mut self) -> bool {
+        let newest = self.checkpointing.newest;
+        match self.renewal.step {
+            RenewalStep::Idle => self.renewal.step = RenewalStep::Rolling,
+            RenewalStep::Rolling => {}
+            RenewalStep::Checkpointing { left: 0, .. } => {
+                (self.renewal.step, self.renewal.completed) = (RenewalStep::Idle, Some(self.renewal.rolled));
+            }
+            RenewalStep::Checkpointing { after, left } if newest > after => {
+                self.renewal.step = RenewalStep::Checkpointing { after: newest, left: left - 1 };
+            }
+            RenewalStep::Checkpointing { .. } => {
+                if !self.is_checkpointing() && self.clock.boot_us() >= self.checkpointing.retry_at_us {
+                    self.request_checkpoint();
+                }
+            }
+        }
+        self.renewal.step == RenewalStep::Idle
+    }
+
+    /// Whether a renewal has made the files with the commits up to `seq` obsolete. If not, this continues one.
+    pub(crate) fn renew_after(&mut self, seq: Seq) -> bool {
+        if self.renewal.completed < Some(seq) && self.pipeline.submitted() >= seq {
+            self.renew_state_files();
+        }
+        self.renewal.completed >= Some(seq)
+    }
+
+    /// Whether a renewal waits for a commit, and no request has staged one.
+    #[inline]
+    pub(crate) fn renewal_needs_commit(&self) -> bool {
+        self.renewal.step != RenewalStep::Idle && !self.has_open() && self.wants_commit()
+    }
+
+    /// Whether a renewal, or the deletion of files from a full disk, needs another commit. Both wait for checkpoints,
+    /// and two checkpoints cannot have the same seq.
+    pub(crate) fn wants_commit(&self) -> bool {
+        match self.renewal.step {
+            RenewalStep::Idle => self.space.pending_removals() > 0 && self.is_full() && self.is_checkpoint_current(),
+            RenewalStep::Rolling => self.cursors.has_next(),
+            RenewalStep::Checkpointing { after, .. } => self.staged() == after,
         }
     }
 }

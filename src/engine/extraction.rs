@@ -11,14 +11,13 @@ use std::sync::{Arc, mpsc};
 
 use roaring::RoaringBitmap;
 
-use super::commit::Engine;
 use super::maintenance::Maintenance;
 use super::tier::Wait;
 use crate::format::file_header::FileKind;
 use crate::format::index::RunRow;
 use crate::format::packed::Packed;
 use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
 use crate::meters::erasure::Erased;
@@ -152,34 +151,15 @@ pub(crate) struct Extracted {
 pub(crate) type Listed = Result<Vec<RunRow>, String>;
 
 #[derive(Debug)]
-pub(crate) enum Request {
+pub(crate) enum SegmentRequest {
     List(FileNumber, mpsc::Sender<Listed>),
     Read(Extraction, mpsc::Sender<Extracted>),
     Purge(super::purge::Boundary, Erased, mpsc::Sender<std::io::Result<Erased>>),
 }
 
 /// The requests that the next `Job::Filters` serves. `Job` is a released type and cannot gain a variant.
-pub(crate) type Extractions = Arc<Mutex<Vec<Request>>>;
+pub(crate) type Extractions = Arc<Mutex<Vec<SegmentRequest>>>;
 
-impl<R: Ring> Engine<R> {
-    pub(crate) fn list_runs(&mut self, segment: FileNumber) -> mpsc::Receiver<Listed> {
-        self.request(|reply| Request::List(segment, reply))
-    }
-
-    pub(crate) fn extract(&mut self, extraction: Extraction) -> mpsc::Receiver<Extracted> {
-        self.request(|reply| Request::Read(extraction, reply))
-    }
-
-    pub(super) fn request<T>(
-        &mut self,
-        request: impl FnOnce(mpsc::Sender<T>) -> Request,
-    ) -> mpsc::Receiver<T> {
-        let (sender, receiver) = mpsc::channel();
-        self.extractions.lock().push(request(sender));
-        self.wake_background_work();
-        receiver
-    }
-}
 
 impl<F: Fs> Maintenance<F> {
     pub(super) fn serve_extractions(&mut self) {
@@ -187,11 +167,11 @@ impl<F: Fs> Maintenance<F> {
         // A reply is discarded if its compaction was abandoned.
         for request in requests {
             match request {
-                Request::List(segment, reply) => {
+                SegmentRequest::List(segment, reply) => {
                     let _ = reply.send(self.run_rows(segment, |_| true).map_err(|error| error.to_string()));
                 }
-                Request::Purge(boundary, erased, reply) => drop(reply.send(self.purge(boundary, erased))),
-                Request::Read(mut rest, reply) => {
+                SegmentRequest::Purge(boundary, erased, reply) => drop(reply.send(self.purge(boundary, erased))),
+                SegmentRequest::Read(mut rest, reply) => {
                     let mut runs = Vec::new();
                     let error = self.extract(&mut rest, &mut runs).err().map(|error| error.to_string());
                     runs.shrink_to_fit();

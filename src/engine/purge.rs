@@ -10,8 +10,9 @@ use std::path::PathBuf;
 use std::sync::mpsc::Receiver;
 
 use super::Layout;
+use super::checkpoint::Renewal;
 use super::commit::Engine;
-use super::extraction::Request;
+use super::extraction::SegmentRequest;
 use super::maintenance::Maintenance;
 use crate::format::attribute::erasure::Erasure;
 use crate::format::file_header::FileKind;
@@ -55,7 +56,7 @@ fn write_marker(fs: &impl Fs, layout: &Layout, erased: Erased) -> io::Result<()>
 pub(crate) struct Boundary(Seq, FileNumber);
 
 #[derive(Debug, Default)]
-enum Step {
+enum PurgeStep {
     #[default]
     Idle,
     Tables,
@@ -67,7 +68,7 @@ enum Step {
 /// The storage thread's side.
 #[derive(Debug, Default)]
 pub(super) struct Purge {
-    step: Step,
+    step: PurgeStep,
     /// The round in progress, or else the last one.
     round: Erased,
     /// The boot time of the next step.
@@ -84,7 +85,7 @@ impl<R: Ring> Engine<R> {
 
     /// Whether this node has finished a round.
     fn has_purged(&self, round: u64) -> bool {
-        matches!(self.purge.step, Step::Idle) && self.purge.round.round == round
+        matches!(self.purge.step, PurgeStep::Idle) && self.purge.round.round == round
     }
 
     /// One step. `tables` has the tables rewritten for a round, and returns whether that is complete.
@@ -99,51 +100,51 @@ impl<R: Ring> Engine<R> {
         }
         let (round, mut pause_us) = (self.purge.round, POLL_US);
         self.purge.step = match std::mem::take(&mut self.purge.step) {
-            Step::Idle => {
+            PurgeStep::Idle => {
                 self.purge.round =
                     Erased { round: erasure.compacted, covers_us: erasure.covers.0, ..Erased::default() };
                 self.waits_for("partition tables are being rewritten");
-                Step::Tables
+                PurgeStep::Tables
             }
-            Step::Tables => match tables(round.round) {
+            PurgeStep::Tables => match tables(round.round) {
                 true => {
-                    self.restart_renewal();
-                    Step::Checkpoints(Boundary(self.staged(), self.cursors.active.number()))
+                    self.renewal = Renewal::default();
+                    PurgeStep::Checkpoints(Boundary(self.staged(), self.cursors.active.number()))
                 }
-                false => Step::Tables,
+                false => PurgeStep::Tables,
             },
-            Step::Checkpoints(boundary) => {
+            PurgeStep::Checkpoints(boundary) => {
                 self.waits_for("a new cursor file and two checkpoints are being written");
                 if self.renew_after(boundary.0) {
-                    Step::RaftLog(boundary)
+                    PurgeStep::RaftLog(boundary)
                 } else {
-                    Step::Checkpoints(boundary)
+                    PurgeStep::Checkpoints(boundary)
                 }
             }
-            Step::RaftLog(boundary)
+            PurgeStep::RaftLog(boundary)
                 if (self.leads() || self.follows())
                     && self.meters.erasure.raft_erased.get() < round.round =>
             {
                 self.meters.erasure.raft_wanted.set(round.round);
                 self.waits_for("the Raft log is kept for a member that is catching up");
-                Step::RaftLog(boundary)
+                PurgeStep::RaftLog(boundary)
             }
-            Step::RaftLog(boundary) => {
+            PurgeStep::RaftLog(boundary) => {
                 let erased = Erased { finished_us: self.clock.wall_us(), ..round };
-                Step::Files(boundary, self.request(|reply| Request::Purge(boundary, erased, reply)))
+                PurgeStep::Files(boundary, self.request(|reply| SegmentRequest::Purge(boundary, erased, reply)))
             }
-            Step::Files(boundary, reply) => match reply.try_recv() {
-                Err(_) => Step::Files(boundary, reply),
+            PurgeStep::Files(boundary, reply) => match reply.try_recv() {
+                Err(_) => PurgeStep::Files(boundary, reply),
                 Ok(Err(error)) => {
                     self.waits_for(&error.to_string());
                     pause_us = RETRY_US;
-                    Step::RaftLog(boundary)
+                    PurgeStep::RaftLog(boundary)
                 }
                 Ok(Ok(erased)) => {
                     tracing::info!(round = erased.round, "finished a round of erasure");
                     *self.meters.erasure.obstacle.lock() = None;
                     *self.meters.erasure.erased.lock() = erased;
-                    Step::Idle
+                    PurgeStep::Idle
                 }
             },
         };

@@ -12,7 +12,7 @@ use crate::format::run::Runs;
 use crate::index::runs::Place;
 use crate::types::{FileNumber, LogTime, Seq};
 
-use super::commit::behind::Write;
+use super::commit::write_behind::FrameWrite;
 use super::machine::{Impossible, Machine};
 
 /// Where the log stands after a commit. It is the same on every node.
@@ -112,7 +112,7 @@ pub(super) struct Replication<File> {
     /// The last committed seq, while this node leads.
     committed: Option<Seq>,
     /// Frames that wait for the cluster to commit their groups.
-    held: VecDeque<Write<File>>,
+    held: VecDeque<FrameWrite<File>>,
     proposals: Vec<Commit>,
 }
 
@@ -141,7 +141,7 @@ impl<File> Replication<File> {
         self.committed = self.committed.max(Some(seq));
     }
 
-    pub(super) fn hold(&mut self, write: Write<File>) {
+    pub(super) fn hold(&mut self, write: FrameWrite<File>) {
         self.held.push_back(write);
     }
 
@@ -150,7 +150,7 @@ impl<File> Replication<File> {
     }
 
     /// The next frame that may be written.
-    pub(super) fn release(&mut self) -> Option<Write<File>> {
+    pub(super) fn release(&mut self) -> Option<FrameWrite<File>> {
         let is_committed = self.held.front().is_some_and(|held| Some(held.seq) <= self.committed);
         is_committed.then(|| self.held.pop_front()).flatten()
     }

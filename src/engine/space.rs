@@ -1,186 +1,306 @@
-//! Space: which segments exist, how they are looked into, and how they go.
+//! Decides whether messages fit on the disk, when the next segment begins, and when the reserve is used.
 //!
-//! Must not: decide what counts in a segment.
+//! Segments are prepared at their full size before they are needed, so a full disk shows up as a file that cannot be
+//! prepared, and not as a failed commit. An ordinary segment is prepared only if the *reserve* (`reserve_bytes`) stays
+//! free. When there is no next segment, pushes fill the active one and are then rejected. Its end is kept for copies of
+//! dead letters and for compaction. Pops, acks and deletes continue, because they need only the cursor file.
+//!
+//! Compaction must copy the live messages of a segment before that segment can be deleted. If they do not fit, it
+//! requests a *reserve segment*, which may use part of the reserve and accepts no pushes.
+//!
+//! In a cluster, the leader also obeys an *allowance*: the highest segment numbers that a majority of the members can
+//! store (`docs/adr/0062`). A follower begins a segment only when its leader has.
+//!
+//! Invariant, asserted in release builds: a node that begins a segment on its own stays within the allowance.
+
+use std::cell::Cell;
+use std::io;
 
 use bytes::Bytes;
 
-use super::commit::Engine;
-use super::maintenance::Job;
-use super::removal::Dropped;
-use crate::io::{BLOCK_BYTES, Ring};
-use crate::types::{FileNumber, Offset, PartitionId, Seq};
+use super::lane::Lane;
+use super::replicated::{Allowance, Space};
+use super::staging::Room;
+use crate::format::frame::FRAME_HEADER_BYTES;
+use crate::io::BLOCK_BYTES;
+use crate::types::{FileNumber, Offset, PartitionId};
 
-/// Consecutive messages of one partition in a segment: a run, or small ones that follow each other.
+/// How long a reserve segment waits for compaction to fill the active segment, in microseconds. No ordinary segment is
+/// prepared during that time, so the wait must end even if compaction moves nothing.
+const FILL_US: u64 = 5_000_000;
+
+/// Consecutive messages of one partition in a segment: one run, or several small runs that follow each other.
 #[derive(Clone, Copy, Debug)]
 pub struct Stretch {
-    /// The partition.
+    /// The partition that the messages belong to.
     pub partition: PartitionId,
-    /// First offset.
+    /// The offset of the first message.
     pub base: Offset,
-    /// Offset behind the last.
+    /// The offset after the last message.
     pub end: Offset,
-    /// Bytes of the runs, headers included.
+    /// The size of the runs, including their headers.
     pub bytes: u64,
 }
 
-/// What was asked about a segment, answered.
+/// The result of a request to read a sealed segment.
 #[derive(Debug)]
 pub enum SegmentNews {
-    /// Frames: where each one's body begins, and the body.
+    /// The result of `Engine::collect`.
     Collected {
-        /// The segment.
+        /// The segment that was read.
         segment: FileNumber,
-        /// The frames, or why they cannot be read.
+        /// The position and the bytes of each frame's body, or the reason why they cannot be read.
         frames: Result<Vec<(u64, Bytes)>, String>,
-        /// There are more.
+        /// Whether the segment has further frames.
         more: bool,
     },
-    /// Stretches of messages.
+    /// The result of `Engine::list`.
     Listed {
-        /// The segment.
+        /// The segment whose index was read.
         segment: FileNumber,
-        /// The stretches, or why they cannot be read.
+        /// The segment's ranges of messages, or the reason why they cannot be read.
         stretches: Result<Vec<Stretch>, String>,
     },
 }
 
-/// A request for a segment from the reserve. On a full disk, live messages move into it so that other segments can go.
+/// The state of a request for a reserve segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Relief {
-    /// There is none.
+enum ReserveRequest {
     #[default]
     None,
-    /// It would help.
+    /// The next request for a segment may use the reserve.
     Wanted,
-    /// Maintenance was asked for it.
-    Asked,
+    /// The maintenance thread has such a request.
+    Sent,
 }
 
-impl<R: Ring> Engine<R> {
-    /// The segment that is written.
-    #[must_use]
-    pub fn active_segment(&self) -> FileNumber {
-        self.segments.active.number()
+/// What the engine knows about free disk space, and about the segments that it is freeing.
+#[derive(Debug, Default)]
+pub(super) struct DiskSpace {
+    segment_bytes: u64,
+    /// The free bytes when a segment could not be prepared. It is cleared when an ordinary segment is ready.
+    no_segment_bytes: Option<u64>,
+    /// The free bytes when a cursor file could not be prepared for lack of space.
+    no_cursor_file_bytes: Option<u64>,
+    reserve_request: ReserveRequest,
+    /// Whether the last prepared segment is a reserve segment. Pushes are rejected until an ordinary one follows it.
+    has_reserve_segment: bool,
+    /// Until this boot time, a reserve segment begins only when the active segment is full.
+    fills_until_us: u64,
+    /// Unlimited, except on a cluster leader.
+    allowance: Allowance,
+    /// Whether the next segment should begin even though the active one has space left.
+    is_roll_requested: bool,
+    /// The size of the largest set of runs that did not fit the active segment since the last attempt to roll.
+    wanted_run_bytes: Cell<u64>,
+    /// The number of dropped segments whose files wait for checkpoints before they can be deleted.
+    pending_removals: u64,
+    /// Segments that were dropped before the last restart and whose files still exist.
+    dropped: Vec<FileNumber>,
+    segment_news: Vec<SegmentNews>,
+}
+
+impl DiskSpace {
+    pub(super) fn new(segment_bytes: u64, dropped: Vec<FileNumber>) -> DiskSpace {
+        DiskSpace { segment_bytes, allowance: Allowance::UNLIMITED, dropped, ..DiskSpace::default() }
     }
 
-    /// Size of a segment's file, which the settings of its time gave it.
-    #[must_use]
-    pub fn file_bytes(&self, segment: FileNumber) -> u64 {
-        self.readers.get(segment).map_or(self.settings.segment_bytes, |reader| reader.file_bytes)
+    pub(super) fn set_allowance(&mut self, allowance: Allowance) {
+        self.allowance = allowance;
     }
 
-    /// The size of new segments.
-    pub(crate) fn segment_bytes(&self) -> u64 {
-        self.settings.segment_bytes
+    /// Whether the last attempt to prepare an ordinary segment on this node failed.
+    pub(super) fn is_short(&self) -> bool {
+        self.no_segment_bytes.is_some()
     }
 
-    /// The bytes that are left in the active segment.
-    pub(crate) fn segment_room(&self) -> u64 {
-        self.segments.active.room()
+    /// Whether a segment that may take pushes is ready after the active one.
+    fn has_next_segment<F>(&self, segments: &Lane<F>) -> bool {
+        segments.has_next() && segments.active.number() < self.allowance.pushes
     }
 
-    /// The free disk space beyond what is reserved.
-    pub(crate) fn spare_bytes(&self) -> u64 {
-        let headroom = &self.checkpointing.headroom;
-        headroom.free_bytes().saturating_sub(self.settings.reserve_bytes + headroom.checkpoint_bytes())
+    /// Whether a segment that may take the runs that compaction moves is ready after the active one.
+    pub(super) fn has_segment_for_moves<F>(&self, segments: &Lane<F>) -> bool {
+        segments.has_next() && segments.active.number() < self.allowance.moves
     }
 
-    /// The seq of the commit that takes the next run, and the bytes of its runs so far.
-    pub(crate) fn open_runs(&self) -> (Seq, u64) {
-        (if self.has_open() { self.staged() } else { self.staged().next() }, self.open.message_bytes())
+    /// Whether the reserve is in use, here or on the followers, so that the active segment accepts no pushes.
+    fn is_in_reserve<F>(&self, segments: &Lane<F>) -> bool {
+        self.has_reserve_segment || segments.active.number() > self.allowance.pushes
     }
 
-    /// Has frames of a sealed segment read, from its beginning or from where the last such call ended.
-    pub fn collect(&mut self, segment: FileNumber, begin: bool) {
-        // Without maintenance there is no answer, and nothing is freed.
-        let _ = self.jobs.send(Job::Collect { segment, begin });
+    /// The free bytes of a disk that has no space for another segment: this node's, or that of a member that the
+    /// majority needs.
+    pub(super) fn shortage<F>(&self, segments: &Lane<F>) -> Option<u64> {
+        let is_at_limit = segments.active.number() >= self.allowance.pushes;
+        self.no_segment_bytes.or(self.allowance.full_free_bytes.filter(|_| is_at_limit))
     }
 
-    /// Has the stretches of messages of a segment listed.
-    pub fn list(&mut self, segment: FileNumber) {
-        let _ = self.jobs.send(Job::List(segment));
+    /// Whether a shortage leaves no segment for pushes after the active one.
+    pub(super) fn lacks_segment<F>(&self, segments: &Lane<F>) -> bool {
+        self.shortage(segments).is_some() && (self.is_in_reserve(segments) || !self.has_next_segment(segments))
     }
 
-    /// Answers to `collect` and `list`.
-    pub fn take_segment_news(&mut self) -> Vec<SegmentNews> {
-        std::mem::take(&mut self.segment_news)
+    /// The free bytes, if there is no space for a cursor file after the active one.
+    pub(super) fn cursor_file_shortage<F>(&self, cursors: &Lane<F>) -> Option<u64> {
+        self.no_cursor_file_bytes.filter(|_| !cursors.has_next())
     }
 
-    /// Whether so many bytes of runs can be moved: on a full disk, only into what is left of the last segment. If they cannot,
-    /// one is asked for that may take more.
-    pub fn can_move(&mut self, bytes: u64) -> bool {
-        // What does not fit continues in the next segment, so no part of the active one is wasted.
-        let can = self.has_room_to_move(bytes) || self.has_segment_for_moves();
-        if !can {
-            self.want_relief();
+    /// The bytes at the end of the active segment that are kept for copies of dead letters and for compaction.
+    pub(super) fn kept_bytes<F>(&self, segments: &Lane<F>) -> u64 {
+        if self.is_in_reserve(segments) {
+            return segments.active.room();
         }
-        can
+        if self.has_next_segment(segments) { 0 } else { (self.segment_bytes / 8).min(4 << 20) }
     }
 
-    /// Like `can_move`, without asking for a segment.
-    pub(crate) fn has_room_to_move(&self, bytes: u64) -> bool {
-        // Groups of a quarter of a megabyte, each padded to blocks.
-        let frames = bytes + bytes / 32 + 2 * BLOCK_BYTES as u64;
-        !self.lacks_segment() || frames < self.segments.active.room()
+    /// Whether a frame of pushes fits the active segment without using the bytes that are kept at its end.
+    fn fits<F>(&self, segments: &Lane<F>, frame_bytes: u64) -> bool {
+        segments.active.takes(frame_bytes) && frame_bytes + self.kept_bytes(segments) <= segments.active.room()
     }
 
-    /// Whether compaction should leave the last segment of a full disk to producers: they still have a good part of it,
-    /// and there is too little garbage to give them another. A segment from the reserve would stop pushes at once.
-    pub(crate) fn keeps_last_segment(&self) -> bool {
-        self.lacks_segment()
-            && self.segment_room() > self.copies_reserve() + self.segment_bytes() / 16
-            && self.meters.rewrites.reclaimable_bytes.get() < 2 * self.segment_bytes()
+    /// Decides whether there is space for `run_bytes` more, which grow the open message frame to `frame_bytes`. After
+    /// `Room::Later`, `roll_if_needed` begins the next segment for them.
+    pub(super) fn room<F>(
+        &self,
+        segments: &Lane<F>,
+        (run_bytes, frame_bytes): (u64, u64),
+        cursor_file_shortage: Option<u64>,
+        now_us: impl FnOnce() -> u64,
+    ) -> Room {
+        if cursor_file_shortage.is_none() && self.fits(segments, frame_bytes) {
+            return Room::Now;
+        }
+        let (takes, has_next) = (segments.active.takes(frame_bytes), self.has_next_segment(segments));
+        // Rolling now would waste the end of the active segment, which is the space that compaction gains on a full disk.
+        let is_filling = takes && self.has_reserve_segment && now_us() < self.fills_until_us;
+        match cursor_file_shortage.or(self.shortage(segments).filter(|_| !has_next || is_filling)) {
+            Some(free_bytes) if takes || !has_next => Room::Full { free_bytes, copies: takes },
+            _ => {
+                self.wanted_run_bytes.set(self.wanted_run_bytes.get().max(run_bytes));
+                Room::Later
+            }
+        }
     }
 
-    /// Something has to be moved and finds no room: asks for a segment out of the space that is kept free.
-    pub fn want_relief(&mut self) {
-        if self.segments.has_next() && !self.has_next_segment() {
-            // The followers use their reserves.
-            self.roll_asked |= self.has_segment_for_moves();
-        } else if self.relief == Relief::None
-            && !self.segments.has_next()
-            // A further one is needed only if the dropped segments have not made space for an ordinary one.
-            && !(self.has_reserve_segment && self.waiting > 0)
+    pub(super) fn request_roll(&mut self) {
+        self.is_roll_requested = true;
+    }
+
+    pub(super) fn is_roll_requested(&self) -> bool {
+        self.is_roll_requested
+    }
+
+    /// Begins the next segment if runs are waiting for it or a roll was requested. Returns whether it did.
+    pub(super) fn roll_if_needed<F>(&mut self, segments: &mut Lane<F>, is_follower: bool) -> bool {
+        let run_bytes = self.wanted_run_bytes.take();
+        let frame_bytes = (run_bytes + FRAME_HEADER_BYTES as u64).next_multiple_of(BLOCK_BYTES as u64);
+        let limit = if self.is_roll_requested { self.allowance.moves } else { self.allowance.pushes };
+        let is_needed = self.is_roll_requested || (run_bytes > 0 && !self.fits(segments, frame_bytes));
+        if !is_needed || is_follower || segments.active.number() >= limit {
+            return false;
+        }
+        let Some(number) = segments.roll() else { return false };
+        assert!(number <= limit, "invariant violated: segment {number} exceeds the allowance of {limit}");
+        self.is_roll_requested = false;
+        true
+    }
+
+    /// Makes space for compaction on a full disk, by requesting a reserve segment if that can help.
+    pub(super) fn want_reserve_segment<F>(&mut self, segments: &Lane<F>) {
+        if segments.has_next() && !self.has_next_segment(segments) {
+            // This leader has a segment. Its followers will take theirs from their reserves.
+            self.is_roll_requested |= self.has_segment_for_moves(segments);
+        } else if self.reserve_request == ReserveRequest::None
+            && !segments.has_next()
+            // Another reserve segment is needed only if deleting the dropped ones makes no space for an ordinary one.
+            && !(self.has_reserve_segment && self.pending_removals > 0)
         {
-            self.relief = Relief::Wanted;
+            self.reserve_request = ReserveRequest::Wanted;
         }
     }
 
-    /// Moves on to the next segment as soon as nothing open is in the present one.
-    pub fn roll_soon(&mut self) {
-        self.roll_asked = true;
-    }
-
-    /// Lets go of a segment that a staged record dropped. Its file goes once both kept checkpoints are past that.
-    pub fn drop_segment(&mut self, segment: FileNumber) {
-        let seq = self.staged();
-        self.lookups.forget(segment);
-        self.tier().forget(segment);
-        let Some(reader) = self.readers.remove(segment) else { return };
-        self.waiting += 1;
-        let _ = self.jobs.send(Job::Remove(Dropped { segment, seq, reader }));
-    }
-
-    /// Asks for checkpoints while they pay: when dropped segments that wait take twice as many bytes as a checkpoint,
-    /// or the reasons of removed dead letters do, or when there is no space. Whether that takes a group more, because nothing was written since the last one.
-    pub fn hurry_removal(&mut self) -> bool {
-        let is_wasteful =
-            self.reasons.is_wasteful(self.settings.cursor_file_bytes) || self.tier().wants_checkpoint();
-        let is_soon = self.clock.boot_us() < self.checkpointing.hurries_at_us;
-        if (self.waiting == 0 && !is_wasteful) || self.is_checkpointing() || self.has_open() || is_soon {
-            return false;
+    /// Lets a follower use the reserve for a segment that its leader has already begun.
+    pub(super) fn demand_reserve_segment(&mut self) {
+        if self.reserve_request != ReserveRequest::Sent {
+            self.reserve_request = ReserveRequest::Wanted;
         }
-        let pays = is_wasteful || self.waiting * self.settings.segment_bytes >= 2 * self.checkpoint_bytes();
-        if !pays && !self.is_full() {
-            return false;
-        }
-        self.tier().note_checkpoint();
-        self.request_checkpoint();
-        self.staged() == self.newest_checkpoint()
     }
 
-    /// Segments that were dropped before this start, and whose files are still there.
-    pub fn take_dropped(&mut self) -> Vec<FileNumber> {
+    /// Records that a segment is being requested, and returns whether it may use the reserve.
+    pub(super) fn note_segment_requested(&mut self) -> bool {
+        let uses_reserve = self.reserve_request == ReserveRequest::Wanted;
+        if uses_reserve {
+            self.reserve_request = ReserveRequest::Sent;
+        }
+        uses_reserve
+    }
+
+    /// Records that the requested segment is ready. Only an ordinary segment ends a shortage.
+    pub(super) fn note_segment_prepared(&mut self, now_us: impl FnOnce() -> u64) {
+        self.has_reserve_segment = std::mem::take(&mut self.reserve_request) == ReserveRequest::Sent;
+        if self.has_reserve_segment {
+            self.fills_until_us = now_us() + FILL_US;
+        } else {
+            self.no_segment_bytes = None;
+        }
+    }
+
+    pub(super) fn note_segment_failed(&mut self, error: &io::Error, free_bytes: u64) {
+        if self.no_segment_bytes.replace(free_bytes).is_none() {
+            tracing::warn!("cannot prepare a segment: {error}; free disk space, or pushes will be rejected");
+        }
+        if self.reserve_request == ReserveRequest::Sent {
+            self.reserve_request = ReserveRequest::None;
+        }
+    }
+
+    pub(super) fn note_cursor_file_prepared(&mut self) {
+        self.no_cursor_file_bytes = None;
+    }
+
+    /// Only a lack of space causes pushes to be rejected. Any other fault of the disk shows at the next write.
+    pub(super) fn note_cursor_file_failed(&mut self, error: &io::Error, free_bytes: u64) {
+        if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            tracing::error!("cannot prepare a cursor file: {error}");
+        } else if self.no_cursor_file_bytes.replace(free_bytes).is_none() {
+            tracing::error!(
+                "cannot prepare a cursor file: {error}; pushes will be rejected, and all writes stop when the \
+                 current file is full. Check the disk and its free space"
+            );
+        }
+    }
+
+    /// Describes this node's disk, so that the cluster can compute the allowance.
+    pub(super) fn report<F>(&self, segments: &Lane<F>, lacks_cursor_file: bool, checkpoint_bytes: u64) -> Space {
+        let uses_reserve = self.reserve_request != ReserveRequest::None || self.has_reserve_segment;
+        Space {
+            last_segment: segments.last(),
+            uses_reserve,
+            is_full: self.is_short() && (uses_reserve || !segments.has_next()),
+            lacks_cursor_file,
+            checkpoint_bytes,
+            dropped_segments: self.pending_removals,
+        }
+    }
+
+    pub(super) fn pending_removals(&self) -> u64 {
+        self.pending_removals
+    }
+
+    pub(super) fn set_pending_removals(&mut self, segments: u64) {
+        self.pending_removals = segments;
+    }
+
+    pub(super) fn take_dropped(&mut self) -> Vec<FileNumber> {
         std::mem::take(&mut self.dropped)
+    }
+
+    pub(super) fn add_news(&mut self, news: SegmentNews) {
+        self.segment_news.push(news);
+    }
+
+    pub(super) fn take_news(&mut self) -> Vec<SegmentNews> {
+        std::mem::take(&mut self.segment_news)
     }
 }

@@ -39,7 +39,7 @@ impl Debts {
             return 0;
         }
         let (active, indexing, checkpoints) =
-            (engine.active_segment(), engine.indexing, engine.checkpoint_debt());
+            (engine.active_segment(), engine.indexing.writing(), engine.checkpoint_debt());
         let mut tables =
             state.table_debt(active, engine.is_checkpointing(), indexing > 0 || checkpoints.is_being_paid);
         // An older segment without an index file is not queued: the write has failed, so its partitions cannot be stored.

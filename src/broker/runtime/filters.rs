@@ -57,10 +57,10 @@ impl FilterBudget {
         if state.index.segments().all(|(_, segment)| !segment.is_indexed()) && !state.index.has_filters() {
             state.index.demand.measure(now);
         } else {
-            engine.set_filter_needs(needs(state, now, self.sent_bytes));
+            engine.indexing.set_filter_needs(needs(state, now, self.sent_bytes));
         }
         let problems = &engine.meters.problems;
-        match (engine.id_maps.slow.lock().clone(), shares) {
+        match (engine.indexing.id_maps().slow.lock().clone(), shares) {
             (Some(Slow::Memory { ids, bytes }), Some(shares)) => {
                 let cause = format!(
                     "pushes read from disk to find duplicates: the filters of {ids} transaction ids need {}, and {} are \
@@ -117,6 +117,6 @@ pub(super) fn open(
     let batch = 16;
     #[cfg(feature = "sim")]
     let batch = super::sim::RESIDENT.get().map_or(batch, |resident| 1 + resident % 2);
-    maintenance.open_id_maps((Arc::clone(&engine.id_maps), needs, batch), state.index.members());
+    maintenance.open_id_maps((Arc::clone(engine.indexing.id_maps()), needs, batch), state.index.members());
     state.index.set_tiers(maintenance.filters.tiers());
 }

@@ -110,8 +110,8 @@ impl Accountant {
     ) -> Option<(Shares, u64)> {
         let mut sizes = footprint.sizes;
         sizes.add(Part::Commits, engine.commit_bytes());
-        sizes.add(Part::Caches, engine.tail_bytes());
-        sizes.add(Part::Filters, engine.id_maps.pass_bytes.get());
+        sizes.add(Part::Caches, engine.reads.tail().bytes());
+        sizes.add(Part::Filters, engine.indexing.id_maps().pass_bytes.get());
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
         state.store.limits.follow(&shares, footprint.partition_bytes, state.resident_count());
@@ -177,7 +177,7 @@ impl<R: Ring> Storage<R> {
         // The rows of a segment with small messages must not displace the filters, and must leave space for those of the
         // next segment while its index file is built.
         let is_short =
-            admission.pressure || core.journal.id_maps.wanted_bytes.get() > admission.segment_rows_max();
+            admission.pressure || core.journal.indexing.id_maps().wanted_bytes.get() > admission.segment_rows_max();
         let rows_max = admission.segment_rows_max() * if is_short { 1 } else { 3 };
         if active.is_some_and(|segment| segment.peak_bytes() >= rows_max) {
             core.journal.roll_soon();

@@ -60,7 +60,7 @@ pub(super) fn obstacle(tier: &Tier, (_, found): &Answer) -> Option<Unavailable> 
 
 /// Describes the sealed segments to the offloader, if it has asked.
 pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
-    engine.answer_offloader(|is_read| {
+    engine.reads.answer_offloader(|is_read| {
         let now = engine.log_time();
         let sealed = state.index.segments().filter(|(_, segment)| segment.is_indexed());
         let seen = sealed.map(|(number, segment)| SurveyedSegment {

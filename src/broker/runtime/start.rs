@@ -364,8 +364,8 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let channels =
         Channels { jobs, outcomes: outcomes_receiver, lookups: Lookups::new(asks, looked_up_receiver) };
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
-    engine.share_writes(status.pins(), maintenance.frame_sizes());
-    engine.allow_format(version.get());
+    engine.write_behind.share(status.pins(), maintenance.frame_sizes());
+    engine.write_behind.allow_format(version.get());
     engine.extractions = maintenance.removal.extractions.clone();
     // A former leader compacts no more.
     status.meters().rewrites.waiting_segments.set(0);

@@ -15,7 +15,7 @@ pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
         engine.drop_segment(segment);
     }
     // A program that assembles the engine itself has no id maps, and gets a filter for each segment.
-    if std::sync::Arc::strong_count(&engine.id_maps) == 1 {
+    if std::sync::Arc::strong_count(engine.indexing.id_maps()) == 1 {
         engine.load_filters(state.index.unknown().collect());
     }
 }

@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 
-use super::{Engine, Group};
+use super::Engine;
+use super::pipeline::OpenCommit;
 use crate::engine::machine::{Impossible, Machine};
-use crate::engine::replicated::{Commit, Mark, Replication};
+use crate::engine::replicated::{Allowance, Commit, Mark, Replication, Space};
 use crate::format::frame::{FRAME_HEADER_BYTES, frame_bytes};
 use crate::io::{AlignedBuf, Ring};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
@@ -15,17 +16,17 @@ use crate::types::{Epoch, FileNumber, LogTime, Seq};
 impl<R: Ring> Engine<R> {
     /// Makes a newly recovered engine a follower.
     pub(crate) fn follow(&mut self) {
-        self.replication = Some(Box::new(Replication::following(LogTime(self.log_time_base))));
+        self.replication = Some(Box::new(Replication::following(self.time_base().0)));
     }
 
     /// Where the log stands after the last submitted group.
     pub(crate) fn mark(&self) -> Mark {
-        Mark { seq: self.submitted, segment: self.active_segment(), log_time: self.frame_time() }
+        Mark { seq: self.pipeline.submitted(), segment: self.active_segment(), log_time: self.frame_time() }
     }
 
     /// Makes a follower that has reached `mark` the leader. Log time resumes from `now`.
     pub(crate) fn lead(&mut self, mark: Mark, now: LogTime, epoch: Epoch) {
-        (self.log_time_base, self.boot_base) = (mark.log_time.max(now).0, self.clock.boot_us());
+        self.markers.resume_time(mark.log_time.max(now), self.clock.boot_us());
         self.epoch = self.epoch.max(epoch);
         let replication = self.replication.insert(Box::new(Replication::following(mark.log_time)));
         replication.commit(mark.seq);
@@ -34,13 +35,13 @@ impl<R: Ring> Engine<R> {
     /// The highest seq that responses may rest on: durable on this node or, for a leader, on a majority.
     #[inline]
     pub(crate) fn released(&self) -> Seq {
-        self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark)
+        self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark())
     }
 
     /// Has a leader commit a group even if nothing is staged, and returns its seq.
     #[inline]
     pub(crate) fn barrier(&mut self) -> Seq {
-        self.open.is_forced |= self.replication.is_some();
+        self.pipeline.open_mut().is_forced |= self.replication.is_some();
         self.staged()
     }
 
@@ -55,31 +56,51 @@ impl<R: Ring> Engine<R> {
         while let Some(held) = self.replication.as_mut().and_then(|replication| replication.release()) {
             self.begin_write(held);
         }
-        self.land_flights();
+        self.raise_watermark();
     }
 
     /// Whether the kernel may still change a file. An engine is replaced only when this is false.
     pub(crate) fn is_writing(&mut self) -> bool {
-        self.behind.hurry(self.submitted);
-        self.submit_batches(self.clock.boot_us());
+        self.write_behind.hurry(self.pipeline.submitted());
+        self.write_behind.submit_due(self.clock.boot_us(), &mut self.pipeline, &mut self.ring);
         if let Err(error) = self.ring.submit() {
-            self.poisoned(format!("the kernel took no writes: {error}"));
+            self.pipeline.fail(format!("the kernel took no writes: {error}"));
         }
         let held = self.replication.as_ref().map_or(0, |replication| replication.held_frames());
-        self.flights.iter().map(|flight| flight.unfinished as usize).sum::<usize>() > held
-            || !self.behind.is_empty()
+        self.pipeline.unfinished_writes() > held
+            || !self.write_behind.is_empty()
     }
 
     /// Rolls a follower to the leader's active segment. Returns `false` while a file for that is being prepared.
     pub(crate) fn roll_to(&mut self, segment: FileNumber) -> bool {
         while self.active_segment() < segment {
-            let Some(number) = self.segments.roll() else {
+            if self.segments.roll().is_none() {
                 self.demand_segment();
                 return false;
-            };
-            self.readers.add(number, self.segments.active.file_bytes());
+            }
+            self.reads.add_segment(&self.segments.active);
         }
         true
+    }
+
+    /// Lets a follower with a full disk take the next segment from the reserve. The first attempt is made at once.
+    fn demand_segment(&mut self) {
+        let next = self.active_segment().next();
+        let Some(replication) = self.replication.as_mut().filter(|_| self.space.is_short()) else { return };
+        self.space.demand_reserve_segment();
+        if std::mem::replace(&mut replication.demanded, next) != next {
+            self.segments.again_at_us = 0;
+        }
+    }
+
+    /// Describes this member's disk, so that the cluster can compute the leader's allowance.
+    pub(crate) fn space(&self) -> Space {
+        self.space.report(&self.segments, self.cursor_file_shortage().is_some(), self.checkpoint_bytes())
+    }
+
+    /// Limits a leader to the segments that a majority can store.
+    pub(crate) fn set_allowance(&mut self, allowance: Allowance) {
+        self.space.set_allowance(allowance);
     }
 
     /// Applies a committed group to a follower's state and writes it. Returns `false`, and changes no state, if it has
@@ -94,14 +115,15 @@ impl<R: Ring> Engine<R> {
             return Ok(false);
         }
         self.check_place(commit)?;
-        self.open.deltas.extend_from_slice(&commit.deltas);
-        if !self.cursor_file_has_room() {
-            self.open.deltas.clear();
+        self.pipeline.open_mut().deltas.extend_from_slice(&commit.deltas);
+        if !self.make_cursor_file_room() {
+            self.pipeline.open_mut().deltas.clear();
             return Ok(false);
         }
-        let dropped = commit.apply(machine).inspect_err(|_| self.open.deltas.clear())?;
-        (self.open.runs, self.open.records) = (commit.runs, commit.records);
-        self.open.messages = (commit.runs > 0).then(|| {
+        let dropped = commit.apply(machine).inspect_err(|_| self.pipeline.open_mut().deltas.clear())?;
+        let open = self.pipeline.open_mut();
+        (open.runs, open.records) = (commit.runs, commit.records);
+        open.messages = (commit.runs > 0).then(|| {
             let mut data = AlignedBuf::with_capacity(frame_bytes(commit.messages.len()) as usize);
             data.resize_zeroed(FRAME_HEADER_BYTES);
             data.extend_from_slice(&commit.messages);
@@ -109,14 +131,14 @@ impl<R: Ring> Engine<R> {
         });
         self.epoch = self.epoch.max(epoch);
         self.replication.iter_mut().for_each(|replication| replication.time = commit.mark.log_time);
-        self.submit_group();
+        self.submit_commit();
         dropped.into_iter().for_each(|segment| self.drop_segment(segment));
         Ok(true)
     }
 
     fn check_place(&self, commit: &Commit) -> Result<(), Impossible> {
         let active = &self.segments.active;
-        let here = (self.submitted.next(), active.number(), active.position());
+        let here = (self.pipeline.submitted().next(), active.number(), active.position());
         let there = (commit.mark.seq, commit.mark.segment, commit.position);
         if here == there && (commit.runs == 0 || active.takes(frame_bytes(commit.messages.len()))) {
             return Ok(());
@@ -132,7 +154,7 @@ impl<R: Ring> Engine<R> {
 
     /// A leader's log time at a reading of the boot clock, in microseconds.
     pub(crate) fn time_base(&self) -> (LogTime, u64) {
-        (LogTime(self.log_time_base), self.boot_base)
+        self.markers.time_base()
     }
 
     pub(in crate::engine) fn follows(&self) -> bool {
@@ -152,20 +174,20 @@ impl<R: Ring> Engine<R> {
     }
 
     /// The leader's proposal for the group that is being submitted, still without its messages.
-    pub(super) fn begin_proposal(&self, group: &Group) -> Option<Commit> {
+    pub(super) fn begin_proposal(&self, open: &OpenCommit) -> Option<Commit> {
         self.replication.as_ref().filter(|replication| replication.leads())?;
         Some(Commit {
             mark: self.mark(),
             position: self.segments.active.position(),
-            runs: group.runs,
-            records: group.records,
-            deltas: Bytes::copy_from_slice(&group.deltas),
+            runs: open.runs,
+            records: open.records,
+            deltas: Bytes::copy_from_slice(&open.deltas),
             messages: Bytes::new(),
         })
     }
 
     /// A leader tells the other nodes about a new segment before it seals the old one.
-    pub(in crate::engine) fn commit_roll(&mut self) {
+    pub(super) fn commit_roll(&mut self) {
         let seq = self.barrier();
         self.replication.iter_mut().for_each(|replication| replication.rolled_at = seq);
     }

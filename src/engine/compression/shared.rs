@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use crate::engine::commit::Engine;
 use crate::engine::pins::{Closer, Pins};
-use crate::io::Ring;
 use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
@@ -84,29 +82,30 @@ pub(crate) struct Link {
     _closer: Option<Arc<Closer>>,
 }
 
-impl<R: Ring> Engine<R> {
-    pub(crate) fn link_compression(&mut self, shared: &Arc<Shared>, pins: &Pins) {
-        let (close_segment, close_index) = (self.readers.closer(), self.lookups.closer());
-        let closer: Arc<Closer> = Arc::new(move |segment| {
-            close_segment(segment);
-            close_index(segment);
-        });
+impl Link {
+    /// Connects to the compression thread. `closer` closes a segment and its index after their files were replaced.
+    pub(in crate::engine) fn new(shared: &Arc<Shared>, pins: &Pins, closer: Arc<Closer>) -> Link {
         pins.set_closer(&closer);
-        self.compression = Link { shared: Arc::clone(shared), _closer: Some(closer) };
+        Link { shared: Arc::clone(shared), _closer: Some(closer) }
     }
 
-    /// Answers the compression thread, if it has asked about segments.
-    pub(crate) fn advise_compression(&self, outlooks: impl FnOnce(&[FileNumber]) -> Outlooks) {
-        let shared = &self.compression.shared;
-        if shared.has_question.load(SeqCst) {
-            let Mailbox { question, answer, .. } = &mut *shared.inner.lock();
-            let (seq, _) = answer.get_or_insert_with(|| (self.staged(), outlooks(question)));
-            shared.has_question.store(self.written() < *seq, SeqCst);
+    /// Replies to the compression thread if it has asked about segments. `seqs` returns the last staged and the last
+    /// written commit. The reply is released only when the commit that it is based on has been written.
+    pub(in crate::engine) fn advise(
+        &self,
+        seqs: impl FnOnce() -> (Seq, Seq),
+        outlooks: impl FnOnce(&[FileNumber]) -> Outlooks,
+    ) {
+        if self.shared.has_question.load(SeqCst) {
+            let (staged, written) = seqs();
+            let Mailbox { question, answer, .. } = &mut *self.shared.inner.lock();
+            let (seq, _) = answer.get_or_insert_with(|| (staged, outlooks(question)));
+            self.shared.has_question.store(written < *seq, SeqCst);
         }
     }
 
     /// The size on disk of a segment and its index, if the segment is compressed.
-    pub(crate) fn compressed_bytes(&self, segment: FileNumber) -> Option<u64> {
-        self.compression.shared.inner.lock().stored_bytes.get(&segment).copied()
+    pub(in crate::engine) fn stored_bytes(&self, segment: FileNumber) -> Option<u64> {
+        self.shared.inner.lock().stored_bytes.get(&segment).copied()
     }
 }

@@ -14,13 +14,12 @@ use std::sync::Arc;
 
 use self::read::{ReasonFiles, ReasonRead};
 use super::Layout;
-use super::commit::{Engine, LOAD};
 use super::machine::Machine;
 use super::tables::Directory;
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::reason;
 use crate::format::record::Record;
-use crate::io::{Fs, Ring};
+use crate::io::{Fs};
 use crate::log::appender::Frame;
 use crate::types::{DeadLetterId, FileNumber, Seq};
 
@@ -156,50 +155,27 @@ impl Reasons {
         let waste = self.totals.removed_bytes - self.removed_before[0];
         waste >= minimum_bytes.max(2 * (self.other_bytes + self.totals.live_bytes))
     }
-}
 
-impl<R: Ring> Engine<R> {
-    /// Makes the engine report the locations of long reasons, and read them from this directory. `totals` are those of
-    /// the recovered state.
-    pub(crate) fn keep_reasons_on_disk(&mut self, fs: impl Fs, layout: Layout, totals: ReasonTotals) {
-        let other_bytes = self.checkpoint_bytes().saturating_sub(totals.live_bytes + totals.removed_bytes);
-        self.reasons = Reasons {
-            files: Some(Arc::new(Directory::new(&fs, &layout))),
-            other_bytes,
-            ..Reasons::default()
-        };
+    /// Creates a tracker that reads long reasons from this directory. `totals` are those of the recovered state.
+    pub(super) fn on_disk(fs: &impl Fs, layout: &Layout, checkpoint_bytes: u64, totals: ReasonTotals) -> Reasons {
+        let other_bytes = checkpoint_bytes.saturating_sub(totals.live_bytes + totals.removed_bytes);
+        Reasons { files: Some(Arc::new(Directory::new(fs, layout))), other_bytes, ..Reasons::default() }
     }
 
-    /// Whether a checkpoint may have copies of reasons that the state does not know yet.
-    pub(crate) fn may_move_reasons(&self) -> bool {
-        self.is_checkpointing() || self.reasons.is_moving()
-    }
-
-    /// Tells the state a bounded number of new locations.
-    pub(crate) fn place_reasons(&mut self, machine: &mut impl Machine, totals: ReasonTotals) {
-        self.reasons.totals = totals;
-        let watermark = self.recoverable();
+    /// Tells the state a bounded number of new locations, from the commits up to `watermark`.
+    pub(super) fn place(&mut self, machine: &mut impl Machine, totals: ReasonTotals, watermark: Seq) {
+        self.totals = totals;
         for _ in 0..PLACED_PER_STEP {
-            let Some(next) = self.reasons.written.front_mut().filter(|next| next.seq <= watermark) else {
-                return;
-            };
+            let Some(next) = self.written.front_mut().filter(|next| next.seq <= watermark) else { return };
             match next.ends.pop() {
                 Some((id, end)) => machine.place_reason(id, ReasonPlace { file: next.file, end }),
-                None => drop(self.reasons.written.pop_front()),
+                None => drop(self.written.pop_front()),
             }
         }
     }
 
-    /// Starts a read on an I/O thread. `take_loaded` reports its end under `key`, if there is one.
-    pub(crate) fn read_reasons(&mut self, read: Arc<ReasonRead>, key: Option<u64>) {
-        let files = self.reasons.files.clone().expect("only this engine gives reasons a location");
-        self.run_read(&read::job(files, read), key);
-    }
-
-    /// Calls `read_at` of a job on an I/O thread.
-    pub(super) fn run_read(&mut self, job: &Arc<dyn crate::io::ReadAt>, key: Option<u64>) {
-        self.next_ticket += 1;
-        self.loads.extend(key.map(|key| (self.next_ticket, key)));
-        self.ring.read(job, 0, 0, self.next_ticket << 1 | LOAD);
+    /// Returns a job that performs `read` when an I/O thread calls its `read_at`.
+    pub(super) fn read_job(&self, read: Arc<ReasonRead>) -> Arc<dyn crate::io::ReadAt> {
+        read::job(self.files.clone().expect("a reason has a location only if reasons are kept on disk"), read)
     }
 }

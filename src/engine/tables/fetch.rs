@@ -7,9 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::read::Table;
-use crate::engine::commit::Engine;
 use crate::format::table::{Section, id_of_value};
-use crate::io::{ReadAt, Ring};
+use crate::io::{ReadAt};
 use crate::sync::Mutex;
 use crate::types::PartitionId;
 
@@ -96,11 +95,8 @@ impl Drop for FetchJob {
     }
 }
 
-impl<R: Ring> Engine<R> {
-    /// Starts a batch. Its end wakes the storage thread.
-    pub(crate) fn fetch_partitions(&mut self, queries: Vec<TableQuery>) -> Fetched {
-        let fetched = Fetched::default();
-        self.run_read(&(Arc::new(FetchJob(queries, fetched.clone())) as Arc<dyn ReadAt>), None);
-        fetched
-    }
+/// Returns a job that runs the queries when an I/O thread calls its `read_at`, and the place where its result will be.
+pub(in crate::engine) fn job(queries: Vec<TableQuery>) -> (Arc<dyn ReadAt>, Fetched) {
+    let fetched = Fetched::default();
+    (Arc::new(FetchJob(queries, fetched.clone())), fetched)
 }

@@ -10,12 +10,11 @@ use std::sync::Arc;
 use super::listed_in;
 use super::read::Table;
 use super::write::{TableWriter, Written};
-use crate::engine::commit::Engine;
 use crate::engine::maintenance::Maintenance;
 use crate::engine::removal::Obsolete;
 use crate::format::index::Filter;
 use crate::format::table::manifest::TableFile;
-use crate::io::{Fs, Ring};
+use crate::io::{Fs};
 use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 use crate::types::Seq;
@@ -152,13 +151,3 @@ impl<F: Fs> Maintenance<F> {
     }
 }
 
-impl<R: Ring> Engine<R> {
-    pub(crate) fn send_table_job(&mut self, job: TableJob) {
-        self.table_queues.lock().0.push(job);
-        self.wake_background_work();
-    }
-
-    pub(crate) fn take_table_news(&mut self) -> Vec<TableNews> {
-        std::mem::take(&mut self.table_queues.lock().1)
-    }
-}

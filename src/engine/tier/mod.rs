@@ -29,11 +29,11 @@ use self::offload::SegmentSurvey;
 pub(crate) use self::reader::Wait;
 use self::reader::{OpenFiles, RemoteReader};
 use super::Layout;
-use super::commit::Engine;
+use super::readers::Readers;
 use crate::format::file_header::FileKind;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::index::runs::Run;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt, Ring, Unavailable};
+use crate::io::{Fs, FsFile, OpenMode, ReadAt, Unavailable};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
 use crate::sorted::{SortedMap, SortedSet};
@@ -214,32 +214,35 @@ impl Drop for OwnedTier {
     }
 }
 
-impl<R: Ring> Engine<R> {
-    /// Reads these segments from the archive.
-    pub(crate) fn open_tier(&mut self, tier: &Arc<Tier>, copies: Vec<RemoteCopy>) {
-        tier.fetcher.waker.get_or_init(|| self.ring.waker());
-        tier.fetcher.observe(self.clock.clone(), Arc::clone(&self.meters));
+impl OwnedTier {
+    /// Takes over `tier`, and makes it read the segments in `copies` from the archive.
+    pub(super) fn new(tier: &Arc<Tier>, copies: Vec<RemoteCopy>) -> OwnedTier {
         copies.into_iter().for_each(|copy| tier.add(copy));
         // A survey also makes pushes independent of remote indexes, so the first must not wait for a check of the store.
         tier.wants_survey.store(!tier.is_unused(), SeqCst);
-        self.tier = OwnedTier(Arc::clone(tier));
+        OwnedTier(Arc::clone(tier))
     }
 
-    pub(crate) fn tier(&self) -> &Arc<Tier> {
-        &self.tier.0
+    pub(super) fn get(&self) -> &Arc<Tier> {
+        &self.0
     }
 
-    /// Answers the offloader, if it has asked. `survey` gets a test for whether a request still reads a local segment.
-    pub(crate) fn answer_offloader(&self, survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> SegmentSurvey) {
-        let tier = self.tier();
+    /// Gives the offloader a survey if it has requested one. `survey` receives a function that tells whether a request
+    /// is still reading a local segment.
+    pub(super) fn answer_offloader(
+        &self,
+        readers: &Readers<impl FsFile>,
+        survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> SegmentSurvey,
+    ) {
+        let tier = self.get();
         if !tier.wants_survey.load(SeqCst) {
             return;
         }
         let mut exchange = tier.exchange.lock();
         tier.wants_survey.store(false, SeqCst);
-        let in_use = exchange.verified.drain(..).filter(|copy| self.readers.get(copy.segment).is_some());
+        let in_use = exchange.verified.drain(..).filter(|copy| readers.get(copy.segment).is_some());
         in_use.for_each(|copy| tier.add(copy));
-        let is_read = |segment| self.readers.get(segment).is_some_and(|reader| Arc::strong_count(reader) > 1);
+        let is_read = |segment| readers.get(segment).is_some_and(|reader| Arc::strong_count(reader) > 1);
         exchange.survey = Some(survey(&is_read));
     }
 }

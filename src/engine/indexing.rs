@@ -1,0 +1,141 @@
+//! Tracks the sealed segments that still need an index file, and the background work on their filters.
+//!
+//! The index rows of a segment stay in memory until its index file is durable. When the seal of a segment is durable,
+//! the segment enters this backlog. The broker takes it (`take_sealed`) and passes its rows to `write_index`, which
+//! sends them to the maintenance thread. When the file is durable, the broker takes the segment again (`take_indexed`)
+//! and may evict the rows. If the write fails, the rows stay in memory, and each later success retries one failed
+//! segment. Nothing here needs to survive a crash, because recovery lists the segments that have no index file.
+//!
+//! *Filters* tell which sealed segments may contain a transaction id. The maintenance thread loads and merges them in
+//! short steps. A follow-up step is queued only if no other step is, so that other jobs do not wait long.
+//!
+//! Invariant, asserted in release builds: segments are sealed once each, in ascending order.
+
+use std::sync::{Arc, mpsc};
+
+use super::id_maps;
+use super::maintenance::Job;
+use crate::index::rows::SegmentRows;
+use crate::index::tiers::Tiers;
+use crate::types::FileNumber;
+
+/// The work on index files and filters that is waiting, running, or finished but not yet seen by the broker.
+pub(crate) struct IndexBacklog<File> {
+    jobs: mpsc::Sender<Job<File>>,
+    last_sealed: Option<FileNumber>,
+    /// Sealed segments whose index file has not been requested yet.
+    sealed: Vec<FileNumber>,
+    /// The number of index files that are queued or being written.
+    writing: u64,
+    /// Segments whose index file has become durable since the broker last asked.
+    indexed: Vec<FileNumber>,
+    /// Segments whose index file could not be written.
+    failed: Vec<FileNumber>,
+    /// The newest filters, until the broker takes them.
+    filters: Option<Arc<Tiers>>,
+    /// The number of filter steps that are queued or running.
+    filter_steps: usize,
+    id_maps: Arc<id_maps::Link>,
+    resident_bytes_max: u64,
+}
+
+impl<File> IndexBacklog<File> {
+    /// Creates a backlog with the segments that recovery found without an index file.
+    pub(super) fn new(jobs: mpsc::Sender<Job<File>>, sealed: Vec<FileNumber>, resident_bytes_max: u64) -> Self {
+        IndexBacklog {
+            jobs,
+            last_sealed: None,
+            sealed,
+            writing: 0,
+            indexed: Vec::new(),
+            failed: Vec::new(),
+            filters: None,
+            filter_steps: 0,
+            id_maps: Arc::default(),
+            resident_bytes_max,
+        }
+    }
+
+    /// Adds a segment whose seal has become durable.
+    pub(super) fn note_sealed(&mut self, segment: FileNumber) {
+        assert!(self.last_sealed < Some(segment), "invariant violated: segment {segment} was sealed out of order");
+        self.last_sealed = Some(segment);
+        self.sealed.push(segment);
+    }
+
+    pub(super) fn take_sealed(&mut self) -> Vec<FileNumber> {
+        std::mem::take(&mut self.sealed)
+    }
+
+    /// Queues the writing of an index file. If the maintenance thread has stopped, the rows stay in memory.
+    pub(super) fn write_index(&mut self, segment: FileNumber, rows: Arc<SegmentRows>) {
+        self.writing += u64::from(self.jobs.send(Job::Index { segment, rows }).is_ok());
+    }
+
+    /// The number of index files that are queued or being written.
+    pub(crate) fn writing(&self) -> u64 {
+        self.writing
+    }
+
+    /// Records a durable index file, and retries one segment that failed earlier. `filters` include the new segment.
+    pub(super) fn note_indexed(&mut self, segment: FileNumber, filters: Arc<Tiers>) {
+        self.writing = self.writing.saturating_sub(1);
+        self.indexed.push(segment);
+        self.sealed.extend(self.failed.pop());
+        self.offer_filters(Some(filters));
+    }
+
+    pub(super) fn note_failed(&mut self, segment: FileNumber) {
+        self.writing = self.writing.saturating_sub(1);
+        self.failed.push(segment);
+    }
+
+    pub(super) fn take_indexed(&mut self) -> Vec<FileNumber> {
+        std::mem::take(&mut self.indexed)
+    }
+
+    /// Queues a `Job::Filters` or `Job::LoadFilters`. The maintenance thread reports its end with `Outcome::Filtered`.
+    pub(super) fn queue_filter_step(&mut self, job: Job<File>) {
+        self.filter_steps += usize::from(self.jobs.send(job).is_ok());
+    }
+
+    /// Records the end of a filter step, and queues the next one if there is `more` work and no step is queued.
+    pub(super) fn note_filter_step(&mut self, filters: Option<Arc<Tiers>>, more: bool) {
+        self.filter_steps = self.filter_steps.saturating_sub(1);
+        if more && self.filter_steps == 0 {
+            self.queue_filter_step(Job::Filters(None));
+        }
+        self.offer_filters(filters);
+    }
+
+    /// Keeps new filters for the broker. Older ones that it never took are freed on the maintenance thread.
+    fn offer_filters(&mut self, filters: Option<Arc<Tiers>>) {
+        if let Some(unused) = filters.and_then(|filters| self.filters.replace(filters)) {
+            self.queue_filter_step(Job::Filters(Some(unused)));
+        }
+    }
+
+    pub(super) fn take_filters(&mut self) -> Option<Arc<Tiers>> {
+        self.filters.take()
+    }
+
+    /// The state of the id maps, which is shared with the maintenance thread.
+    pub(crate) fn id_maps(&self) -> &Arc<id_maps::Link> {
+        &self.id_maps
+    }
+
+    /// Tells the maintenance thread which filters are needed now, and wakes it.
+    pub(crate) fn set_filter_needs(&mut self, needs: id_maps::Needs) {
+        *self.id_maps.needs.lock() = Some(needs);
+        self.queue_filter_step(Job::Filters(None));
+    }
+
+    pub(super) fn resident_bytes_max(&self) -> u64 {
+        self.resident_bytes_max
+    }
+
+    /// Limits the memory for index rows that are also in index files.
+    pub(super) fn limit_resident_bytes(&mut self, bytes: u64) {
+        self.resident_bytes_max = bytes;
+    }
+}

@@ -1,0 +1,154 @@
+//! Finds the stored bytes of messages, and tracks the reads that other threads perform for the storage thread.
+//!
+//! The storage thread never waits for a disk. It gets recent messages from the *tail cache*, which holds the newest
+//! message frames. For older ones it hands out a reader for the local segment, or for the copy in the archive if
+//! tiering has offloaded the segment. If it needs the bytes itself, it starts a *load* on an I/O thread, or a request
+//! to the lookup thread, and later finds the result under a key that the caller chose.
+//!
+//! Invariants, asserted in release builds:
+//! - Every segment that the index refers to has a reader, from the time it becomes active until it is dropped.
+//! - No two unfinished loads have the same ticket, so a result cannot reach the wrong caller.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+use super::commit::pipeline::READ;
+use super::lookup::{Answer, Lookups, Unpack};
+use super::pins::Closer;
+use super::readers::{Reader, Readers};
+use super::tier::offload::SegmentSurvey;
+use super::tier::{OwnedTier, Tier};
+use crate::index::Lookup;
+use crate::io::{FsFile, ReadAt};
+use crate::log::appender::Appender;
+use crate::log::cache::TailCache;
+use crate::types::FileNumber;
+
+/// Maximum time that a frame stays in the tail cache, in microseconds. The limit keeps an idle daemon small.
+const TAIL_US: u64 = 10_000_000;
+
+/// An idle engine evicts expired frames this much later, so that it does not wake up once for each commit.
+const TAIL_SLACK_US: u64 = 500_000;
+
+/// The sources of stored messages, and the reads in progress.
+pub(crate) struct SegmentReads<File> {
+    readers: Readers<File>,
+    tier: OwnedTier,
+    tail: TailCache,
+    /// The caller's key for the ticket of each unfinished load.
+    loads: HashMap<u64, u64>,
+    /// The keys and results of finished loads.
+    loaded: Vec<(u64, io::Result<Bytes>)>,
+    lookups: Lookups,
+}
+
+impl<File: FsFile> SegmentReads<File> {
+    pub(super) fn new(readers: Readers<File>, lookups: Lookups, tail_bytes_max: u64) -> Self {
+        let (tier, tail) = (OwnedTier::default(), TailCache::new(tail_bytes_max));
+        SegmentReads { readers, tier, tail, loads: HashMap::new(), loaded: Vec::new(), lookups }
+    }
+
+    /// Makes a segment readable that has just become the active one.
+    pub(super) fn add_segment(&mut self, active: &Appender<File>) {
+        self.readers.add(active.number(), active.file_bytes());
+    }
+
+    /// Stops handing out a dropped segment. Returns its reader, unless the segment was dropped before.
+    pub(super) fn remove_segment(&mut self, segment: FileNumber) -> Option<Arc<Reader<File>>> {
+        self.lookups.forget(segment);
+        self.tier().forget(segment);
+        self.readers.remove(segment)
+    }
+
+    pub(super) fn file_bytes(&self, segment: FileNumber) -> Option<u64> {
+        self.readers.get(segment).map(|reader| reader.file_bytes)
+    }
+
+    /// Returns a reader for the archived copy of a segment if tiering uses one, and otherwise for the local file.
+    pub(super) fn reader(&self, segment: FileNumber) -> Arc<dyn ReadAt> {
+        self.tier().source(segment).unwrap_or_else(|| match self.readers.get(segment) {
+            Some(reader) => Arc::clone(reader) as Arc<dyn ReadAt>,
+            None => unreachable!("the index refers to segment {segment}, which does not exist"),
+        })
+    }
+
+    /// Returns a function with which other threads close a segment and its index after replacing their files.
+    pub(super) fn closer(&self) -> Arc<Closer> {
+        let (close_segment, close_index) = (self.readers.closer(), self.lookups.closer());
+        Arc::new(move |segment| {
+            close_segment(segment);
+            close_index(segment);
+        })
+    }
+
+    pub(super) fn tier(&self) -> &Arc<Tier> {
+        self.tier.get()
+    }
+
+    pub(super) fn set_tier(&mut self, tier: OwnedTier) {
+        self.tier = tier;
+    }
+
+    /// Gives the offloader a survey of the segments if it has requested one.
+    pub(crate) fn answer_offloader(&self, survey: impl FnOnce(&dyn Fn(FileNumber) -> bool) -> SegmentSurvey) {
+        self.tier.answer_offloader(&self.readers, survey);
+    }
+
+    pub(crate) fn tail(&self) -> &TailCache {
+        &self.tail
+    }
+
+    pub(super) fn tail_mut(&mut self) -> &mut TailCache {
+        &mut self.tail
+    }
+
+    /// Evicts frames that have been in the tail cache for longer than `TAIL_US`.
+    pub(super) fn expire_tail(&mut self, now_us: u64) {
+        self.tail.forget_before(now_us.saturating_sub(TAIL_US));
+    }
+
+    /// The boot time at which an idle engine should call `expire_tail`.
+    pub(super) fn tail_due_us(&self) -> Option<u64> {
+        self.tail.oldest_us().map(|added_us| added_us + TAIL_US + TAIL_SLACK_US)
+    }
+
+    /// Registers a load, and returns the token for its I/O operation. Without a key, its result is discarded.
+    pub(super) fn begin_load(&mut self, ticket: u64, key: Option<u64>) -> u64 {
+        let previous = key.and_then(|key| self.loads.insert(ticket, key));
+        assert!(previous.is_none(), "invariant violated: two loads have the ticket {ticket}");
+        ticket << 1 | READ
+    }
+
+    pub(super) fn finish_load(&mut self, ticket: u64, result: io::Result<Option<Bytes>>) {
+        if let Some(key) = self.loads.remove(&ticket) {
+            self.loaded.push((key, result.map(Option::unwrap_or_default)));
+        }
+    }
+
+    pub(super) fn unpack(&mut self, key: u64, message: Unpack) {
+        self.lookups.unpack(key, message);
+    }
+
+    /// Removes the results of the loads and of the calls of `unpack` that have finished.
+    pub(super) fn take_loaded(&mut self) -> Vec<(u64, io::Result<Bytes>)> {
+        let mut loaded = std::mem::take(&mut self.loaded);
+        loaded.append(&mut self.lookups.take_entries());
+        loaded
+    }
+
+    pub(super) fn look_up(&mut self, key: u64, lookups: Vec<Lookup>) {
+        self.lookups.ask(key, lookups);
+    }
+
+    pub(super) fn take_looked_up(&mut self) -> Vec<(u64, Vec<Answer>)> {
+        self.lookups.take_indexes()
+    }
+
+    /// Whether no load is running, and no request to the lookup thread is running or has a result waiting.
+    pub(super) fn is_idle(&self) -> bool {
+        self.loads.is_empty() && self.lookups.is_idle()
+    }
+}
